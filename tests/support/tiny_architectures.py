@@ -151,6 +151,36 @@ VARIANTS = {
 }
 """Configs that change the structure of an architecture in `CONFIGS`."""
 
+OTHER_CONFIGS = {
+    name: {**fields, "model_type": name, "eos_token_id": 255}
+    for name, fields in {
+        "deepseek_v2": {
+            **_MLA,
+            "topk_method": "greedy",
+            "rope_scaling": {"type": "yarn", "factor": 4, "original_max_position_embeddings": 32},
+        },
+        "exaone_moe": {
+            **_GQA,
+            **_MOE,
+            **_SLIDING,
+            "num_experts": 4,
+            "num_shared_experts": 1,
+            "is_moe_layer": [layer > 0 for layer in range(LAYERS)],
+        },
+        "gemma4_text": {**_GEMMA4, **_MOE, "enable_moe_block": True, "num_experts": 4, "top_k_experts": 2},
+        "mistral4": {
+            **_MLA,
+            "rope_parameters": {
+                "rope_theta": 10000.0,
+                "llama_4_scaling_beta": 0.1,
+                "original_max_position_embeddings": 32,
+            },
+        },
+    }.items()
+}
+"""Less common architectures, by `model_type`."""
+ALL_CONFIGS = CONFIGS | VARIANTS | OTHER_CONFIGS
+
 _MODULES = {"kimi_k2": "deepseek_v3", "minimax_m2": "minimax"}
 
 
@@ -175,12 +205,12 @@ def build_tiny_model(config: dict[str, Any]) -> Any:
 def write_tiny_model(
     folder: Path, name: str, *, quantized: bool = False, mode: str = "affine", dtype: str = "float32", **overrides: Any
 ) -> Path:
-    """Write a model of `CONFIGS` or `VARIANTS` with a tokenizer. `overrides` updates the language model's config."""
+    """Write a model of `ALL_CONFIGS` with a tokenizer. `overrides` updates the language model's config."""
     import mlx.core as mx
     import mlx.nn as nn
     from mlx.utils import tree_flatten
 
-    config = copy.deepcopy({**(CONFIGS | VARIANTS)[name], "torch_dtype": dtype})
+    config = copy.deepcopy({**ALL_CONFIGS[name], "torch_dtype": dtype})
     config.get("text_config", config).update(overrides)
     model = build_tiny_model(config)
     model.set_dtype(getattr(mx, dtype))

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.runners import FrozenModel
 
@@ -42,6 +43,12 @@ class ModelCard(FrozenModel):
     path: str | None = None
     commit: Identifier | None = None
     own_code: bool | None = None
+    splittable: bool | None = Field(default=None, exclude_if=lambda value: value is None)
+    """Whether the MLX engine can split the model. GGUF cards and those of 0.1.0 lack this and `tensor_sizes`."""
+    tensor_sizes: tuple[int, ...] | None = Field(
+        default=None, max_length=MAX_TENSOR_RANKS, exclude_if=lambda value: value is None
+    )
+    """The node counts that tensor parallelism can use, if the architecture supports it."""
 
     @property
     def layer_bytes(self) -> int:
@@ -100,6 +107,8 @@ def card_from_config(
         path=path,
         commit=commit,
         own_code=own_code or None,
+        splittable=is_splittable(config),
+        tensor_sizes=tensor_parallel_sizes(config),
     )
 
 

@@ -10,7 +10,7 @@ from importlib import import_module
 from importlib.util import find_spec, module_from_spec
 from typing import Any
 
-from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES, Architecture
 from exo_cli.engine.inference import EngineError
 
 
@@ -20,6 +20,7 @@ class ModelParts:
 
     language_model: Any
     backbone: Any
+    architecture: Architecture
 
 
 def build_model(config: Mapping[str, Any]) -> Any:
@@ -28,13 +29,27 @@ def build_model(config: Mapping[str, Any]) -> Any:
     if architecture not in ARCHITECTURES:
         raise EngineError(f"architecture {architecture!a} does not support sharding", "unsupported_model")
     module = import_model_module(ARCHITECTURES[architecture].module)
-    return module.Model(module.ModelArgs.from_dict(dict(config)))
+    return module.Model(module.ModelArgs.from_dict(_decode_floats(dict(config))))
+
+
+def _decode_floats(value: Any) -> Any:
+    """Copy a config, decoding the form in which transformers stores non-finite numbers."""
+    match value:
+        case {"__float__": "Infinity" | "-Infinity" | "NaN" as text}:
+            return float(text)
+        case dict():
+            return {key: _decode_floats(item) for key, item in value.items()}
+        case list():
+            return [_decode_floats(item) for item in value]
+        case _:
+            return value
 
 
 def get_model_parts(model: Any) -> ModelParts:
     """Locate the language model and backbone of a natively supported model."""
     language_model = getattr(model, "language_model", model)
-    return ModelParts(language_model=language_model, backbone=language_model.model)
+    architecture = ARCHITECTURES[model.args.model_type]
+    return ModelParts(language_model, getattr(language_model, architecture.backbone_name), architecture)
 
 
 def import_model_module(name: str) -> Any:

@@ -35,17 +35,13 @@ class FakeStage:
     """A stage that adds 1 to its input and raises on the call numbers in `fails_at`."""
 
     hidden_size = 1
+    allows_padded_prefill = True
 
     def __init__(self, fails_at=()):
         self._fails_at, self._calls = fails_at, 0
 
     def new_cache(self):
         return []
-
-    def cache_arrays(self, _cache):
-        return []
-
-    placeholder_cache_arrays = cache_arrays
 
     def forward_tokens(self, tokens, _cache):
         return tokens[..., None]

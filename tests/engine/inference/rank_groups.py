@@ -25,7 +25,9 @@ def find_free_addresses(count):
             sock.close()
 
 
-def compute_sharded_logits(size, folders, strategy="pipeline", module="tests.engine.inference.rank_worker"):
+def compute_sharded_logits(
+    size, folders, strategy="pipeline", module="tests.engine.inference.rank_worker", seconds=RING_TIMEOUT_SECONDS
+):
     """Run `size` workers in a ring and return rank 0's logits by model name."""
     addresses = find_free_addresses(size)
     with ExitStack() as stack:
@@ -40,7 +42,7 @@ def compute_sharded_logits(size, folders, strategy="pipeline", module="tests.eng
             stack.callback(process.wait, 10)
             stack.callback(process.kill)
             ranks.append(process)
-        outputs = [process.communicate(timeout=RING_TIMEOUT_SECONDS)[0] for process in ranks]
+        outputs = [process.communicate(timeout=seconds)[0] for process in ranks]
         assert [process.returncode for process in ranks] == [0] * size
     return dict(map(json.loads, outputs[0].splitlines()))
 

@@ -1,7 +1,7 @@
 """Model architectures that can be sharded, keyed by `model_type` in config.json.
 
-Each entry needs a tiny model in tests/engine/inference/tiny_models.py, which must produce the same output unsharded,
-sharded and under plain mlx_lm.
+Each entry needs a tiny model in tests/support/tiny_architectures.py, which must produce the same output unsharded,
+sharded and under plain mlx_lm. `make docs` generates the support table from the entries.
 """
 
 from collections.abc import Mapping
@@ -18,9 +18,22 @@ class Architecture:
     module: str
     supports_tensor_parallel: bool = False
     supports_batching: bool = True
+    replicates_kv_heads: bool = False
+    """Whether `shard()` copies the KV heads when there are more ranks than heads."""
+    cross_layer_options: tuple[str, ...] = ()
+    """Config keys, enabled by default, that make a layer depend on more than the previous layer's output."""
+    layer_outputs: int = 1
+    """The number of values that a layer returns. The hidden states come first."""
+    backbone_name: str = "model"
+    embedding_name: str = "embed_tokens"
+    norm_name: str = "norm"
+
+    def can_split_kv_heads(self, n_kv_heads: int, ranks: int) -> bool:
+        """Return whether tensor parallelism can give each rank the same number of KV heads."""
+        return n_kv_heads % ranks == 0 or (self.replicates_kv_heads and ranks % n_kv_heads == 0)
 
 
-ARCHITECTURES: Mapping[str, Architecture] = {
+BASELINE_ARCHITECTURES: Mapping[str, Architecture] = {
     "apertus": Architecture("apertus"),
     "cohere": Architecture("cohere"),
     "cohere2": Architecture("cohere2"),
@@ -57,4 +70,28 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "smollm3": Architecture("smollm3"),
     "stablelm": Architecture("stablelm"),
     "starcoder2": Architecture("starcoder2"),
+}
+"""The architectures that 0.1.0 could split. Old logs replay against this set, so add new entries below."""
+
+_GEMMA4_OPTIONS = ("num_kv_shared_layers", "hidden_size_per_layer_input")
+ARCHITECTURES: Mapping[str, Architecture] = {
+    **BASELINE_ARCHITECTURES,
+    "deepseek_v2": Architecture("deepseek_v2", supports_tensor_parallel=True),
+    "deepseek_v3": Architecture("deepseek_v3", supports_tensor_parallel=True),
+    "deepseek_v32": Architecture("deepseek_v32", supports_tensor_parallel=True),
+    "exaone_moe": Architecture("exaone_moe", supports_tensor_parallel=True),
+    "gemma4": Architecture("gemma4", cross_layer_options=_GEMMA4_OPTIONS, layer_outputs=3),
+    "gemma4_text": Architecture("gemma4_text", cross_layer_options=_GEMMA4_OPTIONS, layer_outputs=3),
+    "glm4_moe_lite": Architecture("glm4_moe_lite", supports_tensor_parallel=True),
+    "glm_moe_dsa": Architecture("glm_moe_dsa", supports_tensor_parallel=True),
+    "kimi_k2": Architecture("deepseek_v3", supports_tensor_parallel=True),
+    "kimi_k25": Architecture("kimi_k25", supports_tensor_parallel=True),
+    "minimax_m2": Architecture("minimax", supports_tensor_parallel=True),
+    "mistral4": Architecture("mistral4", supports_tensor_parallel=True),
+    "nemotron_h": Architecture("nemotron_h", backbone_name="backbone", embedding_name="embeddings", norm_name="norm_f"),
+    "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True, replicates_kv_heads=True),
+    "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True, replicates_kv_heads=True),
+    "qwen3_next": Architecture("qwen3_next"),
+    "qwen3_vl": Architecture("qwen3_vl", supports_tensor_parallel=True),
+    "step3p5": Architecture("step3p5", supports_tensor_parallel=True),
 }

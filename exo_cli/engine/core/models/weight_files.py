@@ -13,13 +13,14 @@ from exo_cli.engine.core.models.architectures import ARCHITECTURES
 LayerRanges = tuple[tuple[int, int], ...]
 """Half-open layer ranges in ascending order."""
 
-_LAYER_PATTERN = re.compile(r"(?:^|\.)layers\.(\d{1,6})\.")
+LAYER_PATTERN = re.compile(r"(?:^|\.)layers\.(\d{1,6})\.")
+_UNUSED_PATTERN = re.compile(r"(?:^|\.)(?:vision_tower|vision_model|visual|audio_tower|mtp)\.")
 _HF_QUANT_CONFIG = "hf_quant_config.json"
 
 
 def is_known_architecture(config: Mapping[str, object]) -> bool:
     """Return whether a model has a shardable architecture and does not override it with remote code."""
-    return "model_file" not in config and config.get("model_type") in ARCHITECTURES
+    return "model_file" not in config and str(config.get("model_type")) in ARCHITECTURES
 
 
 def get_text_config(config: Mapping[str, object]) -> Mapping[str, object]:
@@ -29,28 +30,44 @@ def get_text_config(config: Mapping[str, object]) -> Mapping[str, object]:
 
 
 def has_native_weights(config: Mapping[str, object], has_file: Callable[[str], bool]) -> bool:
-    """Return whether the weights are unquantized or use MLX affine quantization. Other formats are left to mlx_lm.
+    """Return whether the weights are unquantized or quantized by MLX. Other formats are left to mlx_lm.
 
     `has_file(name)` reports whether the model contains the named file.
     """
-    quantization, text_config = config.get("quantization"), config.get("text_config")
-    is_third_party = config.get("quantization_config", quantization) != quantization
-    is_third_party = is_third_party or (isinstance(text_config, dict) and "quantization_config" in text_config)
-    is_non_affine = isinstance(quantization, dict) and quantization.get("mode", "affine") != "affine"
-    return not (is_third_party or is_non_affine or config.get("quantize_activations") or has_file(_HF_QUANT_CONFIG))
+    is_third_party = bool(get_text_config(config).get("quantization_config") or config.get("quantization_config"))
+    # A conversion may keep the settings of its source. As in mlx_lm, `quantization` takes precedence over them.
+    is_native = isinstance(config.get("quantization"), dict) or not (is_third_party or has_file(_HF_QUANT_CONFIG))
+    return is_native and not config.get("quantize_activations")
+
+
+def is_unused_weight(weight_name: str) -> bool:
+    """Return whether a weight is part of an image or audio encoder or a multi-token prediction head."""
+    return _UNUSED_PATTERN.search(weight_name) is not None
 
 
 def parse_layer_index(weight_name: str) -> int:
-    """Return the layer index in a weight's name, or 0 if it has none."""
-    match = _LAYER_PATTERN.search(weight_name)
-    return int(match[1]) if match else 0
+    """Return the index of the decoder layer in a weight's name, or 0 if it has none."""
+    match = LAYER_PATTERN.search(weight_name)
+    return int(match[1]) if match and not is_unused_weight(weight_name) else 0
+
+
+def is_needed_by(weight_name: str, layers: range) -> bool:
+    """Return whether loading `layers` requires a weight."""
+    return not is_unused_weight(weight_name) and any(layer in layers for layer in _dependent_layers(weight_name))
+
+
+def _dependent_layers(weight_name: str) -> tuple[int, ...]:
+    layer = parse_layer_index(weight_name)
+    # Only the shape of a convolution shows whether Qwen3.5's norms are stored zero-centered. A full attention layer has
+    # no convolution, so it needs that of the previous layer.
+    return (layer, layer + 1) if weight_name.endswith(".linear_attn.conv1d.weight") else (layer,)
 
 
 def layers_by_file(weight_map: Mapping[str, str]) -> dict[str, list[int]]:
-    """Return the layers stored in each file, given a map from weight name to file name."""
+    """Return the layers that need each file, given a map from weight name to file name."""
     file_layers = dict[str, set[int]]()
     for weight, file in weight_map.items():
-        file_layers.setdefault(file, set()).add(parse_layer_index(weight))
+        file_layers.setdefault(file, set()).update(_dependent_layers(weight))
     return {file: sorted(layers) for file, layers in sorted(file_layers.items())}
 
 

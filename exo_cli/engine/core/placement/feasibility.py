@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name, engine_profile, runs_on, runs_on_cpu
@@ -331,8 +332,13 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
     profile, rules, card = engine_profile(command.engine), load_strategy(strategy), command.model_card
     if n_nodes > 1 and not profile.can_shard:
         return f"the {command.engine} engine cannot split a model"
-    if n_nodes > 1 and profile.shards_known_architectures_only and card.family not in rules.architectures:
-        return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
+    if n_nodes > 1 and profile.shards_known_architectures_only:
+        is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
+        if not is_known or card.family not in rules.architectures:
+            return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
+        if card.splittable is False:
+            cause = "it runs remote code" if card.own_code else "its layers share KV caches or per-layer embeddings"
+            return f"{card.model_id} cannot be split, because {cause}"
     return rules.validate(card, n_nodes)
 
 

@@ -16,6 +16,15 @@ def validate(card: ModelCard, n_nodes: int) -> str | None:
     """Return an error message if the model's layers cannot be split evenly across `n_nodes`, otherwise None."""
     if n_nodes < 2:
         return "tensor parallelism requires at least two nodes"
+    if card.tensor_sizes is None:
+        return _find_uneven_dimension(card, n_nodes)
+    if n_nodes in card.tensor_sizes:
+        return None
+    reason = _find_uneven_dimension(card, n_nodes) or f"{card.model_id} cannot be split evenly across {n_nodes} nodes"
+    return f"{reason} (possible node counts: {', '.join(map(str, card.tensor_sizes))})" if card.tensor_sizes else reason
+
+
+def _find_uneven_dimension(card: ModelCard, n_nodes: int) -> str | None:
     sizes = {
         "a hidden size": card.hidden_size,
         "attention heads": card.n_heads,

@@ -10,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
 from exo_cli.engine.core.tasks import GenerationParams, ImageParams, Sampling
@@ -61,7 +62,7 @@ class MlxEngine:
         self._scheduler: Scheduler | None = None
         self._disk_cache: DiskPrefixCache | None = None
         self.seats = 1
-        self._supports_batching = False
+        self._supports_batching: bool | None = None
         self._tasks_received = self._tasks_finished = 0
         self._grammar_queue = GrammarQueue(lambda params: self._require_loaded()[1].precompile_grammar(params))
 
@@ -72,7 +73,8 @@ class MlxEngine:
         if len(ring) > 1:
             from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
-            self._ring = Ring(ring, rank)
+            # An instance that 0.1.0 placed may still have 0.1.0 ranks.
+            self._ring = Ring(ring, rank, float32_wire=self._config.instance.model_card.splittable is None)
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the shard's layers, and the tokenizer on rank 0."""
@@ -92,7 +94,7 @@ class MlxEngine:
         trusts_code = self._config.trusts_code
         folder = loader.open_model_directory(model_path, self._config.cache_folder, trusts_code=trusts_code)
         _check_layer_count(folder, shard.n_layers)
-        if shard.world_size > 1 and not folder.is_native:
+        if shard.world_size > 1 and not is_splittable(folder.config):
             raise EngineError(
                 f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )
@@ -116,6 +118,7 @@ class MlxEngine:
         if self._config.shard.rank > 0:
             self.follow()
             return
+        from exo_cli.engine.inference.mlx.batching_check import decodes_batches_correctly
         from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK_TOKENS, Scheduler, run_warmup
 
         model_runner, tokenizer, limits = self._require_loaded()
@@ -130,11 +133,13 @@ class MlxEngine:
             model_runner.finish_tasks(self._tasks_received)
         if cancelled():
             raise OperationCancelledError("warm-up")
+        if model_runner.kv_caches.supports_batching() and (
+            decodes_batches_correctly(model_runner) if self._supports_batching is None else self._supports_batching
+        ):
+            self.seats = MAX_CONCURRENT_REQUESTS
         self._scheduler = Scheduler(*self._require_loaded())
         if self._disk_cache is not None:
             self._scheduler.restore_prefixes(self._disk_cache)
-        if self._supports_batching and model_runner.kv_caches.supports_batching():
-            self.seats = MAX_CONCURRENT_REQUESTS
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Add a request to the scheduler, or to the grammar queue if it has a JSON schema or tools."""
@@ -300,7 +305,7 @@ class MlxEngine:
 
 
 def _check_layer_count(folder: "ModelDirectory", n_layers: int) -> None:
-    actual_layers = get_text_config(folder.config).get("num_hidden_layers")
+    actual_layers = get_text_config(folder.config).get("num_hidden_layers", n_layers)
     if folder.is_native and actual_layers != n_layers:
         raise EngineError(
             f"{folder.path.name} has {actual_layers} layers, but the instance expects {n_layers}", "bad_model"

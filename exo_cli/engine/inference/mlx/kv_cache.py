@@ -6,7 +6,7 @@ rank makes the same calls in the same order, so IDs match across ranks. ID 0 mea
 
 import copy
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,7 +15,30 @@ import mlx.core as mx
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 PromptCache = list[Any]
-"""One mlx-lm cache per layer of the full model."""
+"""One mlx-lm cache per stateful layer of the full model."""
+
+
+def iter_leaf_caches(caches: Iterable[Any]) -> Iterator[Any]:
+    """Yield each cache, replacing a compound cache with its members."""
+    for layer_cache in caches:
+        if hasattr(layer_cache, "caches"):
+            yield from iter_leaf_caches(layer_cache.caches)
+        else:
+            yield layer_cache
+
+
+def is_recurrent(layer_cache: Any) -> bool:
+    """Return whether a cache holds the fixed-size state of an SSM or linear attention layer."""
+    return isinstance(getattr(layer_cache, "cache", None), list)
+
+
+def cache_state(cache: PromptCache) -> list[Any]:
+    """Return a tree of all arrays in `cache`, for `mx.eval`.
+
+    A model's output need not depend on all of them, e.g. on the offsets of a layer without RoPE. Left unevaluated, such
+    an array gains a graph node and a buffer with each step, until Metal's limit on buffers is reached.
+    """
+    return [layer_cache.state for layer_cache in cache]
 
 
 @dataclass(slots=True)
@@ -29,9 +52,9 @@ class _BatchCache:
 class KVCacheStore:
     """The batched and detached KV caches of one rank."""
 
-    def __init__(self, new_cache: Callable[[], PromptCache]) -> None:
+    def __init__(self, new_cache: Callable[[], PromptCache], *, allows_padded_prefill: bool = True) -> None:
         """Use `new_cache` to create an empty cache for a single request."""
-        self._new_cache = new_cache
+        self._new_cache, self._allows_padded_prefill = new_cache, allows_padded_prefill
         self._detached: dict[int, PromptCache] = {}
         self._pending_forks: dict[int, list[tuple[PromptCache, int]]] = {}
         self._batches: defaultdict[int, _BatchCache] = defaultdict(_BatchCache)
@@ -45,9 +68,10 @@ class KVCacheStore:
             self._pending_forks.setdefault(cache_id, []).append((self._new_cache(), length))
             return
         clone = copy.deepcopy(self.get(source))
-        for layer_cache in clone:
+        for layer_cache in iter_leaf_caches(clone):
             if layer_cache.is_trimmable():
-                layer_cache.trim(layer_cache.size() - length)
+                layer_cache.trim(getattr(layer_cache, "offset", layer_cache.size()) - length)
+        _compact_recurrent_states(clone)
         self._pending_forks.setdefault(cache_id, []).append((clone, 0))
 
     def put(self, cache_id: int, cache: PromptCache) -> None:
@@ -106,11 +130,13 @@ class KVCacheStore:
 
     def supports_batching(self) -> bool:
         """Whether the model's caches can be merged into a batch."""
-        return all(hasattr(layer_cache, "merge") for layer_cache in self._new_cache())
+        return all(hasattr(layer_cache, "merge") for layer_cache in iter_leaf_caches(self._new_cache()))
 
     def supports_batched_prefill(self) -> bool:
         """Whether prompts can be prefilled together. Sliding-window caches miscount left-padded rows."""
-        return all(type(layer_cache) is import_model_module("cache").KVCache for layer_cache in self._new_cache())
+        return self._allows_padded_prefill and all(
+            type(layer_cache) is import_model_module("cache").KVCache for layer_cache in self._new_cache()
+        )
 
     def is_trimmable(self, cache_id: int) -> bool:
         """Whether the cache can be trimmed to a prefix. A sliding window that has advanced cannot."""
@@ -120,17 +146,31 @@ class KVCacheStore:
     def size_bytes(self) -> int:
         """Total size of all caches, counting shared buffers once per cache."""
         batches = (batch.cache for batch in self._batches.values())
-        return sum(layer_cache.nbytes for cache in (*batches, *self._detached.values()) for layer_cache in cache)
+        return sum(map(_count_bytes, (*batches, *self._detached.values())))
 
     def cache_bytes(self, cache_id: int) -> int:
         """Return the size of a detached cache."""
-        return sum(layer_cache.nbytes for layer_cache in self.get(cache_id))
+        return _count_bytes(self.get(cache_id))
+
+
+def _count_bytes(cache: PromptCache) -> int:
+    # `nbytes` of an empty quantized cache raises.
+    return sum(leaf.nbytes for leaf in iter_leaf_caches(cache) if getattr(leaf, "keys", ()) is not None)
+
+
+def _compact_recurrent_states(cache: PromptCache) -> None:
+    """Copy states that are slices, which would keep the buffer of a whole batch or prefill chunk alive."""
+    recurrent = list(filter(is_recurrent, iter_leaf_caches(cache)))
+    for layer_cache in recurrent:
+        layer_cache.cache = [None if state is None else mx.contiguous(state) for state in layer_cache.cache]
+    mx.eval(cache_state(recurrent))
 
 
 def _extract_row(cache: PromptCache, row: int) -> PromptCache:
     """Extract a row and evaluate it, because a lazy slice would keep the whole batch's buffers alive."""
     extracted = [layer_cache.extract(row) for layer_cache in cache]
-    mx.eval([layer_cache.state for layer_cache in extracted])
+    _compact_recurrent_states(extracted)
+    mx.eval(cache_state(extracted))
     return extracted
 
 

@@ -1,9 +1,10 @@
 """Load a shard's weights from safetensors, one layer at a time. GGUF files are converted first."""
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from inspect import signature
 from pathlib import Path
 from typing import Any, Literal, cast
 
@@ -13,9 +14,10 @@ from mlx.utils import tree_flatten, tree_map, tree_unflatten
 from pydantic import ValidationError
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
-from exo_cli.engine.core.models.weight_files import has_native_weights, is_known_architecture, parse_layer_index
+from exo_cli.engine.core.models.weight_files import has_native_weights, is_known_architecture
 from exo_cli.engine.core.tasks import Sampling
 from exo_cli.engine.inference import Cancelled, EngineError, OperationCancelledError, Progress, model_files
+from exo_cli.engine.inference.mlx.checkpoint import open_checkpoint
 from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu
 from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
 from exo_cli.engine.inference.mlx.model_runner import StageSpec, prune_to_stage
@@ -26,10 +28,11 @@ from exo_cli.engine.inference.mlx_lm_imports import (
     import_model_module,
 )
 from exo_cli.engine.inference.model_files import load_model_json, load_optional_model_json
-from exo_cli.engine.store.files import INDEX, weight_files
 from exo_cli.engine.system.installation import install_command
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
+_FLOAT_QUANTIZATION_MODES = {(4, 16): "nvfp4", (4, 32): "mxfp4", (8, 32): "mxfp8"}
+"""Modes with 8-bit scales, by (bits, group size)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +69,6 @@ def to_float32(module: Any) -> None:
     if replacements:
         module.update_modules(tree_unflatten(replacements))
     module.update(tree_map(_upcast, module.parameters()))
-
-
-def as_float32_module(module: Any) -> Any:
-    """Return a lazy float32 replacement for a quantized module, or convert any other module in place."""
-    dense = _dequantize_module(module)
-    if dense is not None:
-        return dense
-    to_float32(module)
-    return module
 
 
 def compute_in_float32(module: Any) -> None:
@@ -128,7 +122,8 @@ def _dequantize_module(module: Any) -> Any:
         nn.QuantizedShardedToAllLinear: nn.ShardedToAllLinear,
     }
     if type(module) not in dense_types:
-        switches = import_model_module("switch_layers")
+        switches, mla = import_model_module("switch_layers"), import_model_module("mla")
+        dense_types[mla.QuantizedMultiLinear] = mla.MultiLinear
         dense_types[switches.QuantizedSwitchLinear] = switches.SwitchLinear
     if type(module) not in dense_types:
         raise EngineError(f"{type(module).__name__} weights cannot be converted to float32", "unsupported_model")
@@ -161,9 +156,9 @@ class ModelDirectory:
         return is_known_architecture(self.config)
 
     @property
-    def supports_batching(self) -> bool:
-        """Whether batched decoding is known to match unbatched decoding for this architecture."""
-        return self.is_native and ARCHITECTURES[self.config["model_type"]].supports_batching
+    def supports_batching(self) -> bool | None:
+        """Whether batched decoding matches unbatched decoding for this architecture, or None if that is unknown."""
+        return ARCHITECTURES[self.config["model_type"]].supports_batching if self.is_native else None
 
 
 def open_model_directory(path: Path, cache_folder: Path, *, trusts_code: bool = False) -> ModelDirectory:
@@ -209,30 +204,25 @@ def load_model(
         EngineError: A file or weight is missing or does not match the config.
         OperationCancelledError: Loading was cancelled.
     """
-    layers = stage_spec.layers
-    if folder.is_native:
-        model = _load_directly(folder, stage_spec) if _can_load_directly(folder) else _load_with_mlx_lm(folder)
-        if not _can_load_directly(folder):
-            prune_to_stage(model, stage_spec)
-        shard_weights(model)
-        slots = list(_iter_module_slots(get_model_parts(model), layers))
+    if folder.is_native and _can_load_directly(folder):
+        model, unread = _load_directly(folder, stage_spec)
     else:
         model = _load_with_mlx_lm(folder)
-        slots = [(model, None)]
-    layers_loaded = 0
-    for parent, key in slots:
+        if folder.is_native:
+            prune_to_stage(model, stage_spec)
+        unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
+    shard_weights(model)
+    total = len(stage_spec.layers)
+    for loaded, (index, layer) in enumerate(_local_layers(model).items(), 1):
         if cancelled():
             raise OperationCancelledError("load")
-        if precision.float32:
-            _upcast_module(parent, key)
-        elif precision.float32_activations:
-            _prepare_for_cpu(_get_module(parent, key))
-        mx.eval(_get_module(parent, key).parameters())
-        if isinstance(parent, list):
-            layers_loaded += 1
-            on_progress(layers_loaded, len(layers))
-    mx.clear_cache()
-    on_progress(len(layers), len(layers))
+        # Read before converting or sharding: Metal aborts a command buffer that waits for the disk for a few seconds.
+        mx.eval(unread.pop(index, []))
+        _materialize(layer, precision)
+        on_progress(min(loaded, total), total)
+    mx.eval(model.parameters())  # The embedding, final norm and LM head remain.
+    _materialize(model, precision)
+    on_progress(total, total)
     return model
 
 
@@ -245,19 +235,19 @@ def _flatten_parameters(model: Any) -> dict[str, mx.array]:
     return dict(cast("list[tuple[str, mx.array]]", tree_flatten(model.parameters())))
 
 
-def _iter_module_slots(parts: Any, layers: range) -> Iterator[tuple[Any, Any]]:
-    """Yield (parent, key) in load order for each module `parent[key]` with weights on this rank."""
-    for name in ("embed_tokens", "norm"):
-        if name in parts.backbone:
-            yield parts.backbone, name
-    if "lm_head" in parts.language_model:
-        yield parts.language_model, "lm_head"
-    for index in layers:
-        yield parts.backbone.layers, index
+def _local_layers(model: Any) -> dict[int, Any]:
+    """Return the decoder layers that are not placeholders, by index."""
+    return {index: layer for index, layer in enumerate(getattr(model, "layers", ())) if isinstance(layer, nn.Module)}
 
 
-def _get_module(parent: Any, key: Any) -> Any:
-    return parent if key is None else parent[key]
+def _materialize(module: Any, precision: Precision) -> None:
+    """Evaluate a module's weights at `precision` and free the buffers that they were computed from."""
+    if precision.float32:
+        to_float32(module)
+    elif precision.float32_activations:
+        _prepare_for_cpu(module)
+    mx.eval(module.parameters())
+    mx.clear_cache()
 
 
 def _prepare_for_cpu(module: Any) -> None:
@@ -267,13 +257,6 @@ def _prepare_for_cpu(module: Any) -> None:
     elif has_16bit_experts(module):
         message = f"16-bit experts need the cpu extra to run on a CPU: {install_command('cpu')}"
         raise EngineError(message, "unsupported_model")
-
-
-def _upcast_module(parent: Any, key: Any) -> None:
-    if key is None:
-        to_float32(parent)
-    else:
-        parent[key] = as_float32_module(parent[key])
 
 
 def _can_load_directly(folder: ModelDirectory) -> bool:
@@ -292,50 +275,27 @@ def _load_with_mlx_lm(folder: ModelDirectory) -> Any:
     return model
 
 
-def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> Any:
-    model, layers = build_model(folder.config), stage_spec.layers
-    weights = {
-        name: value for name, value in _load_weights(folder, layers).items() if parse_layer_index(name) in layers
-    }
-    weights = dict(model.sanitize(weights)) if hasattr(model, "sanitize") else weights
-    if quantization := folder.config.get("quantization"):
-        _quantize_modules(model, quantization, weights)
-    prune_to_stage(model, stage_spec)
-    if not stage_spec.is_first_rank:
-        expected = _flatten_parameters(model)
-        weights = {name: value for name, value in weights.items() if name in expected}
+def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict[int, list[mx.array]]]:
+    """Return the pruned model with lazy weights, and the stored tensors that each layer is computed from."""
     try:
+        model = build_model(folder.config)
+    except (ValueError, KeyError, TypeError) as error:
+        raise EngineError(f"{folder.path.name} has an invalid config.json: {error}", "bad_model") from error
+    checkpoint = open_checkpoint(folder.path, stage_spec.layers, len(get_model_parts(model).backbone.layers))
+    try:
+        weights = checkpoint.sanitize(model)
+        prune_to_stage(model, stage_spec)
+        if quantization := folder.config.get("quantization"):
+            _quantize_modules(model, quantization, weights)
+        if not stage_spec.is_first_rank:
+            expected = _flatten_parameters(model)
+            weights = {name: value for name, value in weights.items() if name in expected}
         model.eval()
         model.load_weights(list(weights.items()), strict=True)
-    except ValueError as error:
-        raise EngineError(
-            f"the weights of {folder.path.name} do not match its config.json: {error}", "bad_model"
-        ) from error
-    return model
-
-
-def _load_weights(folder: ModelDirectory, layers: range) -> dict[str, mx.array]:
-    """Lazily load the weight files. Only files that contain `layers` need to exist."""
-    try:
-        files = weight_files(folder.path)
-    except (OSError, ValueError) as error:
-        raise EngineError(f"{folder.path}: {error}", "bad_model") from error
-    # The index may be stale, so it selects files only in a partial download.
-    if not all(file.is_file() for file in files) and (
-        weight_map := load_optional_model_json(folder.path, INDEX).get("weight_map")
-    ):
-        files = sorted({folder.path / file for name, file in weight_map.items() if parse_layer_index(name) in layers})
-    if missing := [file.name for file in files if not file.is_file()]:
-        raise EngineError(f"{folder.path} is missing {', '.join(missing)}", "bad_model")
-    if not files:
-        raise EngineError(f"{folder.path} has no model*.safetensors", "bad_model")
-    weights: dict[str, mx.array] = {}
-    for file in files:
-        try:
-            weights.update(cast("dict[str, mx.array]", mx.load(str(file))))
-        except (RuntimeError, ValueError) as error:
-            raise EngineError(f"{file} cannot be read: {error}", "bad_model") from error
-    return weights
+    except (ValueError, KeyError) as error:
+        message = f"the weights of {folder.path.name} do not match its config.json: {str(error)[:300]}"
+        raise EngineError(message, "bad_model") from error
+    return model, checkpoint.tensors_by_layer()
 
 
 def _quantize_modules(model: Any, quantization: dict[str, Any], weights: dict[str, mx.array]) -> None:
@@ -350,8 +310,15 @@ def _quantize_modules(model: Any, quantization: dict[str, Any], weights: dict[st
         # Infer the parameters from the shapes, because the config's defaults may not apply to every tensor.
         columns = module.weight.shape[-1]
         bits = weights[f"{path}.weight"].shape[-1] * 32 // columns
-        return {"group_size": columns // weights[f"{path}.scales"].shape[-1], "bits": bits}
+        scales = weights[f"{path}.scales"]
+        group_size = columns // scales.shape[-1]
+        mode = _FLOAT_QUANTIZATION_MODES[bits, group_size] if scales.dtype == mx.uint8 else "affine"
+        options = {"group_size": group_size, "bits": bits, "mode": mode}
+        if f"{path}.global_scale" in weights and "global_scale" in signature(module.to_quantized).parameters:
+            options["global_scale"] = True
+        return options
 
+    default_mode = quantization.get("mode", "affine")
     nn.quantize(
-        model, group_size=quantization["group_size"], bits=quantization["bits"], class_predicate=class_predicate
+        model, quantization["group_size"], quantization["bits"], mode=default_mode, class_predicate=class_predicate
     )

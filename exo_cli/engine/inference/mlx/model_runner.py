@@ -10,11 +10,13 @@ from typing import Any, Protocol
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
-from exo_cli.engine.inference.mlx_lm_imports import get_model_parts, import_model_module
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state, is_recurrent, iter_leaf_caches
+from exo_cli.engine.inference.mlx_lm_imports import ModelParts, get_model_parts, import_model_module
 
 LogitsFuture = Callable[[], mx.array]
 """Blocks until a decode step's logits [B, V] are available."""
+_EVALUATE_CACHE_EVERY_STEPS = 32
 
 
 class ModelRunner(Protocol):
@@ -59,11 +61,11 @@ class ModelRunner(Protocol):
 class ModelAdapter(Protocol):
     """The forward-pass interface shared by `Stage` and `GenericModel`."""
 
+    allows_padded_prefill: bool
+    """Whether the layers are known to ignore left padding in a prefill batch."""
+
     def new_cache(self) -> PromptCache:
         """Create an empty KV cache for one request."""
-
-    def cache_arrays(self, cache: PromptCache) -> list[mx.array]:
-        """Return the arrays to evaluate in order to materialize `cache`."""
 
     def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
         """Run tokens [B, L] through the model and return the input for `compute_logits`."""
@@ -75,16 +77,14 @@ class ModelAdapter(Protocol):
 class GenericModel:
     """A `ModelAdapter` for any mlx-lm architecture, treated as a black box."""
 
+    allows_padded_prefill = False
+
     def __init__(self, model: Any, new_cache: Any) -> None:
         self._model, self._new_cache = model, new_cache
 
     def new_cache(self) -> PromptCache:
         """Create an empty KV cache for one request."""
         return list(self._new_cache(self._model))
-
-    def cache_arrays(self, cache: PromptCache) -> list[mx.array]:
-        """Return the state of each layer's cache."""
-        return [layer_cache.state for layer_cache in cache]
 
     def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
         """Return the logits of all positions, [B, L, V]."""
@@ -96,6 +96,12 @@ class GenericModel:
         return hidden[:, -1, :]
 
 
+def release_prefill_buffers() -> None:
+    """Empty a GPU's buffer pool. Each chunk needs larger buffers than the last, so the pool would only grow."""
+    if device.on_gpu():
+        mx.clear_cache()
+
+
 class LocalModelRunner:
     """A `ModelRunner` for an unsharded model."""
 
@@ -104,7 +110,8 @@ class LocalModelRunner:
     def __init__(self, model: ModelAdapter, *, eager: bool = False) -> None:
         """Wrap a full model. `eager` means that its kernels compute single-token inputs immediately."""
         self._model, self._eager = model, eager
-        self.kv_caches = KVCacheStore(model.new_cache)
+        self.kv_caches = KVCacheStore(model.new_cache, allows_padded_prefill=model.allows_padded_prefill)
+        self._steps = 0
         self.fork, self.add_to_batch, self.remove_from_batch = (
             self.kv_caches.fork,
             self.kv_caches.add_to_batch,
@@ -123,12 +130,18 @@ class LocalModelRunner:
         hidden = self._model.forward_tokens(tokens, cache)
         if return_logits:
             return self._model.compute_logits(hidden)
-        mx.eval(self._model.cache_arrays(cache))
+        mx.eval(cache_state(cache))
+        del hidden
+        release_prefill_buffers()
         return None
 
     def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
         """Start a decode step with one token per row, [B, 1]."""
-        logits = self._model.compute_logits(self._model.forward_tokens(tokens, self.kv_caches.batch_cache(batch)))
+        cache = self.kv_caches.batch_cache(batch)
+        logits = self._model.compute_logits(self._model.forward_tokens(tokens, cache))
+        self._steps += 1
+        if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:
+            mx.async_eval(cache_state(cache))  # type: ignore[no-untyped-call]  # its stub has no types
         return lambda: logits
 
     def finish_tasks(self, tasks: int) -> None:
@@ -153,29 +166,23 @@ class Stage:
 
     def __init__(self, model: Any, stage_spec: StageSpec) -> None:
         """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
-        self._model, self._layers = model, stage_spec.layers
+        self._model = model
         parts = get_model_parts(model)
         self._backbone = parts.backbone
         self.hidden_size = int(parts.language_model.args.hidden_size)
+        # MLA applies its mask to the scores as the most negative float, which can overflow to NaN in a padded position.
+        self.allows_padded_prefill = not hasattr(parts.language_model.args, "kv_lora_rank")
+        self._embedding = getattr(self._backbone, parts.architecture.embedding_name)
         # The final norm runs with the LM head on rank 0, whichever rank has the last layer.
-        self._norm = self._backbone.norm if stage_spec.is_first_rank else None
-        self._backbone.norm = _identity
-        self._head = _extract_lm_head(parts.language_model, self._backbone) if stage_spec.is_first_rank else None
+        self._norm = getattr(self._backbone, parts.architecture.norm_name) if stage_spec.is_first_rank else None
+        setattr(self._backbone, parts.architecture.norm_name, _identity)
+        self._head = _extract_lm_head(parts) if stage_spec.is_first_rank else None
         self._input_layer = _InputLayer(self._backbone.layers[stage_spec.layers.start])
         self._backbone.layers[stage_spec.layers.start] = self._input_layer
 
     def new_cache(self) -> list[Any]:
         """Create an empty KV cache for one request."""
         return list(import_model_module("cache").make_prompt_cache(self._model))
-
-    def cache_arrays(self, cache: list[Any]) -> list[mx.array]:
-        """Return the allocated key and value arrays."""
-        return [array for layer_cache in cache for array in (layer_cache.keys, layer_cache.values) if array is not None]
-
-    def placeholder_cache_arrays(self, cache: list[Any]) -> list[mx.array]:
-        """Return the cache arrays of placeholder layers, which evaluating the output does not evaluate."""
-        placeholders = [layer_cache for index, layer_cache in enumerate(cache) if index not in self._layers]
-        return self.cache_arrays(placeholders)
 
     def forward_tokens(self, tokens: mx.array, cache: list[Any]) -> mx.array:
         """Run tokens [B, L] through the embedding and local layers. Return [B, L, D] before the final norm."""
@@ -184,12 +191,14 @@ class Stage:
 
     def embed(self, tokens: mx.array) -> mx.array:
         """Embed tokens [B, L] as [B, L, D] (first rank only)."""
-        hidden: mx.array = self._backbone.embed_tokens(tokens)
+        hidden: mx.array = self._embedding(tokens)
         return hidden
 
     def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
         """Run hidden states [B, L, D] from another rank through the local layers."""
         self._input_layer.incoming = hidden
+        if isinstance(self._embedding, _PlaceholderEmbedding):
+            self._embedding.dtype = hidden.dtype
         try:
             return self.forward_tokens(mx.zeros(hidden.shape[:2], mx.int32), cache)
         finally:
@@ -206,13 +215,14 @@ class Stage:
 def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
     """Replace other ranks' modules with placeholders. Call this before evaluating the weights."""
     parts = get_model_parts(model)
-    backbone, all_layers = parts.backbone, parts.backbone.layers
+    backbone, architecture = parts.backbone, parts.architecture
     backbone.layers = [
-        layer if index in stage_spec.layers else _PlaceholderLayer(layer) for index, layer in enumerate(all_layers)
+        layer if index in stage_spec.layers else _PlaceholderLayer(layer, architecture.layer_outputs)
+        for index, layer in enumerate(backbone.layers)
     ]
     if not stage_spec.is_first_rank:
-        backbone.embed_tokens = _PlaceholderEmbedding(int(parts.language_model.args.hidden_size))
-        backbone.norm = _identity
+        setattr(backbone, architecture.embedding_name, _PlaceholderEmbedding(parts.language_model.args.hidden_size))
+        setattr(backbone, architecture.norm_name, _identity)
         parts.language_model.pop("lm_head", None)
 
 
@@ -220,10 +230,10 @@ def _identity(hidden: mx.array) -> mx.array:
     return hidden
 
 
-def _extract_lm_head(language_model: Any, backbone: Any) -> Any:
+def _extract_lm_head(parts: ModelParts) -> Any:
     """Return whatever the architecture applies after its final norm, by replacing the backbone with an identity."""
-    head = copy.copy(language_model)
-    head.model = _IdentityBackbone(backbone)
+    head = copy.copy(parts.language_model)
+    setattr(head, parts.architecture.backbone_name, _IdentityBackbone(parts.backbone))
     return head
 
 
@@ -233,8 +243,8 @@ class _IdentityBackbone:
     def __init__(self, backbone: Any) -> None:
         self._backbone = backbone
 
-    def __call__(self, hidden: mx.array, *_args: Any, **_options: Any) -> mx.array:
-        return hidden
+    def __call__(self, inputs: mx.array, *_args: Any, **_options: Any) -> mx.array:
+        return inputs
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backbone, name)
@@ -245,27 +255,32 @@ class _PlaceholderEmbedding:
 
     def __init__(self, hidden_size: int) -> None:
         self._hidden_size = hidden_size
+        self.dtype = mx.float32  # Models derive the dtype of masks and scales from the embeddings.
 
     def __call__(self, tokens: mx.array) -> mx.array:
-        return mx.zeros((*tokens.shape, self._hidden_size))
+        return mx.zeros((*tokens.shape, self._hidden_size), self.dtype)
 
 
 class _PlaceholderLayer:
     """Replaces another rank's layer, and only advances the cache offset."""
 
-    def __init__(self, layer: Any) -> None:
+    def __init__(self, layer: Any, n_outputs: int) -> None:
         # Models read layer attributes, such as the sliding-window flag, on every rank.
         attributes = {name: value for name, value in vars(layer).items() if isinstance(value, bool | int | float | str)}
         self.__dict__.update(attributes)
+        self._extra_outputs = (None,) * (n_outputs - 1)
 
-    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> mx.array:
-        # Every architecture passes the cache last.
-        cache = kwargs["cache"] if "cache" in kwargs else args[-1]
-        if cache is not None:
-            # One element per position is enough to advance any cache type.
-            dummy_kv = mx.zeros((hidden.shape[0], 1, hidden.shape[1], 1))
-            cache.update_and_fetch(dummy_kv, dummy_kv)
-        return hidden
+    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> Any:
+        rows, positions = hidden.shape[:2]
+        for cache in iter_leaf_caches(arg for arg in (*args, *kwargs.values()) if hasattr(arg, "is_trimmable")):
+            if is_recurrent(cache):
+                # Rows can be extracted from a batch only if every state exists.
+                cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]
+                cache.advance(positions)
+            else:
+                dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
+                cache.update_and_fetch(dummy_kv, dummy_kv)
+        return (hidden, *self._extra_outputs) if self._extra_outputs else hidden
 
 
 class _InputLayer:
@@ -275,9 +290,8 @@ class _InputLayer:
         self._layer = layer
         self.incoming: mx.array | None = None
 
-    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> mx.array:
-        out: mx.array = self._layer(hidden if self.incoming is None else self.incoming, *args, **kwargs)
-        return out
+    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> Any:
+        return self._layer(hidden if self.incoming is None else self.incoming, *args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._layer, name)

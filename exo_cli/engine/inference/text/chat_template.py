@@ -112,7 +112,8 @@ class ChatTemplate:
 
 def thinking_defaults(has_token: Callable[[str], bool]) -> dict[str, bool]:
     """Like mlx-lm, enable reasoning by default for a model with thinking tokens."""
-    return {"enable_thinking": True} if has_token("<think>") and has_token("</think>") else {}
+    pairs = (("<think>", "</think>"), ("<|channel>", "<channel|>"))
+    return {"enable_thinking": True} if any(has_token(start) and has_token(end) for start, end in pairs) else {}
 
 
 def is_valid_template(source: str) -> bool:

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx import prefix_cache, scheduler
@@ -19,7 +19,9 @@ from tests.engine.inference.rank_worker import load_stage
 from tests.engine.inference.tiny_models import CONTEXT, write_model
 
 MIB = 1 << 20
-BATCHING_ARCHITECTURES = [name for name, architecture in ARCHITECTURES.items() if architecture.supports_batching]
+BATCHING_ARCHITECTURES = [
+    name for name, architecture in BASELINE_ARCHITECTURES.items() if architecture.supports_batching
+]
 pytestmark = pytest.mark.long
 PROMPTS = {f"t-{number}": "word " * number + "?" for number in (1, 20, 3, 8)}
 """Lengths differ so that prefill overlaps decode and no two requests are at the same position."""

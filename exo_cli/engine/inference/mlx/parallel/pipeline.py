@@ -11,7 +11,7 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Op, Ring
 
@@ -37,7 +37,7 @@ class Leader(LeaderRank):
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
         hidden = self._stage.forward_tokens(tokens, cache)
-        mx.eval(hidden, self._stage.placeholder_cache_arrays(cache))
+        mx.eval(hidden, cache_state(cache))
         self._ring.send(header, hidden)
         result_slot: list[mx.array | EngineError] = []
         if header.needs_logits:
@@ -88,5 +88,5 @@ class Follower(FollowerRank):
         hidden = self._stage.forward_hidden(incoming, cache)
         if self._is_last_rank:
             hidden = hidden[:, -1:, :]
-        mx.eval(hidden if header.needs_logits or not self._is_last_rank else [], self._stage.cache_arrays(cache))
+        mx.eval(hidden if header.needs_logits or not self._is_last_rank else [], cache_state(cache))
         return hidden

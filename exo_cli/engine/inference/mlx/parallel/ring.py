@@ -5,7 +5,7 @@ travel around the ring, so every rank holds the same requests in the same order.
 sends END and all ranks return to waiting on their supervisor pipes.
 
 A frame is a `FrameHeader`, followed by hidden states for COMPUTE. MLX does not check that sender and receiver agree on
-a dtype, so hidden states always travel as float32 and the header records their original dtype.
+a dtype, so the header records it.
 """
 
 import json
@@ -26,10 +26,10 @@ import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
-from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, release_prefill_buffers
 from exo_cli.engine.system.resources import usable_cpu_count
 
-_WIRE_DTYPE = mx.float32
+_CLEAR_POOL_EVERY_STEPS = 256
 _DTYPES = (mx.float32, mx.float16, mx.bfloat16)
 _WAIT_HISTORY_SIZE = 8
 _SLEEP_FRACTION = 0.7
@@ -90,13 +90,16 @@ class Ring:
     awake, because a core is slow for a while after each sleep.
     """
 
-    def __init__(self, addresses: Sequence[str], rank: int) -> None:
+    def __init__(self, addresses: Sequence[str], rank: int, *, float32_wire: bool = False) -> None:
         """Join the ring and block until all ranks have joined.
+
+        `float32_wire` widens hidden states in transit, as 0.1.0 ranks expect. All ranks must agree on it.
 
         Raises:
             EngineError: the ring cannot be established.
         """
         self.rank, self.size = rank, len(addresses)
+        self._float32_wire = float32_wire
         self.group = _init_group(addresses, rank)
         self._next, self._previous = (rank + 1) % self.size, (rank - 1) % self.size
         hosts = [address.rpartition(":")[0] for address in addresses]
@@ -113,7 +116,7 @@ class Ring:
         parts = []
         if hidden is not None:
             header = replace(header, dtype_index=_DTYPES.index(hidden.dtype))
-            parts.append(hidden.astype(_WIRE_DTYPE))
+            parts.append(hidden.astype(self._wire_dtype(header)))
             # Evaluate before sending the header, so that a rank that fails here can still send FAILED.
             mx.eval(parts)
         with self.guard_communication(self._next):
@@ -140,7 +143,7 @@ class Ring:
         """Receive the hidden states [B, L, D] that follow a COMPUTE header, restoring their original dtype."""
         with self.guard_communication(self._previous):
             shape = (header.rows, header.positions, hidden_size)
-            hidden = mx.distributed.recv(shape, _WIRE_DTYPE, self._previous, group=self.group)
+            hidden = mx.distributed.recv(shape, self._wire_dtype(header), self._previous, group=self.group)
             mx.eval(hidden)
         return hidden.astype(_DTYPES[header.dtype_index])
 
@@ -160,6 +163,9 @@ class Ring:
             raise GroupLostError(f"rank {self.rank} lost its connection to {peer}: {error}") from error
         finally:
             self._waiting_since = None
+
+    def _wire_dtype(self, header: FrameHeader) -> mx.Dtype:
+        return mx.float32 if self._float32_wire else _DTYPES[header.dtype_index]
 
     def _run_watchdog(self) -> None:
         """Exit the process if a ring operation times out. The supervisor reports the message written to stderr.
@@ -206,7 +212,7 @@ class LeaderRank(ABC):
     def __init__(self, stage: Stage, ring: Ring) -> None:
         """Set up rank 0 of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
-        self.kv_caches = KVCacheStore(stage.new_cache)
+        self.kv_caches = KVCacheStore(stage.new_cache, allows_padded_prefill=stage.allows_padded_prefill)
 
     @abstractmethod
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
@@ -241,6 +247,7 @@ class LeaderRank(ABC):
             Op.COMPUTE, cache_id, positions=tokens.shape[1], rows=tokens.shape[0], needs_logits=return_logits
         )
         logits = self._forward(tokens, self.kv_caches.get(cache_id), header)
+        release_prefill_buffers()
         return logits() if return_logits else None
 
     def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
@@ -251,6 +258,7 @@ class LeaderRank(ABC):
     def finish_tasks(self, tasks: int) -> None:
         """Send END with the number of finished tasks, releasing the other ranks from `follow`."""
         self._ring.send(FrameHeader(Op.END, tasks))
+        mx.clear_cache()
 
     def _broadcast_cache_op(self, header: FrameHeader) -> None:
         apply_cache_op(self.kv_caches, header)
@@ -266,6 +274,7 @@ class FollowerRank(ABC):
         self._is_last_rank = ring.rank == ring.size - 1
         self.rows = KVCacheStore(stage.new_cache)
         self._failure: Exception | None = None
+        self._steps = 0
 
     @abstractmethod
     def _handle_compute(self, header: FrameHeader) -> None:
@@ -277,6 +286,7 @@ class FollowerRank(ABC):
         while (header := self._ring.receive()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
                 self._handle_compute(header)
+                self._release_buffers(header)
                 failure = failure or self._failure
                 continue
             if header.op is Op.CLEAR:
@@ -287,7 +297,16 @@ class FollowerRank(ABC):
                 self._ring.send(header)
         if not self._is_last_rank:
             self._ring.send(header)
+        mx.clear_cache()
         return header.target, failure
+
+    def _release_buffers(self, header: FrameHeader) -> None:
+        """Keep MLX's buffer pool from growing with the context, as the scheduler does on rank 0."""
+        self._steps += 1
+        if header.positions > 1:
+            release_prefill_buffers()
+        elif self._steps % _CLEAR_POOL_EVERY_STEPS == 0:
+            mx.clear_cache()
 
     def _apply_cache_op(self, header: FrameHeader) -> None:
         try:

@@ -5,17 +5,19 @@ sharded layers all-reduce their outputs. An all-reduce cannot be aborted, so a f
 group.
 """
 
+import copy
 from typing import Any
 
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError, GroupLostError
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Ring
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 
-_HEAD_COUNT_ATTRIBUTES = ("n_heads", "n_kv_heads", "num_attention_heads", "num_key_value_heads")
+_HEAD_COUNTS = ("n_heads", "num_heads", "num_attention_heads", "num_k_heads", "num_v_heads")
+_KV_HEAD_COUNTS = ("n_kv_heads", "num_kv_heads", "num_key_value_heads")
 
 
 def shard_model(model: Any, ring: Ring) -> None:
@@ -24,14 +26,23 @@ def shard_model(model: Any, ring: Ring) -> None:
     Raises:
         EngineError: the layers cannot be split evenly across the ranks.
     """
-    for layer in get_model_parts(model).backbone.layers:
+    parts = get_model_parts(model)
+    for module in (child for layer in parts.backbone.layers for child in layer.values()):
         # mlx-lm would round the head counts down and silently produce wrong output.
-        if any(getattr(layer.self_attn, name, 0) % ring.size for name in _HEAD_COUNT_ATTRIBUTES):
+        if any(getattr(module, name, 0) % ring.size for name in _HEAD_COUNTS) or not all(
+            parts.architecture.can_split_kv_heads(getattr(module, name, 0), ring.size) for name in _KV_HEAD_COUNTS
+        ):
             raise EngineError(f"cannot split the attention heads evenly across {ring.size} ranks", "unsupported_model")
+    # Only rank 0 computes logits, so the LM head must stay whole. `shard()` leaves a tied head alone.
+    args = parts.language_model.args
+    parts.language_model.args = copy.copy(args)
+    parts.language_model.args.tie_word_embeddings = True
     try:
-        model.shard(ring.group)
+        (model if hasattr(model, "shard") else parts.language_model).shard(ring.group)
     except ValueError as error:
         raise EngineError(f"cannot shard the layers across {ring.size} ranks: {error}", "unsupported_model") from error
+    finally:
+        parts.language_model.args = args
 
 
 class Leader(LeaderRank):
@@ -60,7 +71,7 @@ def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache) 
     try:
         with ring.guard_communication():
             hidden = stage.forward_hidden(hidden, cache)
-            mx.eval(hidden, stage.cache_arrays(cache))
+            mx.eval(hidden, cache_state(cache))
     except GroupLostError:
         raise
     except Exception as error:  # Any failure leaves the other ranks blocked in an all-reduce.

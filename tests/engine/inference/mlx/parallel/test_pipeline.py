@@ -10,7 +10,7 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.tasks import ImageParams
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
@@ -28,7 +28,7 @@ QUANTIZED = ("llama", "qwen3_moe")
 THREE_RANK_MODELS = ("llama", "qwen3", "qwen3_moe", "gemma3_text")
 # About 1 in 40 tiny-model responses ends before the third token. This seed yields hundreds of tokens.
 LONG_OUTPUT_SAMPLING = {"temperature": 1, "seed": 1}
-MODEL_NAMES = [*ARCHITECTURES, *(f"{name}-quantized" for name in QUANTIZED)]
+MODEL_NAMES = [*BASELINE_ARCHITECTURES, *(f"{name}-quantized" for name in QUANTIZED)]
 
 
 @pytest.fixture(scope="module")

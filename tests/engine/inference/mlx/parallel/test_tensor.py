@@ -20,7 +20,7 @@ from tests.engine.inference.rank_worker import compute_single_rank_logits
 from tests.engine.inference.tiny_models import CONFIGS, write_model
 
 QUANTIZED = ("llama", "qwen3_moe")
-MODEL_NAMES = [*sorted(architectures), *(f"{name}-quantized" for name in QUANTIZED)]
+MODEL_NAMES = [*sorted(architectures & CONFIGS.keys()), *(f"{name}-quantized" for name in QUANTIZED)]
 DIMENSIONS = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 128, "moe_intermediate_size": 64}
 """Large enough to give each of two ranks whole quantization groups."""
 

@@ -1,0 +1,90 @@
+"""Read one stage's tensors from a safetensors checkpoint and convert them to mlx-lm's layout. All arrays stay lazy."""
+
+from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+
+import mlx.core as mx
+
+from exo_cli.engine.core.models.weight_files import LAYER_PATTERN, is_needed_by, is_unused_weight, parse_layer_index
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.model_files import load_optional_model_json
+from exo_cli.engine.store.files import INDEX, weight_files
+
+Weights = dict[str, mx.array]
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The `tensors` that `layers` need, and the names of the tensors of the model's other layers."""
+
+    layers: range
+    tensors: Weights
+    remote_names: list[str]
+
+    def sanitize(self, model: Any) -> Weights:
+        """Return the weights of `layers` as converted by the model's `sanitize`.
+
+        That method expects a whole checkpoint. It may detect the layout from a layer that another rank holds, and
+        would then skip stacking the experts or shifting the norms. Stand-ins take the place of those layers.
+        """
+        weights = (
+            model.sanitize(self._create_stand_ins() | self.tensors) if hasattr(model, "sanitize") else self.tensors
+        )
+        return {name: value for name, value in weights.items() if parse_layer_index(name) in self.layers}
+
+    def tensors_by_layer(self) -> dict[int, list[mx.array]]:
+        """Group the stored tensors of the decoder layers by layer index."""
+        groups = defaultdict[int, list[mx.array]](list)
+        for name, value in self.tensors.items():
+            if LAYER_PATTERN.search(name):
+                groups[parse_layer_index(name)].append(value)
+        return groups
+
+    def _create_stand_ins(self) -> Weights:
+        """Give each remote module the tensors of the same module in a local layer, or dummies if there is none."""
+        modules = defaultdict[str, Weights](dict)
+        for name, value in sorted(self.tensors.items()):
+            path, _, parameter = name.rpartition(".")
+            modules[f"{path}."][parameter] = value
+        templates = {LAYER_PATTERN.sub(".*.", prefix): parameters for prefix, parameters in modules.items()}
+        stand_ins, dummy = Weights(), mx.zeros((1, 1, 1))
+        for name in self.remote_names:
+            path, _, parameter = name.rpartition(".")
+            template = templates.get(LAYER_PATTERN.sub(".*.", f"{path}."), {parameter: dummy})
+            stand_ins.update((f"{path}.{key}", value) for key, value in template.items())
+        return stand_ins
+
+
+def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
+    """Open the weight files of a model with `n_layers` layers. Only the files that `layers` need have to exist.
+
+    Raises:
+        EngineError: A file is missing or unreadable.
+    """
+    try:
+        files = weight_files(folder)
+    except (OSError, ValueError) as error:
+        raise EngineError(f"{folder}: {error}", "bad_model") from error
+    # The index may be stale, so it is used only for a partial download.
+    is_complete = all(file.is_file() for file in files)
+    if weight_map := None if is_complete else load_optional_model_json(folder, INDEX).get("weight_map"):
+        files = sorted({folder / file for name, file in weight_map.items() if is_needed_by(name, layers)})
+    if missing := [file.name for file in files if not file.is_file()]:
+        raise EngineError(f"{folder} is missing {', '.join(missing)}", "bad_model")
+    if not files:
+        raise EngineError(f"{folder} has no model*.safetensors", "bad_model")
+    stored = Weights()
+    for file in files:
+        try:
+            stored.update(cast("Weights", mx.load(str(file))))
+        except (RuntimeError, ValueError) as error:
+            raise EngineError(f"{file} cannot be read: {error}", "bad_model") from error
+    remote_layers = set(range(n_layers)).difference(layers)
+    remote_names = [
+        name
+        for name in weight_map or stored
+        if LAYER_PATTERN.search(name) and not is_unused_weight(name) and parse_layer_index(name) in remote_layers
+    ]
+    return Checkpoint(layers, {name: stored[name] for name in stored if is_needed_by(name, layers)}, remote_names)

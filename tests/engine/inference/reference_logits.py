@@ -1,0 +1,70 @@
+"""Compare the logits of `engine_worker` with those of unmodified mlx-lm."""
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.core.models.sharding import is_splittable, tensor_parallel_sizes
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
+from tests.engine.inference.engine_worker import SEQUENCES
+from tests.engine.inference.rank_groups import compute_sharded_logits
+from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
+
+TOLERANCE = 2e-4
+WEIGHT_FORMATS = {
+    "float32": {},
+    "bfloat16": {"dtype": "bfloat16"},
+    "4bit": {"dtype": "bfloat16", "quantized": True},
+    "mxfp4": {"dtype": "bfloat16", "quantized": True, "mode": "mxfp4"},
+}
+
+
+class ReferenceModels:
+    """A tiny model of each architecture in one weight format, with mlx-lm's logits for `SEQUENCES`."""
+
+    def __init__(self, root, weight_format):
+        options = WEIGHT_FORMATS[weight_format]
+        self._folders = {name: write_tiny_model(root / name, name, **options) for name in ALL_CONFIGS}
+        mx.disable_compile()  # On a CPU, each compiled function runs the C++ compiler.
+        try:
+            self._expected = {name: _compute_logits(folder) for name, folder in self._folders.items()}
+        finally:
+            mx.enable_compile()
+
+    def measure_errors(self, strategy, size):
+        """Run each model that placement would allow on `size` ranks, and return its largest logit error."""
+        names = [
+            name
+            for name, config in ALL_CONFIGS.items()
+            if size == 1 or (tensor_parallel_sizes(config) if strategy == "tensor" else is_splittable(config))
+        ]
+        folders = [self._folders[name] for name in names]
+        actual = compute_sharded_logits(size, folders, strategy, "tests.engine.inference.engine_worker", seconds=600)
+        return {
+            name: np.abs([self._expected[name][row][position] - logits for row, position, logits in actual[name]]).max()
+            for name in names
+        }
+
+
+def find_mismatches(errors):
+    """Return the errors that exceed the tolerance or are NaN."""
+    return {name: error for name, error in errors.items() if not error < TOLERANCE}
+
+
+def _compute_logits(folder):
+    """Run each sequence in one pass, without a cache. Activations are float32, as they are in a CPU runner."""
+    model, _ = import_mlx_lm_full("utils").load_model(folder)
+    model.set_dtype(mx.float32)
+    for module in model.modules():
+        if getattr(module, "mode", "affine") != "affine" and hasattr(module, "as_linear"):
+            _widen_output(module)
+    logits = {sequence: np.array(model(mx.array([tokens]))[0]) for sequence, tokens in SEQUENCES.items()}
+    assert all(values.std(axis=0).mean() > 0.1 for values in logits.values()), "the logits depend on the input"
+    return logits
+
+
+def _widen_output(embedding):
+    """Make an embedding with 8-bit scales return float32; it always dequantizes to bfloat16."""
+    base = type(embedding)
+    embedding.__class__ = type(
+        base.__name__, (base,), {"__call__": lambda *args: base.__call__(*args).astype(mx.float32)}
+    )
