@@ -123,7 +123,7 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
     with suppress(ValueError):
         candidates.append(card_from_headers(card.model_id, headers[:1]))
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
-    ignored = {"path", "n_heads", "n_kv_heads", "head_dim"} if has_per_layer_heads else {"path"}
+    ignored = {"path", "layout", *(("n_heads", "n_kv_heads", "head_dim") if has_per_layer_heads else ())}
     return any(candidate.model_dump(exclude=ignored) == card.model_dump(exclude=ignored) for candidate in candidates)
 
 
