@@ -19,14 +19,14 @@ _HELP_HINT = "exo apply --help"
 # File key -> (parameter of the `place` RPC, type).
 _PLACE_PARAMS: Mapping[str, tuple[str, type]] = {
     "nodes": ("nodes", list), "min-nodes": ("min_nodes", int), "strategy": ("strategy", str),
-    "engine": ("engine", str), "context": ("context_tokens", int),
+    "engine": ("engine", str), "context": ("context_tokens", int), "reschedule": ("reschedule", bool),
 }  # fmt: skip
 _KEY_TYPES: Mapping[str, type] = {
     "replicas": int,
     "keep-alive": str,
     **{key: kind for key, (_, kind) in _PLACE_PARAMS.items()},
 }
-_TYPE_NAMES = {int: "a number", str: "a string", list: "a list"}
+_TYPE_NAMES = {int: "a number", str: "a string", list: "a list", bool: "true or false"}
 
 FileOption = Annotated[str, typer.Option("--file", "-f", metavar="FILE", help="TOML placement file; - reads stdin.")]
 PruneOption = Annotated[bool, typer.Option("--prune", help="Also delete instances of models not in the file.")]
@@ -92,7 +92,7 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
     for key, value in table.items():
         if (expected_type := _KEY_TYPES.get(key)) is None:
             raise _file_error(f"{name}: unknown key {key!a}; expected one of {', '.join(_KEY_TYPES)}")
-        if not isinstance(value, expected_type) or isinstance(value, bool):
+        if type(value) is not expected_type:
             raise _file_error(f"{name}: {key} must be {_TYPE_NAMES[expected_type]}")
     replicas = table.get("replicas", 1)
     if not 0 <= replicas <= 1000:
@@ -116,7 +116,9 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
         BadDataError: a spec is invalid or a model is listed twice.
         ExoError: a model is unknown, or cannot be placed even after deletions.
     """
-    all_instances = {str(item["instance_id"]): item for item in client.call("instances")["items"]}
+    # A draining instance and its replacement are one placement, represented by the later one.
+    placements = {item.get("placement_id", item["instance_id"]): item for item in client.call("instances")["items"]}
+    all_instances = {str(item["instance_id"]): item for item in placements.values()}
     names, changes = dict[str, str](), list[InstanceChange]()
     for spec in specs:
         # Force the dry run, since deletions may free the memory it needs.
@@ -136,8 +138,10 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
 
 
 def _plan_model_changes(
-    spec: ModelSpec, model: str, instances: Mapping[str, Message], matching_ids: list[str]
+    spec: ModelSpec, model: str, instances: Mapping[str, Message], fitting_ids: list[str]
 ) -> Iterator[InstanceChange]:
+    reschedule = spec.params.get("reschedule")
+    matching_ids = [key for key in fitting_ids if reschedule in (None, instances[key].get("reschedule", reschedule))]
     retained_ids = sorted(matching_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")[
         : spec.replicas
     ]
@@ -151,7 +155,11 @@ def _plan_model_changes(
         params: Message = {} if is_current else {"keep_alive_seconds": seconds}
         yield InstanceChange("unchanged" if is_current else "changed", model, instance_id, reason, params)
     for index in range(len(retained_ids), spec.replicas):
-        params = {**spec.params, "new": index > 0, **({} if seconds is None else {"keep_alive_seconds": seconds})}
+        params = {
+            **spec.params,
+            "new": index > 0 or bool(fitting_ids),
+            **({} if seconds is None else {"keep_alive_seconds": seconds}),
+        }
         yield InstanceChange("created", model, None, f"{index} of {spec.replicas} replicas exist", params)
     for instance_id in instances:
         if instance_id not in retained_ids:

@@ -41,7 +41,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
     for option, excluded in _CONFLICTING_OPTIONS.items():
         if not options[option]:
             continue
-        if conflicts := [name for name in excluded if options[name] and name not in implicit]:
+        if conflicts := [name for name in excluded if options.get(name) and name not in implicit]:
             raise UsageError(f"{conflicts[0]} cannot be used with {option}", _HELP_HINT)
         options = {**options, **dict.fromkeys(excluded)}
     if options["--all"] and not options["--dry-run"]:
@@ -61,6 +61,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
         "force": options["--force"],
     }
     params |= {"evict": True} if options["--evict"] else {}
+    params |= {"reschedule": False} if options.get("--no-reschedule") else {}
     params |= {"engine": options["--engine"]} if options["--engine"] else {}
     keep_alive = parse_keep_alive(options["--keep-alive"])
     params |= {} if keep_alive is None else {"keep_alive_seconds": keep_alive}
@@ -70,7 +71,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
 _CONFLICTING_OPTIONS = {
     "--plan": (
         "MODEL", "--min-nodes", "--strategy", "--nodes", "--layers", "--context", "--new", "--force", "--all",
-        "--evict", "--keep-alive", "--engine",
+        "--evict", "--keep-alive", "--engine", "--no-reschedule",
     ),
     "--layers": ("--nodes", "--min-nodes"),
 }  # fmt: skip
@@ -161,6 +162,9 @@ KeepAliveOption = Annotated[
         show_default="the node's setting, else forever",
     ),
 ]
+RescheduleOption = Annotated[
+    bool, typer.Option("--reschedule/--no-reschedule", help="Place a new instance again after it loses a node.")
+]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the placement plan without applying it.")]
 AllPlansOption = Annotated[
     bool, typer.Option("--all", help="With --dry-run, list all plans, including infeasible ones.")
@@ -192,6 +196,7 @@ def place(
     force: ForceOption = False,
     evict: EvictOption = False,
     keep_alive: KeepAliveOption = None,
+    reschedule: RescheduleOption = True,
     dry_run: DryRunOption = False,
     every: AllPlansOption = False,
     plan: PlanFileOption = None,
@@ -219,11 +224,12 @@ def place(
             "--force": force,
             "--evict": evict,
             "--keep-alive": keep_alive,
+            "--no-reschedule": not reschedule,
             "--dry-run": dry_run,
             "--all": every,
             "--plan": plan,
         },
-        [flag for flags in implicit_options(ctx).values() for flag in flags],
+        [flag.replace("--reschedule", "--no-reschedule") for flags in implicit_options(ctx).values() for flag in flags],
     )
     with host.connect() as client:
         if dry_run:
@@ -257,6 +263,8 @@ def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float 
     _print_warnings(host, item)
     if item.get("context_tokens"):
         host.console.info(views.format_placement(item))
+    if item.get("pending_reason"):
+        host.console.info(f"to place it with other options, first run: exo delete {item['instance_id']}")
     if timeout is not None and item.get("status") != "ready":
         reply["item"] = host.wait_until_ready(client, item, timeout)
     if host.format in MACHINE_FORMATS:

@@ -21,6 +21,7 @@ from pathlib import Path
 import psutil
 
 from exo_cli import __version__
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.plugins import discover_engine_plugins
@@ -105,6 +106,7 @@ def probe_node(
         trusts_code=options.trust_remote_code or None,
         votes=None if options.votes else False,
         founds_strict=options.strict or None,
+        protocol=PROTOCOL_VERSION,
         widens=options.cpu_dtype == "float32" or None,
     )
 

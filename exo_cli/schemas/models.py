@@ -134,6 +134,7 @@ class Runner(BaseModel):
     last_error: str | None = None
     failures: int = 0
     given_up: bool = False
+    pending_reason: str | None = None
     log_path: str | None = None
     memory: Memory | None = None
     changed: str | None = None
@@ -188,6 +189,9 @@ class Instance(BaseModel):
     engine: str | None = None
     context_tokens: int | None = None
     keep_alive_seconds: int | None = None
+    placement_id: str | None = None
+    reschedule: bool | None = None
+    pending_reason: str | None = None
     runners: list[str] | None = None
     nodes: list[str] | None = None
     progress: str | None = None

@@ -120,6 +120,8 @@ def _format_rank(item: Item) -> str:
 def format_runner_status(item: Item) -> str:
     """Format a runner's status, or a placeholder if it has no process that reports one."""
     if item.get("status") is None:
+        if item.get("pending_reason"):
+            return "(pending)"
         if item.get("given_up"):
             return "(given up)"
         return "(restarting)" if item.get("failures") else "(starting)"
@@ -275,6 +277,8 @@ def format_instance_progress(item: Item) -> str:
 
 def format_placement(item: Item) -> str:
     """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
+    if item.get("pending_reason"):
+        return f"{format_cell(item.get('model'))}: pending ({format_cell(item.get('progress'))})"
     return (
         f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}, "
         f"{format_cell(item.get('context_tokens'))} tokens of context"

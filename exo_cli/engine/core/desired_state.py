@@ -22,6 +22,11 @@ class PlacementStatus:
     pending: PendingPlacement | None = None
     ended: DeleteReason | None = None
 
+    @property
+    def latest_instance(self) -> Instance | None:
+        """The current instance, or the lost one while pending. None if the placement has ended."""
+        return self.pending.instance if self.pending else self.instance
+
 
 def placement_id_of(state: State, instance_id: str) -> str:
     """Return the placement ID of a current or recent instance. Return any other ID unchanged."""

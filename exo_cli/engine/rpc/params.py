@@ -3,8 +3,10 @@
 import base64
 from typing import cast
 
+from exo_cli.engine.core.desired_state import placement_status
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.server import Params
 from exo_cli.engine.store.catalogue import resolve_short_name
 
@@ -78,3 +80,9 @@ def resolve_instance(query: str, items: list[Item]) -> Item:
     return cast(
         "Item", resolve_item(query, candidates, ("name",), "instance", "exo runners", identity="instance_id")["item"]
     )
+
+
+def resolve_placement(query: str, state: State, items: list[Item]) -> Item:
+    """Like `resolve_instance`, but the ID of a lost or moved instance selects its replacement."""
+    latest = placement_status(state, query).latest_instance
+    return resolve_instance(latest.instance_id if latest else query, items)

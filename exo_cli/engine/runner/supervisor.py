@@ -9,6 +9,7 @@ process. `ProcessHost.run` never leaks a process, zombie or file descriptor.
 
 import fcntl
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -150,6 +151,10 @@ def _sanitize_line(line: bytes) -> str:
 
 
 # -P keeps the working directory off the child's import path.
+# Matched by text: the ring's watchdog can only write to stderr, and released nodes reject new report fields.
+_NETWORK_ERROR = re.compile(
+    r"rank \d+ (lost its connection|cannot join the ring|timed out after)|\[ring\]|while connecting to its group"
+)
 RUNNER_ARGV = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 _MAX_MESSAGE_CHARACTERS = 4000
@@ -281,7 +286,10 @@ class RunnerSupervisor:
         if not isinstance(status, RunnerFailed):
             return status
         exit_fields = {"signal": -code} if code is not None and code < 0 else {"exit_code": code}
-        return status.model_copy(update={"phase": status.phase or self._phase, **exit_fields})
+        is_network_error = bool(_NETWORK_ERROR.search(status.error_message or "")) or None
+        return status.model_copy(
+            update={"phase": status.phase or self._phase, "is_network_error": is_network_error, **exit_fields}
+        )
 
     def _request_stop(self) -> None:
         self._final_status = self._final_status or RunnerShutdown()

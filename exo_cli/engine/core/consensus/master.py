@@ -5,6 +5,7 @@ the committed state. Each gets exactly one result: "committed", "refused", or "u
 """
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import CommandSubmitted, Effects, JournalEntry, Now, Publish, Subscribe
@@ -16,9 +17,11 @@ from exo_cli.engine.core.events import By, Record
 from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
     Command,
+    MergePlacements,
     MigrateInstance,
     PlaceInstance,
     PromoteNode,
+    ReconcilePlacement,
     ReportDownload,
     ReportNode,
     ReportNodeLost,
@@ -31,7 +34,8 @@ from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
 from exo_cli.engine.core.scheduler.decider import decide, orphan_cleanup_commands, reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import MigrationTracker
-from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
+from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
+from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker, with_reachable_nodes
 
 # How long a deleted instance's runner has to report its shutdown before the master reports it instead.
 SETTLE_SECONDS = 30.0
@@ -56,6 +60,7 @@ class MasterRole:
         self._unsettled_since: dict[str, float] = {}
         self.reported_facts = context.facts
         self._drainer = MigrationTracker()
+        self._rescheduler = RescheduleTracker()
 
     def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
         """Track a local client's command, then decide it or forward it to the master."""
@@ -147,6 +152,8 @@ class MasterRole:
         context, state = self._context, self._context.tentative
         if _is_client_command(command) and (unreachable := context.blocking_voters(now.seconds)):
             return reject_no_quorum(unreachable)
+        if isinstance(command, ReconcilePlacement):
+            return decide(with_reachable_nodes(state, partial(self._is_reachable, now)), command, command_id)
         if not isinstance(command, PlaceInstance | MigrateInstance):
             return decide(
                 state, command, command_id, self._busy_instances() if isinstance(command, UnloadInstance) else ()
@@ -164,11 +171,20 @@ class MasterRole:
                 return decision
         return decide(state, command, command_id, busy)
 
+    def _is_reachable(self, now: Now, node_id: str) -> bool:
+        context, members = self._context, self._context.membership
+        return (
+            node_id == context.node_id
+            or members.is_alive(node_id, now.seconds)
+            or members.is_indirectly_reachable(node_id, context.state, now.seconds)
+        )
+
     def _find_matching_instance(self, submission: Submission) -> str | None:
         if not isinstance(submission.command, PlaceInstance):
             return None
-        instance = find_existing_instance(self._context.tentative, submission.command)
-        return instance.instance_id if instance else None
+        state, command = self._context.tentative, submission.command
+        instance = find_existing_instance(state, command)
+        return instance.instance_id if instance else find_retried_placement(state, command, submission.command_id)
 
     # Commit ------------------------------------------------------------------------------------------------------
 
@@ -232,11 +248,12 @@ class MasterRole:
         """Drop all pending commands, which the next master decides again."""
         for table in (self._pending_indexes, self._noop_subjects, self._replication_deadlines, self._unsettled_since):
             table.clear()
+        self._rescheduler = RescheduleTracker()
 
     # Maintenance -------------------------------------------------------------------------------------------------
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Adjust voters, remove lost nodes, unload or migrate instances, and submit overdue reports."""
+        """Adjust voters, remove lost nodes, reschedule, unload or migrate instances, and submit overdue reports."""
         context = self._context
         self.acknowledge_committed(now, effects)
         if (change := self._progress.next_voter_change(now.seconds)) is not None:
@@ -245,6 +262,7 @@ class MasterRole:
             self._decide_internal_command(
                 PromoteNode(node_id=successor), f"heir-{successor}-{context.state.index}", now, effects
             )
+        self._reconcile_placements(now, effects)  # first, so that format 1 instances are adopted before a node is lost
         members = context.membership
         members.track((key for key in context.state.nodes if key != context.node_id), now.seconds)
         for node_id in members.timed_out_peers(now.seconds):
@@ -267,6 +285,15 @@ class MasterRole:
         for name, since in self._unsettled_since.items():
             if now.seconds - since > SETTLE_SECONDS:
                 self._decide_internal_command(overdue[name], f"settle-{name}-{context.state.index}", now, effects)
+
+    def _reconcile_placements(self, now: Now, effects: Effects) -> None:
+        if not self._context.manages_placements or not self._context.term_started:
+            return
+        state = self._context.tentative
+        for command in self._rescheduler.due_commands(state, partial(self._is_reachable, now), now.seconds):
+            # The term keeps the instance IDs of rival masters distinct.
+            command_id = f"reconcile-{command.placement_id}-{state.term}-{state.index}"
+            self._decide_internal_command(command, command_id, now, effects)
 
     def _unload_idle_instances(self, now: Now, effects: Effects) -> None:
         """Unload the instances whose keep-alive has expired."""
@@ -297,7 +324,16 @@ class MasterRole:
         self.decide(Submission(command_id=command_id, by=by, command=command), now, effects)
 
 
-_IDEMPOTENT_COMMANDS = ReportNode | ReportNodeLost | ReportRunner | ReportDownload | UnloadInstance | MigrateInstance
+_IDEMPOTENT_COMMANDS = (
+    ReportNode
+    | ReportNodeLost
+    | ReportRunner
+    | ReportDownload
+    | UnloadInstance
+    | MigrateInstance
+    | ReconcilePlacement
+    | MergePlacements
+)
 
 
 def _needs_deduplication(submission: Submission) -> bool:

@@ -41,6 +41,7 @@ class DownloadTracker:
         self._max_downloaded_bytes: dict[str, int] = {}
         self._inflight_reports: set[str] = set()
         self._cancelled: set[str] = set()
+        self._instance_ids: set[str] = set()
 
     def handle_progress(self, progress: DownloadProgress, now: float) -> list[ReportDownload]:
         """Update a download's state and return the report to submit, if any.
@@ -103,6 +104,12 @@ class DownloadTracker:
             self._local.download_backoff.reset(model_id)
         for model_id in self._max_downloaded_bytes.keys() - placed_models:
             del self._max_downloaded_bytes[model_id]
+        if self._instance_ids != state.instances.keys():
+            for instance_id, instance in state.instances.items():
+                is_new = instance.placement is not None and instance_id not in self._instance_ids
+                if is_new and instance.shard_on_node(self._local.node_id):
+                    self._local.download_backoff.reset(instance.model_card.model_id)
+            self._instance_ids = set(state.instances)
 
 
 MAX_SETTLED_REPORTS = 1024
@@ -467,10 +474,14 @@ class Reconciler:
                         runner.forwarded.add(action.task_id)
 
     def _prune(self, state: State) -> None:
-        """Drop the backoff state and attempt counters of deleted instances."""
+        """Drop the backoff of deleted and recovered instances, and the attempt counters of deleted ones."""
         self.downloads.prune(state)
         for instance_id in self.local.start_backoff.keys() - state.instances.keys():
             self.local.start_backoff.reset(instance_id)
+        for runner_id in self._ready_since:
+            runner = self.local.runners[runner_id]
+            if runner.instance.placement and runner.instance.instance_id not in state.failures:
+                self.local.start_backoff.reset(runner.instance.instance_id)  # a completed request cleared the failures
         for runner_id in [tracked_id for tracked_id in self._attempts if tracked_id not in self.local.runners]:
             if state.instance_of_runner(runner_id) is None:
                 del self._attempts[runner_id]

@@ -74,7 +74,14 @@ def _is_or_are(node_ids: list[str]) -> str:
 
 def find_replacement(state: State, instance_id: str) -> Instance | None:
     """Return the instance placed to replace `instance_id`, if any."""
-    return next((instance for instance in state.instances.values() if instance.replaces == instance_id), None)
+    placement_id = None
+    for instance in state.instances.values():
+        # A replacement can itself be replaced and deleted first, so any later instance of the placement counts.
+        if instance.replaces == instance_id or (instance.replaces and instance.placement_id == placement_id):
+            return instance
+        if instance.instance_id == instance_id:
+            placement_id = instance.placement_id
+    return None
 
 
 def is_draining(state: State, instance: Instance) -> bool:

@@ -13,7 +13,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import StrategyName
+from exo_cli.engine.core.shards import Instance, StrategyName
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -48,7 +48,7 @@ class PlaceInstance(FrozenModel):
 
 
 class DeleteInstance(FrozenModel):
-    """Delete an instance."""
+    """Delete an instance and its placement. The ID may be that of an instance that was lost or replaced."""
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
     instance_id: Identifier
@@ -98,6 +98,24 @@ class MigrateInstance(FrozenModel):
     type: Literal["MoveInstance"] = "MoveInstance"
     instance_id: Identifier
     at: datetime
+
+
+class ReconcilePlacement(FrozenModel):
+    """Reschedule, expire or adopt a placement. The flags say which of the master's timers have run out."""
+
+    type: Literal["ReconcilePlacement"] = "ReconcilePlacement"
+    placement_id: Identifier
+    allow_download: bool = False
+    is_expired: bool = False
+
+
+class MergePlacements(FrozenModel):
+    """Apply the placement changes of a partition's losing side. Both sides placed the models of `duplicates`."""
+
+    type: Literal["MergePlacements"] = "MergePlacements"
+    deleted: tuple[Identifier, ...] = ()
+    restored: tuple[Instance, ...] = ()
+    duplicates: tuple[Identifier, ...] = ()
 
 
 class RestartInstance(FrozenModel):
@@ -168,6 +186,8 @@ Command = Annotated[
     | CordonNode
     | UncordonNode
     | MigrateInstance
+    | ReconcilePlacement
+    | MergePlacements
     | PromoteNode
     | RestartInstance
     | ForgetRunner

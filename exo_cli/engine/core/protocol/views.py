@@ -2,6 +2,7 @@
 
 from datetime import datetime
 
+from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
@@ -36,6 +37,19 @@ def runner_items(state: State) -> list[Item]:
     return items
 
 
+def pending_runner_items(state: State) -> list[Item]:
+    """Return one placeholder row for each pending placement, without a node or a status."""
+    return [
+        {
+            **_runner_item(state, pending.instance.instance_id, pending.instance),
+            "since": format_rfc3339(pending.since),
+            "error": describe_pending(state, pending),
+            "pending_reason": pending.reason.value,
+        }
+        for pending in state.pending_placements.values()
+    ]
+
+
 def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Item:
     runner = state.runners.get(runner_id)
     shard = instance.shard_for_runner(runner_id) if instance else None
@@ -65,12 +79,13 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
 
 
 def instance_items(state: State) -> list[Item]:
-    """Return the JSON view of every instance."""
-    return [instance_item(state, instance) for instance in state.instances.values()]
+    """Return the JSON view of every instance and pending placement."""
+    return [instance_item(state, instance) for instance in desired_instances(state)]
 
 
 def instance_item(state: State, instance: Instance) -> Item:
-    """Return the JSON view of an instance, including its status and progress."""
+    """Return the JSON view of an instance, including its status and progress. A lost one has no runners."""
+    pending = state.pending_placements.get(instance.placement_id)
     failures = state.failures.get(instance.instance_id)
     status, progress = instance_status(state, instance)
     download_errors = (_download_error(state, node_id, instance.model_card.model_id) for node_id in instance.node_ids)
@@ -82,8 +97,11 @@ def instance_item(state: State, instance: Instance) -> Item:
         "engine": instance.engine,
         "context_tokens": instance.context_tokens,
         "keep_alive_seconds": instance.keep_alive_seconds,
-        "runners": list(instance.runner_ids),
-        "nodes": list(instance.node_ids),
+        "placement_id": instance.placement_id,
+        "reschedule": instance.placement is None or instance.placement.reschedule,
+        "pending_reason": pending.reason.value if pending else None,
+        "runners": [] if pending else list(instance.runner_ids),
+        "nodes": [] if pending else list(instance.node_ids),
         "progress": progress,
         "error": next(filter(None, download_errors), failures.last_error if failures else None),
     }
@@ -103,8 +121,9 @@ def deleting_instance_item(state: State, instance_id: str) -> Item:
 def deleting_instance_items(state: State) -> list[Item]:
     """Return the JSON view of every deleted instance that still has runners."""
     instance_ids = dict.fromkeys(instance_id_from_runner_id(runner_id) for runner_id in state.runners)
+    desired_ids = {instance.instance_id for instance in desired_instances(state)}
     return [
-        deleting_instance_item(state, instance_id) for instance_id in instance_ids if instance_id not in state.instances
+        deleting_instance_item(state, instance_id) for instance_id in instance_ids if instance_id not in desired_ids
     ]
 
 
@@ -117,6 +136,8 @@ def _download_error(state: State, node_id: str, model_id: str) -> str | None:
 
 def instance_status(state: State, instance: Instance) -> tuple[str, str]:
     """Return an instance's status (pending, downloading, loading, ready or failed) and a progress message."""
+    if (pending := state.pending_placements.get(instance.placement_id)) is not None:
+        return "pending", describe_pending(state, pending)
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
         return "failed", f"failed {failures.count} times in a row: {failures.last_error}"

@@ -7,6 +7,7 @@ invalid transition never becomes an event. A repeated command gets the same resu
 from collections.abc import Collection, Iterator
 from typing import assert_never
 
+from exo_cli.engine.core.desired_state import placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -26,9 +27,11 @@ from exo_cli.engine.core.protocol.commands import (
     CordonNode,
     DeleteInstance,
     ForgetRunner,
+    MergePlacements,
     MigrateInstance,
     PlaceInstance,
     PromoteNode,
+    ReconcilePlacement,
     ReportDownload,
     ReportNode,
     ReportNodeLost,
@@ -40,7 +43,7 @@ from exo_cli.engine.core.protocol.commands import (
     UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerShutdown, is_valid_transition
-from exo_cli.engine.core.scheduler import drainer, instances
+from exo_cli.engine.core.scheduler import drainer, instances, partition_merge, rescheduler
 from exo_cli.engine.core.scheduler.instances import Decision
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
@@ -88,8 +91,12 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
             return drainer.decide_migration_step(state, command, command_id, busy)
         case PromoteNode():
             return decide_promote(state, command)
+        case ReconcilePlacement():
+            return rescheduler.decide_reconcile(state, command, command_id)
+        case MergePlacements():
+            return partition_merge.decide_merge(state, command)
         case RestartInstance():
-            return instances.decide_restart(state, command)
+            return _decide_restart(state, command, command_id)
         case ForgetRunner():
             return instances.decide_forget_runner(state, command)
         case ReportNode():
@@ -104,6 +111,12 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
             return _decide_task_report(state, command)
         case _:
             assert_never(command)
+
+
+def _decide_restart(state: State, command: RestartInstance, command_id: str) -> Decision:
+    if (pending := placement_status(state, command.instance_id).pending) is not None:
+        return rescheduler.decide_reschedule_now(state, pending, command_id)
+    return instances.decide_restart(state, command)
 
 
 def _fail_node_tasks(state: State, node_id: str, reason: str) -> list[Event]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.events import DeleteReason, InstanceCreated, NodeCordoned, NodeUncordoned
+from exo_cli.engine.core.events import DeleteReason, NodeCordoned, NodeUncordoned
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_plan
 from exo_cli.engine.core.placement.eligibility import (
     find_replacement,
@@ -19,11 +19,11 @@ from exo_cli.engine.core.placement.eligibility import (
     is_serving,
 )
 from exo_cli.engine.core.placement.memory import has_failed_permanently
-from exo_cli.engine.core.protocol.commands import CordonNode, MigrateInstance, PlaceInstance, UncordonNode
+from exo_cli.engine.core.protocol.commands import CordonNode, MigrateInstance, UncordonNode
 from exo_cli.engine.core.protocol.views import instance_status
 from exo_cli.engine.core.runners import copy_with
-from exo_cli.engine.core.scheduler.instances import Decision, deletion_events
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
+from exo_cli.engine.core.shards import Instance, Placement
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
@@ -80,24 +80,29 @@ def decide_migration_step(state: State, command: MigrateInstance, command_id: st
         plan = plan_replacement(state, instance)
         if isinstance(plan, Rejection):
             return plan
-        new_instance = copy_with(plan.to_instance(command_id), {"replaces": command.instance_id})
-        return (InstanceCreated(instance=new_instance),)
+        updates = {"replaces": command.instance_id, "placement": _relax_constraints(instance.placement, plan)}
+        return creation_events(state, copy_with(plan.to_instance(command_id), updates))
     if not is_serving(state, replacement) or is_in_use(state, instance, busy):
         return ()
     return deletion_events(state, command.instance_id, DeleteReason.MOVED)
 
 
+def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | None:
+    """Widen a placement's node constraints to allow the plan, since the drained node may never return."""
+    if placement is None:
+        return None
+    node_ids = [shard.node_id for shard in plan.shards]
+    return Placement(
+        placement_id=placement.placement_id,
+        min_nodes=min(placement.min_nodes, len(node_ids)),
+        nodes=tuple(dict.fromkeys([*placement.nodes, *node_ids])) if placement.nodes else (),
+        reschedule=placement.reschedule,
+    )
+
+
 def plan_replacement(state: State, instance: Instance) -> Plan | Rejection:
     """Plan a replacement instance, preferring the original's strategy and node count and falling back to any."""
-    command = PlaceInstance(
-        model_card=instance.model_card,
-        strategy=instance.strategy,
-        engine=instance.engine,
-        min_nodes=len(instance.shards),
-        context_tokens=instance.context_tokens,
-        keep_alive_seconds=instance.keep_alive_seconds,
-        new=True,
-    )
+    command = replacement_command(instance)
     plan = choose_plan(state, command)
     if not _is_feasible(plan) and command.min_nodes > 1:
         fallback = choose_plan(state, copy_with(command, {"strategy": None, "min_nodes": 1}))
@@ -197,4 +202,4 @@ class MigrationTracker:
         self._idle_since = idle_since
 
     def _may_have_migrations(self, state: State) -> bool:
-        return bool(state.cordons) or any(instance.replaces in state.instances for instance in state.instances.values())
+        return bool(state.cordons) or any(instance.replaces for instance in state.instances.values())

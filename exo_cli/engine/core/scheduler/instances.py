@@ -2,6 +2,7 @@
 
 from collections.abc import Collection
 
+from exo_cli.engine.core.desired_state import placement_instances, placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -11,10 +12,11 @@ from exo_cli.engine.core.events import (
     InstanceDeleted,
     KeepAliveChanged,
     NodeDownloadProgress,
+    PlacementDeleted,
     RunnerStatusUpdated,
     TaskStatusUpdated,
 )
-from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
 from exo_cli.engine.core.placement import (
     Plan,
     add_blocking_instances,
@@ -34,8 +36,8 @@ from exo_cli.engine.core.protocol.commands import (
     SetKeepAlive,
     UnloadInstance,
 )
-from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown, copy_with
+from exo_cli.engine.core.shards import Instance, Placement
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 
@@ -48,18 +50,23 @@ def find_existing_instance(state: State, command: PlaceInstance) -> Instance | N
 
 
 def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
-    """Return the instances that satisfy the command, ignoring `new` and preferring those not draining."""
-    return list(
-        prefer_not_draining(
-            state, [instance for instance in state.instances.values() if _satisfies_command(instance, command)]
-        )
-    )
+    """Return the instances that satisfy the command, ignoring `new` and preferring those not draining.
+
+    The lost instances of matching pending placements come last.
+    """
+    placed = [instance for instance in state.instances.values() if _satisfies_command(instance, command)]
+    lost = (pending.instance for pending in state.pending_placements.values())
+    return [
+        *prefer_not_draining(state, placed),
+        *(instance for instance in lost if _satisfies_command(instance, command)),
+    ]
 
 
 def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
     return (
         instance.model_card.model_id == command.model_card.model_id
         and instance.engine == command.engine
+        and command.kv_bits in (None, instance.kv_bits)
         and len(instance.shards) >= command.min_nodes
         and (command.strategy is None or command.strategy == instance.strategy)
         and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
@@ -114,7 +121,7 @@ def _layer_counts(instance: Instance) -> dict[str, int]:
 
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Return the events that place a model, evictions first; none if a matching instance exists."""
-    if find_existing_instance(state, command):
+    if find_existing_instance(state, command) or find_retried_placement(state, command, command_id):
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
     if isinstance(plan, Rejection):
@@ -122,7 +129,47 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
     evictions = [
         event for instance in evicted for event in deletion_events(state, instance.instance_id, DeleteReason.EVICTED)
     ]
-    return (*evictions, InstanceCreated(instance=plan.to_instance(command_id)))
+    instance = plan.to_instance(command_id)
+    if command.reschedule is not None:
+        placement = Placement(
+            placement_id=instance.instance_id,
+            min_nodes=command.min_nodes,
+            nodes=command.nodes,
+            layers=command.layers,
+            force=command.force,
+            reschedule=command.reschedule,
+        )
+        instance = copy_with(instance, {"placement": placement})
+    return (*evictions, *creation_events(state, instance))
+
+
+def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
+    """Return the ID of the placement that this command already made on the losing side of a partition, if any."""
+    placement_id = derive_instance_id(command_id)
+    is_known = placement_status(state, placement_id).ended is not DeleteReason.UNKNOWN
+    return placement_id if is_known and command.reschedule is not None else None
+
+
+def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
+    """Return the events that create an instance. A placement does not inherit earlier download failures."""
+    return (
+        *(_retry_download_events(state, instance) if instance.placement else ()),
+        InstanceCreated(instance=instance),
+    )
+
+
+def replacement_command(instance: Instance) -> PlaceInstance:
+    """Build the command that places an instance again with the same options, on as many nodes."""
+    return PlaceInstance(
+        model_card=instance.model_card,
+        strategy=instance.strategy,
+        engine=instance.engine,
+        min_nodes=len(instance.shards),
+        context_tokens=instance.context_tokens,
+        keep_alive_seconds=instance.keep_alive_seconds,
+        kv_bits=instance.kv_bits,
+        new=True,
+    )
 
 
 def plan_with_evictions(
@@ -145,12 +192,12 @@ def plan_with_evictions(
 
 def decide_keep_alive(state: State, command: SetKeepAlive) -> Decision:
     """Return the event that updates an instance's keep-alive; none if it is unchanged."""
-    instance = state.instances.get(command.instance_id)
+    instance = placement_status(state, command.instance_id).latest_instance
     if instance is None:
         return _reject_unknown_instance(command.instance_id)
     if instance.keep_alive_seconds == command.keep_alive_seconds:
         return ()
-    return (KeepAliveChanged(instance_id=command.instance_id, keep_alive_seconds=command.keep_alive_seconds),)
+    return (KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),)
 
 
 def decide_unload(state: State, command: UnloadInstance, busy: Collection[str]) -> Decision:
@@ -166,21 +213,33 @@ def _reject_unknown_instance(instance_id: str) -> Rejection:
 
 
 def decide_delete(state: State, command: DeleteInstance) -> Decision:
-    """Return the events that delete an instance; none if it is already shutting down."""
-    if command.instance_id in state.instances:
-        return deletion_events(state, command.instance_id, DeleteReason.REQUESTED)
+    """Return the events that delete an instance and its placement; none if it is already shutting down."""
+    if (instance := placement_status(state, command.instance_id).latest_instance) is not None:
+        return placement_deletion_events(state, instance.placement_id)
     is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
     return () if is_shutting_down else _reject_unknown_instance(command.instance_id)
 
 
+def placement_deletion_events(state: State, placement_id: str) -> tuple[Event, ...]:
+    """Return the events that delete a placement, with any instances, at a user's request."""
+    return tuple(
+        event
+        for instance in placement_instances(state, placement_id)
+        for event in deletion_events(state, instance.instance_id, DeleteReason.REQUESTED)
+    ) or (PlacementDeleted(placement_id=placement_id),)
+
+
 def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tuple[Event, ...]:
-    """Return the events that cancel an instance's open tasks and then delete it. Runners report their own shutdown."""
-    cancelled = [
-        TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.CANCELLED)
+    """Return the events that end an instance's open tasks and then delete it. Runners report their own shutdown."""
+    status, error = TaskStatus.CANCELLED, None
+    if reason is not DeleteReason.REQUESTED and state.instances[instance_id].placement is not None:
+        status, error = TaskStatus.FAILED, reason.value  # hashed with the state, so a code rather than a sentence
+    ended = [
+        TaskStatusUpdated(task_id=task_id, task_status=status, error_message=error)
         for task_id, task in state.tasks.items()
         if task.instance_id == instance_id and task.task_status in ACTIVE_TASK_STATUSES
     ]
-    return (*cancelled, InstanceDeleted(instance_id=instance_id, reason=reason))
+    return (*ended, InstanceDeleted(instance_id=instance_id, reason=reason))
 
 
 def decide_restart(state: State, command: RestartInstance) -> Decision:
@@ -198,6 +257,11 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
         status = RunnerShutdown() if isinstance(runner.status, RunnerFailed) else RunnerShuttingDown()
         if runner.status.type != status.type:
             events.append(RunnerStatusUpdated(runner_id=runner_id, runner_status=status, attempt=runner.attempt))
+    return (*events, *_retry_download_events(state, instance))
+
+
+def _retry_download_events(state: State, instance: Instance) -> tuple[Event, ...]:
+    events: list[Event] = []
     for node_id in instance.node_ids:
         progress = state.downloads.get(node_id, {}).get(instance.model_card.model_id)
         if progress is not None and progress.kind == DownloadKind.FAILED:

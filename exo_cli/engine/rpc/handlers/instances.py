@@ -8,6 +8,7 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import (
     BadStateError,
     ConflictError,
@@ -56,7 +57,7 @@ from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.handlers.presets import find_preset, resolve_model_name, warning_field
-from exo_cli.engine.rpc.params import resolve_instance, resolve_item, resolve_node, str_param
+from exo_cli.engine.rpc.params import resolve_item, resolve_node, resolve_placement, str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.rpc.views import master_link_item, no_master_error, no_quorum_error, node_items
 from exo_cli.engine.store.inventory import read_gguf
@@ -87,6 +88,7 @@ def build_place_command(
     """
     fields = {name: params[name] for name in (*_PARAM_FLAGS, "new", "force", "evict") if params.get(name) is not None}
     fields["keep_alive_seconds"] = fields.get("keep_alive_seconds", keep_alive_seconds) or None
+    fields["reschedule"] = params.get("reschedule") is not False
     if isinstance(node_names := fields.get("nodes"), list):
         fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
     context = fields.get("context_tokens")
@@ -215,6 +217,7 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Ite
         "new": command.new,
         "force": command.force,
         "evict": command.evict,
+        **({"reschedule": False} if command.reschedule is False else {}),
         "keep_alive_seconds": command.keep_alive_seconds or 0,
     }
 
@@ -274,6 +277,7 @@ class InstanceHandlers:
 
         Params:
             keep_alive_seconds: idle timeout (0: none); also updates an existing instance.
+            reschedule: false lets a new instance end with the loss of a node.
             again: default to the keep-alive of the model's last instance, unless a user deleted it.
             dry_run: return the plan instead of applying it; with `all`, list every alternative.
         """
@@ -289,7 +293,7 @@ class InstanceHandlers:
         last_deletion = state.latest_tombstone(card.model_id) if params.get("again") else None
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
             default_keep_alive = last_deletion.keep_alive_seconds
-        command = build_place_command(params, card, engine, node_items(self._node), default_keep_alive)
+        command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
         requested = resolve_engine(state, command, headers)
         command = select_context(state, requested)
         if params.get("dry_run"):
@@ -314,6 +318,24 @@ class InstanceHandlers:
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return self._item_response(item | warning)
+
+    async def _known_nodes(self, params: Params) -> list[Item]:
+        """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
+        state, items, requested = self._node.state, node_items(self._node), params.get("nodes")
+        if not isinstance(requested, list) or params.get("planned_at") is not None:
+            return items
+        missing = {str(name) for name in cast("list[object]", requested)} - {item["name"] for item in items}
+        names = await self._node.lost_peers() if missing - state.nodes.keys() else {}
+        for pending in state.pending_placements.values():
+            names |= zip(pending.instance.node_ids, pending.node_names, strict=False)
+        pinned = {
+            node_id for placed in desired_instances(state) if placed.placement for node_id in placed.placement.nodes
+        }
+        return items + [
+            {"node_id": node_id, "name": name}
+            for node_id, name in names.items()
+            if node_id in pinned and node_id not in state.nodes and missing & {node_id, name}
+        ]
 
     async def _submit_placement(
         self, requested: PlaceInstance, command: PlaceInstance, params: Params
@@ -347,7 +369,7 @@ class InstanceHandlers:
 
     def _get_placed_instance(self, result: CommandResult) -> Instance:
         state, instance_id = self._node.state, result.subject or ""
-        if (instance := state.instances.get(instance_id)) is not None:
+        if (instance := placement_status(state, instance_id).latest_instance) is not None:
             return instance
         if state.index < (result.index or 0):
             reason = self._node.log_write_error
@@ -366,7 +388,7 @@ class InstanceHandlers:
         """Delete `instance_id` and return the instance with status `deleting`."""
         query = await resolve_model_name(self._node, str_param(params, "instance_id") or "")
         items = [*instance_items(self._node.state), *deleting_instance_items(self._node.state)]
-        item = resolve_instance(query, items)
+        item = resolve_placement(query, self._node.state, items)
         instance_id = str(item["instance_id"])
         result = await self.submit(DeleteInstance(instance_id=instance_id), params)
         return self._item_response(
@@ -396,12 +418,12 @@ class InstanceHandlers:
         query = await resolve_model_name(
             self._node, str_param(params, "instance_id") or str_param(params, "runner_id") or ""
         )
-        items = runner_items(self._node.state)
+        items = [item for item in runner_items(self._node.state) if item["model"] is not None]
         keys = ("runner_id", "instance_id")
         try:
             item = resolve_item(query, items, keys, "runner", "exo runners", identity="instance_id")
         except NotFoundError:
-            item = resolve_instance(query, instance_items(self._node.state))
+            item = resolve_placement(query, self._node.state, instance_items(self._node.state))
         result = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
         return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
 

@@ -5,10 +5,11 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import encode_record
-from exo_cli.engine.core.protocol.views import Item, instance_items, instance_status, runner_items
+from exo_cli.engine.core.protocol.views import Item, instance_items, instance_status, pending_runner_items, runner_items
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import EventLogReader, RunnerView, StatusContext
@@ -77,15 +78,30 @@ def _record_item(record: Record) -> Item:
 
 
 def runner_items_with_logs(node: RunnerView, state: State | None = None) -> list[Item]:
-    """List the runners in `state` (default: the current state), with `log_path` set for local ones."""
-    directory = node.runner_log_dir
+    """List the runners and pending placements in `state` (default: the current one). Local runners have `log_path`."""
+    directory, state = node.runner_log_dir, state or node.state
     return [
         {
             **item,
             "log_path": str(log_path(directory, str(item["runner_id"]))) if item["node_id"] == node.node_id else None,
         }
-        for item in runner_items(state or node.state)
+        for item in [*runner_items(state), *pending_runner_items(state)]
     ]
+
+
+def _explain_pending(state: State, query: str) -> list[Item]:
+    """Return a verdict for each pending placement whose ID, model or former node starts with `query`."""
+    items: list[Item] = []
+    for placement_id, pending in state.pending_placements.items():
+        lost = pending.instance
+        names = (placement_id, lost.instance_id, lost.model_card.model_id, *lost.node_ids, *pending.node_names)
+        if any(name.startswith((query, resolve_short_name(query))) for name in names):
+            why = f"{lost.model_card.model_id} waits for rescheduling: {describe_pending(state, pending)}"
+            rules = [{"rule": "reschedule", "acts": False, "why": why}]
+            items.append(
+                {"runner_id": lost.instance_id, "node_id": "-", "status": "pending", "stuck": False, "rules": rules}
+            )
+    return items
 
 
 class StatusHandlers:
@@ -134,11 +150,11 @@ class StatusHandlers:
         """List the instances. `presets` holds each one's aliases: matching presets and catalog short names."""
         presets, state = await trio.to_thread.run_sync(self._node.store.presets.all), self._node.state
         aliases = {
-            instance_id: [
+            instance.instance_id: [
                 *(preset.name for preset in presets if serves_model(instance, preset.model, preset.context_tokens)),
                 *short_names(instance.model_card.model_id),
             ]
-            for instance_id, instance in state.instances.items()
+            for instance in desired_instances(state)
         }
         return self._list_response(
             [{**item, "presets": aliases[str(item["instance_id"])]} for item in instance_items(state)]
@@ -151,6 +167,7 @@ class StatusHandlers:
         items = explain_matching_runners(self._node.state, query, now) or explain_matching_runners(
             self._node.state, resolve_short_name(query), now
         )
+        items += _explain_pending(self._node.state, query)
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")
         return self._list_response(items)
@@ -162,12 +179,12 @@ class StatusHandlers:
         lines: dict[str, Callable[[], list[str]]] = {
             "instance": lambda: [
                 f"{instance.instance_id}\t{instance.model_card.model_id} {instance_status(state, instance)[0]}"
-                for instance in state.instances.values()
+                for instance in desired_instances(state)
             ],
             "node": lambda: [f"{node_id}\t{node.facts.name}" for node_id, node in state.nodes.items()],
             "runner": lambda: [
                 f"{item['runner_id']}\t{item['model']} {item['status']}" for item in runner_items_with_logs(self._node)
             ],
-            "model": lambda: sorted({instance.model_card.model_id for instance in state.instances.values()} | stored),
+            "model": lambda: sorted({instance.model_card.model_id for instance in desired_instances(state)} | stored),
         }
         return {"lines": lines.get(kind, list)()[:200]}

@@ -12,6 +12,7 @@ from typing import NamedTuple, cast
 
 import trio
 
+from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import (
     BadStateError,
     ExitCode,
@@ -21,7 +22,7 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.events import DeleteReason, Record
 from exo_cli.engine.core.ids import instance_id_from_runner_id, validate_model_name
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.protocol.views import (
@@ -74,8 +75,10 @@ def _is_instance_running(item: Item, state: State) -> bool:
     )
 
 
-def _instance_error(instance_id: str, _item: Item | None, state: State) -> ExoError | None:
+def _instance_error(instance_id: str, item: Item | None, state: State) -> ExoError | None:
     instance = state.instances.get(instance_id)
+    if item is not None and item.get("pending_reason"):
+        return None
     if instance is None:
         return instance_deleted_error(instance_id)
     item = instance_item(state, instance)
@@ -240,7 +243,7 @@ class WaitTarget:
         kind, slash, name = target.partition("/") if "/" in target else ("", "", target)
         if slash and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
             cards = (
-                instance.model_card for instance in node.state.instances.values() if serves_model(instance, target)
+                instance.model_card for instance in desired_instances(node.state) if serves_model(instance, target)
             )
             kind, name = "instance", next((card.model_id for card in cards), target)
         if (slash and kind not in RESOURCE_KINDS) or not name:
@@ -282,6 +285,11 @@ class WaitTarget:
 
     def _find_item(self, state: State) -> Item | None:
         """Look up the target's item, binding the target to its ID on the first match."""
+        if "instance" in self._kinds and (latest := placement_status(state, self._id or self._name).latest_instance):
+            # Follow the placement, unless the client waits for the end of an instance that was drained.
+            is_replaced = latest.instance_id != (self._id or self._name)
+            if not (is_replaced and self.condition == "deleted" and self._is_moved(state)):
+                self._kinds, self._id = ("instance",), latest.instance_id
         for name in self._kinds:
             kind = RESOURCE_KINDS[name]
             items = kind.items(self._node, state)
@@ -300,6 +308,10 @@ class WaitTarget:
         if "instance" in self._kinds and self._name in state.past_instances:
             self._kinds, self._id = ("instance",), self._name
         return None
+
+    def _is_moved(self, state: State) -> bool:
+        tombstone = state.endings.get(self._id or self._name)
+        return tombstone is not None and tombstone.reason is DeleteReason.MOVED
 
     def _is_satisfied(self, item: Item | None, state: State) -> bool:
         match self.condition:
@@ -438,8 +450,8 @@ class WatchHandlers:
     def _expand_replicas(self, target: str) -> list[str]:
         """Expand a model with several instances into one target per current instance."""
         replicas = [
-            f"instance/{instance_id}"
-            for instance_id, instance in self._node.state.instances.items()
+            f"instance/{instance.instance_id}"
+            for instance in desired_instances(self._node.state)
             if serves_model(instance, target)
         ]
         return replicas if len(replicas) > 1 else [target]

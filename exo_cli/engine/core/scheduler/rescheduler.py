@@ -1,0 +1,205 @@
+"""Rescheduling: give each pending placement a new instance with its original options and the smallest download.
+
+The master submits each step as a `ReconcilePlacement` command. Rescheduling never evicts another instance.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS, describe_pending_reason, placement_instances
+from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    DownloadKind,
+    Event,
+    PendingReason,
+    PlacementAdopted,
+    PlacementBlocked,
+    PlacementDeleted,
+)
+from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
+from exo_cli.engine.core.placement.eligibility import is_serving
+from exo_cli.engine.core.placement.feasibility import downloaded_fraction
+from exo_cli.engine.core.protocol.commands import ReconcilePlacement
+from exo_cli.engine.core.runners import copy_with
+from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
+from exo_cli.engine.core.shards import Instance, Placement, Shard
+from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.strategies import load_strategy
+
+LARGE_DOWNLOAD_BYTES = 1 << 30
+
+
+def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
+    """Return the events that bring a placement closer to serving; none if it can only wait."""
+    if (pending := state.pending_placements.get(command.placement_id)) is not None:
+        if command.is_expired:
+            return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.IDLE),)
+        plan = plan_rescheduling(state, pending.instance, allow_download=command.allow_download)
+        if isinstance(plan, Plan):
+            return creation_events(state, _build_replacement(pending.instance, plan, command_id))
+        return () if (plan.reason, plan.missing_bytes) == (pending.reason, pending.missing_bytes) else (plan,)
+    match placement_instances(state, command.placement_id):
+        case [instance] if instance.placement is None:
+            replaced = state.instances.get(instance.replaces or "", instance)
+            placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
+            return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
+        case [instance] if _is_stuck_downloading(state, instance):
+            return _fail_back(state, instance, command_id)
+        case _:
+            return ()
+
+
+def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
+    """Reschedule at a user's request, without the download grace period."""
+    plan = plan_rescheduling(state, pending.instance, allow_download=True)
+    if isinstance(plan, Plan):
+        return creation_events(state, _build_replacement(pending.instance, plan, command_id))
+    reason = describe_pending_reason(plan.reason, plan.missing_bytes)
+    message = f"cannot reschedule {pending.instance.model_card.model_id}: {reason}"
+    return Rejection("infeasible", message, "exo node list", ExitCode.INFEASIBLE)
+
+
+def _placement(instance: Instance) -> Placement:
+    return instance.placement or Placement(placement_id=instance.instance_id)
+
+
+def _build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
+    placement = _placement(lost)
+    placement = copy_with(placement, {"original_shards": placement.original_shards or lost.shards})
+    return copy_with(plan.to_instance(command_id), {"placement": placement})
+
+
+def _is_stuck_downloading(state: State, instance: Instance) -> bool:
+    """Return whether an instance that left its original nodes waits for a failing or large download."""
+    original = instance.placement.original_shards if instance.placement else None
+    if (
+        original is None
+        or {shard.node_id for shard in original} == set(instance.node_ids)
+        or is_serving(state, instance)
+    ):
+        return False
+    return any(
+        progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > LARGE_DOWNLOAD_BYTES
+        for shard in instance.shards
+        if (progress := state.downloads.get(shard.node_id, {}).get(instance.model_card.model_id))
+        and not progress.has_layers(shard.partial_layers)
+    )
+
+
+def _fail_back(state: State, instance: Instance, command_id: str) -> tuple[Event, ...]:
+    """Move an instance back to its original nodes if they have returned."""
+    shards = _placement(instance).original_shards or ()
+    plan = _plan_layout(without_instances(state, [instance]), instance, shards, [shard.node_id for shard in shards])
+    if isinstance(plan, Rejection) or plan.missing_bytes:
+        return ()
+    # Create first, so that the placement never ends. After a torn write, the drainer deletes the old instance.
+    replacement = copy_with(_build_replacement(instance, plan, command_id), {"replaces": instance.instance_id})
+    return (*creation_events(state, replacement), *deletion_events(state, instance.instance_id, DeleteReason.MOVED))
+
+
+# Planning
+
+
+def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
+    """Return the plan that needs the smallest download, or the reason to stay pending."""
+    placement = _placement(lost)
+    layouts = (placement.original_shards or lost.shards, lost.shards)
+    former = [_plan_layout(state, lost, shards, [shard.node_id for shard in shards]) for shards in layouts]
+    plans = [plan for plan in (*former, *_plan_alternatives(state, lost)) if isinstance(plan, Plan)]
+    # `--force` accepted overcommitting the original nodes, not whichever nodes are left.
+    feasible = [plan for plan in plans if not plan.missing_bytes or (placement.force and plan is former[0])]
+    if feasible:
+        former_shards = [shard for shards in layouts for shard in shards]
+        best = min(feasible, key=lambda plan: _estimate_download_bytes(state, plan, former_shards))
+        reason, missing_bytes = PendingReason.DOWNLOAD_DEFERRED, _estimate_download_bytes(state, best, former_shards)
+        if allow_download or missing_bytes <= LARGE_DOWNLOAD_BYTES:
+            return best
+    elif plans:
+        reason, missing_bytes = PendingReason.INSUFFICIENT_MEMORY, min(plan.missing_bytes for plan in plans)
+    else:
+        reason, missing_bytes = PendingReason.INSUFFICIENT_NODES, 0
+    return PlacementBlocked(placement_id=placement.placement_id, reason=reason, missing_bytes=missing_bytes)
+
+
+def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard], node_ids: Sequence[str]) -> Plan | Rejection:
+    """Plan the same split as `shards` on `node_ids`."""
+    splits_by_layer = load_strategy(lost.strategy).tensor_parallel_size(len(shards)) == 1
+    layers = tuple(len(shard.layers) for shard in shards) if splits_by_layer else None
+    pins = {"nodes": tuple(node_ids), "min_nodes": len(shards), "layers": layers}
+    return choose_plan(state, copy_with(replacement_command(lost), pins))
+
+
+def _plan_alternatives(state: State, lost: Instance) -> Iterator[Plan | Rejection]:
+    """Plan on all allowed nodes, on those that have the whole model, and with each spare in a lost node's place."""
+    placement = _placement(lost)
+    allowed = tuple(node_id for node_id in placement.nodes or state.nodes if node_id in state.nodes)
+    if placement.layers is not None or not allowed:
+        return
+    command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes})
+    yield choose_plan(state, copy_with(command, {"nodes": allowed if placement.nodes else ()}))
+    if complete := tuple(node_id for node_id in allowed if downloaded_fraction(state, node_id, lost.model_card) == 1):
+        yield choose_plan(state, copy_with(command, {"nodes": complete}))
+    if sum(node_id not in state.nodes for node_id in lost.node_ids) == 1:
+        for spare in (node_id for node_id in allowed if node_id not in lost.node_ids):
+            node_ids = [node_id if node_id in state.nodes else spare for node_id in lost.node_ids]
+            yield _plan_layout(state, lost, lost.shards, node_ids)
+
+
+def _estimate_download_bytes(state: State, plan: Plan, former_shards: Sequence[Shard]) -> int:
+    """Estimate a plan's downloads. The state forgets a lost node's files, so its former shards count as present."""
+    card, n_missing = plan.problem.card, 0
+    for shard in plan.shards:
+        if downloaded_fraction(state, shard.node_id, card) == 1:
+            continue
+        present = [former.layers for former in former_shards if former.node_id == shard.node_id]
+        if progress := state.downloads.get(shard.node_id, {}).get(card.model_id):
+            present += [range(start, end) for start, end in progress.layers or ()]
+        n_missing += len(set(shard.layers).difference(*present))
+    return card.storage_bytes * n_missing // card.n_layers
+
+
+def with_reachable_nodes(state: State, is_reachable: Callable[[str], bool]) -> State:
+    """Return a shallow copy of the state without the nodes that are about to time out."""
+    return replace(state, nodes={node_id: node for node_id, node in state.nodes.items() if is_reachable(node_id)})
+
+
+class RescheduleTracker:
+    """Schedules reconciliation on the master. Its timers are not replicated, so a failover restarts them."""
+
+    def __init__(self) -> None:
+        """Track when each lost instance was first seen, and the inputs for which a command had no effect."""
+        self._pending_since: dict[str, float] = {}
+        self._noop_inputs: dict[ReconcilePlacement, object] = {}
+
+    def due_commands(
+        self, state: State, is_reachable: Callable[[str], bool], now: float
+    ) -> Iterator[ReconcilePlacement]:
+        """Yield the commands that would produce events, oldest first. The caller may apply each one to `state`."""
+        previous, self._noop_inputs = self._noop_inputs, {}
+        for command in self._candidates(state, now):
+            live = with_reachable_nodes(state, is_reachable)
+            inputs = (state.term, state.index, tuple(live.nodes))
+            if previous.get(command) != inputs and decide_reconcile(live, command, "dry-run"):
+                yield command
+            else:
+                self._noop_inputs[command] = inputs
+
+    def _candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
+        commands = [
+            ReconcilePlacement(placement_id=instance.placement_id)
+            for instance in state.instances.values()
+            if instance.placement is None or _is_stuck_downloading(state, instance)
+        ]
+        previous, self._pending_since = self._pending_since, {}
+        for placement_id, pending in state.pending_placements.items():
+            instance_id, keep_alive = pending.instance.instance_id, pending.instance.keep_alive_seconds
+            since = self._pending_since[instance_id] = previous.get(instance_id, now)
+            commands.append(
+                ReconcilePlacement(
+                    placement_id=placement_id,
+                    allow_download=now - since >= DOWNLOAD_GRACE_SECONDS,
+                    is_expired=keep_alive is not None and now - since >= keep_alive,
+                )
+            )
+        return commands
