@@ -22,6 +22,7 @@ from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, Outp
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.net.local_network import PRIVACY_NOTE
 from exo_cli.engine.system.installation import backend_install_command, upgrade_command
 from exo_cli.settings import get_settings
 from exo_cli.ui import views
@@ -450,6 +451,24 @@ def check_node(client: Client) -> Iterator[CheckResult]:
         )
 
 
+def check_local_network(client: Client) -> Iterator[CheckResult]:
+    """Detect that macOS blocks the node's LAN traffic. This command is usually exempt, so its own probes succeed."""
+    report = client.call("node")["item"].get("alone") or ""
+    if not (blocked := [part.partition(": ")[0] for part in report.split("; ") if PRIVACY_NOTE in part]):
+        return
+    from exo_cli.engine.client.port_probe import diagnose_address
+
+    reachable = next((address for address in _valid_addresses(blocked) if not diagnose_address(address)), None)
+    evidence = f"{reachable} is reachable from here, but the node" if reachable else "the node"
+    yield CheckResult(
+        "network",
+        UNHEALTHY if reachable else NOTE,
+        f"{evidence} gets 'No route to host': {PRIVACY_NOTE}. Allow Python in System Settings > Privacy & Security > "
+        "Local Network, or run the node as a launchd daemon",
+        "exo node stop; exo node service uninstall && exo node service install --system",
+    )
+
+
 def check_versions(client: Client) -> Iterator[CheckResult]:
     """Check that all nodes run the same exo version."""
     nodes: list[Message] = client.call("nodes")["items"]
@@ -537,6 +556,7 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
     else:
         with client:
             yield from run_check("node", partial(check_node, client))
+            yield from run_check("network", partial(check_local_network, client))
             yield from run_check("versions", partial(check_versions, client))
             yield from run_check("faults", partial(check_cluster_health, client))
         yield from run_check("socket", partial(check_locks, host, node_responds=True))

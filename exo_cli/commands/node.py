@@ -5,7 +5,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from exo_cli.api import (
+    ConflictError,
     EndpointOption,
     Format,
     HeadersOption,
@@ -27,11 +28,12 @@ from exo_cli.api import (
 from exo_cli.engine.client.daemon import check_no_node_running, start_detached_node, stop_node
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.service import (
-    Service,
     build_service_spec,
     create_service,
+    find_installed_service,
     install_service,
     uninstall_service,
+    withheld_variables,
 )
 from exo_cli.engine.core.lib.units import parse_bytes
 from exo_cli.engine.options import CPU_DTYPES, NodeOptions
@@ -349,6 +351,10 @@ def _validate_name(name: str) -> str | None:
 
 
 PrintOption = Annotated[bool, typer.Option("--print", help="Print the service file without installing it.")]
+SystemOption = Annotated[
+    bool,
+    typer.Option("--system", help="On macOS, install a launchd daemon that starts at boot (uses sudo)."),
+]
 _NON_SERVICE_PARAMS = {"ctx", "detach", "solo", "output", "chaos"}  # fault injection must not persist
 
 
@@ -363,8 +369,8 @@ def build_service_app(start: Callable[..., None]) -> typer.Typer:
     install_params, start_params = inspect.signature(_install_service).parameters, inspect.signature(start).parameters
     node_params = [param for name, param in start_params.items() if name not in _NON_SERVICE_PARAMS]
 
-    def command(ctx: typer.Context, show: PrintOption = False, **_: object) -> None:
-        _install_service(ctx, show)
+    def command(ctx: typer.Context, show: PrintOption = False, system: SystemOption = False, **_: object) -> None:
+        _install_service(ctx, show, system)
 
     command.__doc__ = _install_service.__doc__
     command.__signature__ = inspect.Signature([*install_params.values(), *node_params])  # type: ignore[attr-defined]
@@ -373,19 +379,32 @@ def build_service_app(start: Callable[..., None]) -> typer.Typer:
     return app
 
 
-def _install_service(ctx: typer.Context, show: PrintOption = False) -> None:
+def _install_service(ctx: typer.Context, show: PrintOption = False, system: SystemOption = False) -> None:
     """Install a service that starts the node now and at every login.
 
     Accepts the options of exo node start; run it again to change them. Does not require root.
+
+    On macOS, the default is a launchd agent, which needs a GUI login and Local Network access. With --system, the node
+    needs neither, and still runs as you.
     """
     host, options = Host.of(ctx), parse_node_options(ctx.params)
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
-    service = _build_service(host, options.argv)
+    spec = build_service_spec(host.config, options.argv, os.environ)
+    service = create_service(sys.platform, spec, os.environ, system=system)
+    if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
+        raise UsageError(
+            "--system: run this without sudo, or the node would run as root", "exo node service install --system"
+        )
+    for variable in withheld_variables(os.environ):
+        remedy = "; store the token with: hf auth login" if variable == "HF_TOKEN" else ""
+        host.console.info(f"warning: the service does not inherit {variable}, which contains a secret{remedy}")
     if show:
         host.console.text(service.content.decode())
         return
     if not service.file.exists():
+        if (installed := find_installed_service(sys.platform, spec, os.environ)) is not None:
+            raise ConflictError(f"a service is already defined in {installed.file}", "exo node service uninstall")
         check_no_node_running()  # a manually started node would hold the lock
     is_new = install_service(service)
     host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
@@ -397,13 +416,10 @@ def _install_service(ctx: typer.Context, show: PrintOption = False) -> None:
 def _uninstall_service(ctx: typer.Context) -> None:
     """Stop the node and remove its service."""
     host = Host.of(ctx)
-    service = _build_service(host, ())
-    was_installed = uninstall_service(service)
-    host.console.info(f"removed {service.file}" if was_installed else "no service is installed")
-
-
-def _build_service(host: Host, argv: Sequence[str]) -> Service:
-    return create_service(sys.platform, build_service_spec(host.config, argv, os.environ), os.environ)
+    service = find_installed_service(sys.platform, build_service_spec(host.config, (), os.environ), os.environ)
+    host.console.info(
+        f"removed {service.file}" if service and uninstall_service(service) else "no service is installed"
+    )
 
 
 app = typer.Typer(

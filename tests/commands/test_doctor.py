@@ -1,10 +1,14 @@
 """Tests for `exo doctor` checks and report redaction."""
 
+import errno
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from exo_cli.commands import doctor
+from exo_cli.commands.doctor import check_local_network
+from exo_cli.engine.net.local_network import describe_network_error
 from exo_cli.engine.system.paths import HomeLock, find_paths
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 from tests.support.fake_rpc_server import HELLO, reply_with
@@ -104,3 +108,16 @@ def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home,
 
 def test_report_option_is_rejected_with_subcommand(exo):
     assert exo("doctor", "--report", "x", "network").code == 2
+
+
+@pytest.mark.parametrize(
+    ("platform", "own_probe", "states"),
+    [("darwin", "", ["wrong"]), ("darwin", "timed out", ["note"]), ("linux", "", [])],
+)
+def test_local_network_denial_is_diagnosed_from_the_nodes_errors(monkeypatch, platform, own_probe, states):
+    reason = describe_network_error(OSError(errno.EHOSTUNREACH, "No route to host"), platform)
+    reply = {"item": {"alone": f"no peers found; 10.0.0.2:7101: {reason}; beacon disabled: --no-beacon"}}
+    monkeypatch.setattr("exo_cli.engine.client.port_probe.diagnose_address", {"10.0.0.2:7101": own_probe}.__getitem__)
+    results = list(check_local_network(SimpleNamespace(call=lambda _method: reply)))
+    assert [result.state for result in results] == states
+    assert all("Local Network" in result.detail and "--system" in result.remedy for result in results)

@@ -31,7 +31,9 @@ def test_install_print_shows_unit_without_writing(exo, unit_dir):
     assert not unit_dir.exists()
 
 
-@pytest.mark.parametrize("args", [("--keep-alive", "soon"), ("--listen", "nowhere"), ("--strict", "--peer", "b:7101")])
+@pytest.mark.parametrize(
+    "args", [("--system",), ("--keep-alive", "soon"), ("--listen", "nowhere"), ("--strict", "--peer", "b:7101")]
+)
 def test_install_rejects_invalid_node_options(exo, unit_dir, args):
     assert exo("node", "service", "install", *args).code == 2
     assert not unit_dir.exists()

@@ -18,6 +18,7 @@ from exo_cli.engine.net.addresses import (
     split_address,
 )
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
+from exo_cli.engine.net.local_network import describe_network_error
 
 TCP_CONNECT_SECONDS = 3.0
 PORT_HEALTHY = "well"
@@ -70,7 +71,7 @@ def _probe_tcp(host: str, port: int, port_offset: int) -> tuple[str, str | None,
     except TimeoutError:
         return "blocked", f"timed out: the host is down or firewalled (open TCP {port} to {port + 2})", None
     except OSError as error:
-        return "unreachable", error.strerror or str(error), None
+        return "unreachable", describe_network_error(error), None
     return PORT_HEALTHY, None, time.monotonic() - start
 
 

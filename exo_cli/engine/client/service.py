@@ -1,25 +1,28 @@
-"""Run the node as a per-user service, without root: systemd on Linux, launchd on macOS.
+"""Run the node as a service of the current user: a systemd user unit, a launchd agent or a launchd daemon.
 
 The service file is a deterministic function of the options, so reinstalling an unchanged service leaves it alone.
 """
 
 import os
+import pwd
 import re
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from exo_cli.engine.core.errors import ExitCode, FailedError
+from exo_cli.engine.core.errors import ExitCode, FailedError, UsageError
 from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
 
 COMMAND_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 20
 # Failures that a restart cannot fix: invalid options, directories or ports in use, a corrupt log.
 _NO_RESTART_EXIT_CODES = (ExitCode.USAGE, ExitCode.CONFLICT, ExitCode.BAD_DATA)
-# Variables that locate the node's files. None of them is secret.
+_PROXY_ENV_VARS = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
+_URL_ENV_VARS = ("HF_ENDPOINT", *_PROXY_ENV_VARS, *map(str.lower, _PROXY_ENV_VARS))
+# Service files and the service manager's status output are not private, so no secret may be listed here.
 _INHERITED_ENV_VARS = (
     "EXO_HOME",
     "XDG_CACHE_HOME",
@@ -27,8 +30,24 @@ _INHERITED_ENV_VARS = (
     "XDG_DATA_HOME",
     "XDG_STATE_HOME",
     "HF_HOME",
-    "HF_ENDPOINT",
+    *_URL_ENV_VARS,
+    "HF_HUB_CACHE",
+    "HF_HUB_DISABLE_XET",
+    "HF_HUB_OFFLINE",
+    "HF_TOKEN_PATH",
+    "HF_XET_CACHE",
+    "EXO_ALLOW_SLEEP",
+    "EXO_DEFAULT_MODELS_DIR",
+    "EXO_MODELS_DIRS",
+    "EXO_MODELS_READ_ONLY_DIRS",
+    "EXO_OFFLINE",
+    "EXO_RING_SECONDS",
+    "EXO_STALL_SECONDS",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
+    "CUDA_VISIBLE_DEVICES",
 )
+SYSTEM_LIBRARY = Path("/Library")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +60,12 @@ class ServiceSpec:
     output: Path
 
 
+def withheld_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the variables that the node would use, but that a service does not inherit because they are secret."""
+    urls = [key for key in _URL_ENV_VARS if "@" in environment.get(key, "")]
+    return ["HF_TOKEN", *urls] if environment.get("HF_TOKEN") else urls
+
+
 def build_service_spec(paths: Paths, options: Sequence[str], environment: Mapping[str, str]) -> ServiceSpec:
     """Build the spec of a service that runs the node with `options`. Each EXO_HOME gets its own service name."""
     # Deferred because it imports pydantic, which would slow down `exo node list`.
@@ -49,7 +74,8 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
     # -P stops an exo_cli directory in the working directory from shadowing the package.
     argv = (sys.executable, "-P", "-m", "exo_cli", "node", "start", *options)
-    inherited = {key: environment[key] for key in _INHERITED_ENV_VARS if environment.get(key)}
+    withheld = withheld_variables(environment)
+    inherited = {key: environment[key] for key in _INHERITED_ENV_VARS if environment.get(key) and key not in withheld}
     return ServiceSpec(name, argv, inherited, paths.output())
 
 
@@ -76,6 +102,14 @@ class Service(Protocol):
         """Commands to suggest after installation."""
         ...
 
+    def write_file(self) -> None:
+        """Create or replace the service file. Raises OSError or FailedError."""
+        ...
+
+    def remove_file(self) -> None:
+        """Remove the service file if it exists. Raises OSError or FailedError."""
+        ...
+
     def start(self, *, changed: bool) -> None:
         """Enable and start the service, restarting it if its file `changed`. Raises FailedError."""
         ...
@@ -94,23 +128,20 @@ def install_service(service: Service) -> bool:
 
     A newly created file is removed if the service fails to start. Raises FailedError, UsageError or AuthError.
     """
-    from exo_cli.engine.system.files import atomic_write  # imported lazily for start-up time
-
     file = service.file
     is_new = not file.exists()
     try:
         changed = is_new or file.read_bytes() != service.content
         if changed:
             ensure_dir(service.spec.output.parent)
-            file.parent.mkdir(parents=True, exist_ok=True)
-            atomic_write(file, service.content, temporary=file.with_name(f".{file.name}.{os.getpid()}"))
+            service.write_file()
     except OSError as error:
         raise path_error(file, error, "cannot write") from None
     try:
         service.start(changed=changed)
     except FailedError:
         if is_new:
-            file.unlink(missing_ok=True)
+            service.remove_file()
         raise
     return changed
 
@@ -121,11 +152,18 @@ def uninstall_service(service: Service) -> bool:
         return False
     service.stop()
     try:
-        service.file.unlink(missing_ok=True)
+        service.remove_file()
     except OSError as error:
         raise path_error(service.file, error, "cannot remove") from None
     service.reload_definitions()
     return True
+
+
+def _write_user_file(file: Path, content: bytes) -> None:
+    from exo_cli.engine.system.files import atomic_write  # imported lazily for start-up time
+
+    file.parent.mkdir(parents=True, exist_ok=True)
+    atomic_write(file, content, temporary=file.with_name(f".{file.name}.{os.getpid()}"))
 
 
 def _run_service_command(*argv: str, may_fail: bool = False) -> bool:
@@ -204,6 +242,14 @@ class SystemdService:
         """The command that enables lingering, without which the service stops at the last logout."""
         return ("loginctl enable-linger  # to keep the node running after logout",)
 
+    def write_file(self) -> None:
+        """Create or replace the unit file."""
+        _write_user_file(self.file, self.content)
+
+    def remove_file(self) -> None:
+        """Remove the unit file."""
+        self.file.unlink(missing_ok=True)
+
     def start(self, *, changed: bool) -> None:
         """Enable and start the unit, restarting it if its file `changed`."""
         _run_service_command("systemctl", "--user", "daemon-reload")
@@ -260,46 +306,127 @@ class LaunchdService:
         """The rendered plist."""
         import plistlib
 
+        return plistlib.dumps(self._properties())
+
+    def _properties(self) -> dict[str, object]:
         output = str(self.spec.output)
-        return plistlib.dumps(
-            {
-                "Label": self.label,
-                "ProgramArguments": list(self.spec.argv),
-                "EnvironmentVariables": dict(self.spec.environment),
-                "RunAtLoad": True,
-                "KeepAlive": {"SuccessfulExit": False},
-                "ThrottleInterval": 10,
-                "ExitTimeOut": STOP_TIMEOUT_SECONDS,
-                "ProcessType": "Interactive",  # other process types are throttled
-                "StandardOutPath": output,
-                "StandardErrorPath": output,
-            }
-        )
+        return {
+            "Label": self.label,
+            "ProgramArguments": list(self.spec.argv),
+            "EnvironmentVariables": dict(self.spec.environment),
+            "RunAtLoad": True,
+            "KeepAlive": {"SuccessfulExit": False},
+            "ThrottleInterval": 10,
+            "ExitTimeOut": STOP_TIMEOUT_SECONDS,
+            "ProcessType": "Interactive",  # other process types are throttled
+            "StandardOutPath": output,
+            "StandardErrorPath": output,
+        }
 
     @property
     def hints(self) -> tuple[str, ...]:
-        """No hints: an agent runs while its user is logged in."""
-        return ()
+        """The check for Local Network access, which an agent needs since macOS 15."""
+        return ("exo doctor  # an agent needs a GUI login and Local Network access; --system needs neither",)
+
+    def write_file(self) -> None:
+        """Create or replace the plist."""
+        _write_user_file(self.file, self.content)
+
+    def remove_file(self) -> None:
+        """Remove the plist."""
+        self.file.unlink(missing_ok=True)
+
+    def _launchctl(self, *argv: str, may_fail: bool = False) -> None:
+        _run_service_command("launchctl", *argv, may_fail=may_fail)
 
     def start(self, *, changed: bool) -> None:
-        """Load the agent, reloading it if its file `changed`."""
+        """Load the job, reloading it if its file `changed`."""
         is_loaded = _run_service_command("launchctl", "print", f"{self._domain}/{self.label}", may_fail=True)
         if is_loaded and changed:
             self.stop()
         if not is_loaded or changed:
-            _run_service_command("launchctl", "bootstrap", self._domain, str(self.file))
+            self._launchctl("bootstrap", self._domain, str(self.file))
 
     def stop(self) -> None:
-        """Stop and unload the agent."""
-        _run_service_command("launchctl", "bootout", f"{self._domain}/{self.label}", may_fail=True)
+        """Stop and unload the job."""
+        self._launchctl("bootout", f"{self._domain}/{self.label}", may_fail=True)
 
     def reload_definitions(self) -> None:
-        """Do nothing: launchd retains no definition of an unloaded agent."""
+        """Do nothing: launchd retains no definition of an unloaded job."""
 
 
-def create_service(platform: str, spec: ServiceSpec, environment: Mapping[str, str]) -> Service:
-    """Return the launchd or systemd service for a `sys.platform` value."""
+@dataclass(frozen=True)
+class LaunchDaemonService(LaunchdService):
+    """A launchd daemon that runs as `user`. It starts at boot and is exempt from Local Network privacy.
+
+    `library` is /Library. Only the commands that manage the plist and the job run as root, through sudo.
+    """
+
+    user: str
+    home: Path
+
+    @property
+    def label(self) -> str:
+        """The launchd job label. All users share the system domain."""
+        return f"{super().label}.{self.user}"
+
+    @property
+    def _domain(self) -> str:
+        return "system"
+
+    @property
+    def file(self) -> Path:
+        """The path of the daemon's plist."""
+        return self.library / "LaunchDaemons" / f"{self.label}.plist"
+
+    def _properties(self) -> dict[str, object]:
+        environment = {"HOME": str(self.home), **self.spec.environment}
+        return super()._properties() | {"UserName": self.user, "EnvironmentVariables": environment}
+
+    @property
+    def hints(self) -> tuple[str, ...]:
+        """No hints: a daemon needs no further setup."""
+        return ()
+
+    def write_file(self) -> None:
+        """Install the plist with the ownership and mode that launchd requires."""
+        from tempfile import NamedTemporaryFile
+
+        self.spec.output.touch(mode=0o600)  # so that the user owns it
+        with NamedTemporaryFile(suffix=".plist") as staged:
+            staged.write(self.content)
+            staged.flush()
+            _run_service_command(
+                "sudo", "install", "-o", "root", "-g", "wheel", "-m", "644", staged.name, str(self.file)
+            )
+
+    def remove_file(self) -> None:
+        """Remove the plist."""
+        _run_service_command("sudo", "rm", "-f", str(self.file))
+
+    def _launchctl(self, *argv: str, may_fail: bool = False) -> None:
+        _run_service_command("sudo", "launchctl", *argv, may_fail=may_fail)
+
+
+def create_service(
+    platform: str, spec: ServiceSpec, environment: Mapping[str, str], *, system: bool = False
+) -> Service:
+    """Return the service for a `sys.platform` value. `system` selects a launchd daemon. Raises UsageError."""
     home = Path.home()
-    if platform == "darwin":
-        return LaunchdService(spec, home / "Library")
-    return SystemdService(spec, Path(environment.get("XDG_CONFIG_HOME") or home / ".config"))
+    if platform != "darwin":
+        if system:
+            raise UsageError(
+                "--system is only supported on macOS", "exo node service install && loginctl enable-linger"
+            )
+        return SystemdService(spec, Path(environment.get("XDG_CONFIG_HOME") or home / ".config"))
+    if system:
+        if temporary := environment.get("TMPDIR"):  # a daemon may get another, and it can hold the control socket
+            spec = replace(spec, environment={**spec.environment, "TMPDIR": temporary})
+        return LaunchDaemonService(spec, SYSTEM_LIBRARY, pwd.getpwuid(os.getuid()).pw_name, home)
+    return LaunchdService(spec, home / "Library")
+
+
+def find_installed_service(platform: str, spec: ServiceSpec, environment: Mapping[str, str]) -> Service | None:
+    """Return the service of either kind whose file exists, if any."""
+    services = (create_service(platform, spec, environment, system=system) for system in (False, platform == "darwin"))
+    return next((service for service in services if service.file.exists()), None)

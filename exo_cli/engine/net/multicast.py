@@ -13,6 +13,7 @@ import trio
 
 from exo_cli.engine.core.protocol.beacon import MAX_BEACON_BYTES, decode_beacon, encode_beacon
 from exo_cli.engine.net.interfaces import Interface
+from exo_cli.engine.net.local_network import describe_network_error
 
 BEACON_PORT = 7100
 IPV4_GROUP, IPV6_GROUP = "239.255.69.88", "ff02::4558"  # site-local and link-local scope
@@ -90,7 +91,7 @@ class _MulticastChannel:
             self.protocol.set_outgoing_interface(self._sender, interface)
             await self._sender.sendto(datagram, (self.protocol.group, port))
         except OSError as error:
-            return error.strerror or str(error)
+            return describe_network_error(error)
         return ""
 
     def close(self) -> None:

@@ -11,8 +11,11 @@ from exo_cli.engine.client.service import (
     LaunchdService,
     SystemdService,
     build_service_spec,
+    create_service,
+    find_installed_service,
     install_service,
     uninstall_service,
+    withheld_variables,
 )
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.system.paths import find_paths
@@ -22,14 +25,14 @@ ARGS_NEEDING_ESCAPES = ["--name=50% \"my\" $HOME\\ 'desk'; reboot", "--peer=10.0
 
 @pytest.fixture
 def take_calls(tmp_path, monkeypatch):
-    """Stub systemctl and launchctl, and return a function that drains their call log.
+    """Stub systemctl, launchctl and sudo, and return a function that drains their call log.
 
     Subcommands listed in the file `fails` exit with an error.
     """
     folder, call_log = tmp_path / "bin", tmp_path / "calls"
     folder.mkdir()
     call_log.touch()
-    for name in ("systemctl", "launchctl"):
+    for name in ("systemctl", "launchctl", "sudo"):
         program = folder / name
         program.write_text(
             f'#!/bin/sh\necho "{name} $*" >> "{call_log}"\n'
@@ -132,3 +135,29 @@ def test_service_name_is_unique_per_exo_home():
     names = {make_spec(home).name for home in ("/a", "/b")}
     assert len(names) == 2
     assert "exo" not in names
+
+
+def test_service_inherits_settings_but_no_secrets():
+    public = {"EXO_MODELS_DIRS": "/a:/b", "HF_HUB_CACHE": "/me@home", "https_proxy": "http://proxy.test:3128"}
+    secret = {"HF_TOKEN": "secret", "HTTP_PROXY": "http://me:secret@proxy.test:3128"}
+    environment = {"HOME": "/home/me", "OPENAI_API_KEY": "secret", **public, **secret}
+    assert build_service_spec(find_paths(environment), (), environment).environment == public
+    assert withheld_variables(environment) == list(secret)
+
+
+def test_launch_daemon_runs_as_the_user_and_is_managed_through_sudo(tmp_path, take_calls, monkeypatch):
+    monkeypatch.setattr("exo_cli.engine.client.service.SYSTEM_LIBRARY", tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    service = create_service("darwin", make_spec(tmp_path), {}, system=True)
+    plist = plistlib.loads(service.content)
+    assert (plist["UserName"], plist["EnvironmentVariables"]["HOME"]) == (tmp_path.owner(), str(tmp_path))
+    assert service.file == tmp_path / "LaunchDaemons" / f"{plist['Label']}.plist"
+    (tmp_path / "fails").write_text("print\n")
+    assert install_service(service)
+    copy, _, bootstrap = take_calls()
+    assert copy.startswith("sudo install -o root -g wheel -m 644 ")
+    assert bootstrap == f"sudo launchctl bootstrap system {service.file}"
+    service.file.parent.mkdir()
+    service.file.write_bytes(service.content)
+    assert uninstall_service(find_installed_service("darwin", service.spec, {}))
+    assert take_calls() == [f"sudo launchctl bootout system/{plist['Label']}", f"sudo rm -f {service.file}"]

@@ -34,6 +34,7 @@ from exo_cli.engine.store.models import ModelStore, file_selection
 from exo_cli.engine.system.concurrency import run_with_background
 from exo_cli.engine.system.files import clean_up_partial
 from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.power import prevent_idle_sleep
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.cards import ModelCard
@@ -93,9 +94,10 @@ class LocalModelHandlers:
     async def _fetch(self, name: str, card: "ModelCard", emit: Emit) -> None:
         """Download a model, emitting progress once per second."""
         meter = _DownloadMeter(name)
-        await run_with_background(
-            partial(self._node.store.fetch, card, meter.update), partial(_emit_download_progress, meter, emit)
-        )
+        with prevent_idle_sleep():
+            await run_with_background(
+                partial(self._node.store.fetch, card, meter.update), partial(_emit_download_progress, meter, emit)
+            )
 
     async def verify_model(self, params: Params, emit: Emit) -> Item:
         """Verify the checksums of `model` and return its files by outcome (`right`: valid). Emits `progress`."""
