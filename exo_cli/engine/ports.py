@@ -68,6 +68,10 @@ class Transport(Protocol):
         """Wait for published messages and return all that are ready. Cancellation loses no messages."""
         ...
 
+    def reconnect(self) -> None:
+        """Re-establish all outgoing connections. In-flight requests fail with BrokenResourceError."""
+        ...
+
     def rekey(self, secret: "Secret") -> None:
         """Switch to a new cluster secret and re-establish all connections.
 
@@ -113,6 +117,10 @@ class EventLog(Protocol):
         """
         ...
 
+    def term_at(self, index: int) -> int | None:
+        """Return the term at `index`, or None outside [first_index - 1, last_index]. Raises BadDataError."""
+        ...
+
     @property
     def is_full(self) -> bool:
         """Whether the newest segment is due for rotation."""
@@ -127,7 +135,14 @@ class EventLog(Protocol):
         ...
 
     def restart(self, header: "SegmentHeader") -> None:
-        """Reset the log to a snapshot after joining or diverging. Existing segments move to `abandoned/`."""
+        """Reset the log to a snapshot that shares no history with it. Existing segments move to `abandoned/`."""
+        ...
+
+    def repair(self, common_index: int, records: "Sequence[Record]", header: "SegmentHeader") -> None:
+        """Atomically replace the records after `common_index` with `records`, and start a segment at `header`.
+
+        If the records end before the snapshot, `read` serves only what follows the gap.
+        """
         ...
 
     def close(self, closing: "SegmentFooter | None" = None) -> None:

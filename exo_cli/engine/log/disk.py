@@ -2,6 +2,9 @@
 
 A new segment is staged in a temporary file and renamed into place. A leftover `restart.tmp` means a crash interrupted
 the move of old segments to `abandoned/`; the next open completes it.
+
+A repair stages the rewritten segment as `<segment>.repaired`, then the next segment as `repair.tmp`, which commits it.
+The next open completes a committed repair and discards any other.
 """
 
 import time
@@ -22,7 +25,7 @@ from exo_cli.engine.core.protocol.log_format import (
     encode_header,
     encode_record,
 )
-from exo_cli.engine.log.reader import ScannedLine, TornTail, list_segments, scan_log
+from exo_cli.engine.log.reader import REPAIR_MARKER, ScannedLine, TornTail, list_segments, scan_log
 from exo_cli.engine.log.segment import (
     LogLimits,
     Segment,
@@ -30,6 +33,7 @@ from exo_cli.engine.log.segment import (
     clean_up_compression,
     compact_segments,
     sync_dir,
+    uncompressed_bytes,
     write_durably,
 )
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
@@ -37,6 +41,7 @@ from exo_cli.engine.system.paths import PidLock
 
 _NEW_SEGMENT_TMP = "new.tmp"
 _RESTART_TMP = "restart.tmp"
+_REPAIRED_SUFFIX = ".repaired"
 
 
 class DiskLog:
@@ -125,6 +130,15 @@ class DiskLog:
                 first_index += len(batch)
         return records
 
+    def term_at(self, index: int) -> int | None:
+        """Return the term at `index`, or None outside [first_index - 1, last_index]. Raises BadDataError."""
+        if index == self.last_index:
+            return self.last_term
+        if index == self.first_index - 1:
+            return header.base_term if (header := self._segments[0].read_header()) else None
+        records = self.read(index, limit_bytes=1) if index >= self.first_index else []
+        return records[0].term if records else None
+
     @property
     def is_full(self) -> bool:
         """Whether the newest segment has reached its size limit and holds at least one record."""
@@ -140,6 +154,9 @@ class DiskLog:
         assert header.base_index == self.last_index, "segments must be contiguous"
         self._stage_segment(_NEW_SEGMENT_TMP, header)
         self._activate_segment(_NEW_SEGMENT_TMP, header)
+        self._compact()
+
+    def _compact(self) -> None:
         self.warnings += compact_segments(self.directory, self.limits)
         self._segments = [segment for segment in self._segments if segment.path.exists()]
 
@@ -153,11 +170,60 @@ class DiskLog:
         assert self._writer is not None, "the log is closed"
         self._stage_segment(_RESTART_TMP, header)
         try:
+            self._discard_repair()
             self._archive_segments(f"{self.last_term}-{self.last_index}")
             self._activate_segment(_RESTART_TMP, header)
         except OSError:
             self._writer.is_broken = True
             raise
+        del self._segments[:-1]
+
+    def repair(self, common_index: int, records: Sequence[Record], header: SegmentHeader) -> None:
+        """Atomically replace the records after `common_index` with `records`, and start a segment at `header`.
+
+        The originals of the changed segments move to `abandoned/`. If `records` end before the snapshot, the older
+        segments stay on disk for replay, but `read` serves only what follows the gap.
+
+        Raises:
+            OSError: the repair failed. Unless it was committed, nothing changed. Otherwise the log is unusable until it
+                is reopened or restarted.
+        """
+        assert self._writer is not None, "the log is closed"
+        assert self.first_index - 1 <= common_index <= self.last_index, "the shared position must be in the log"
+        self._discard_repair()
+        if records or common_index < self.last_index:
+            segment = next(segment for segment in reversed(self._segments) if segment.first_index <= common_index + 1)
+            data = segment.read_prefix(common_index) + b"".join(map(encode_record, records))
+            write_durably(segment.path.with_name(segment.path.name + _REPAIRED_SUFFIX), data)
+            sync_dir(self.directory)
+        self._stage_segment(REPAIR_MARKER, header)
+        try:
+            self._complete_repair(header, f"{self.last_term}-{self.last_index}")
+        except OSError:
+            self._writer.is_broken = True
+            raise
+        # Frequent repairs could keep every segment below the size that triggers rotation and compaction.
+        if uncompressed_bytes(self.directory) > 2 * self.limits.segment_bytes:
+            self._compact()
+
+    def _complete_repair(self, header: SegmentHeader, archive_suffix: str) -> None:
+        sync_dir(self.directory)
+        for repaired in list(self.directory.glob(f"*{_REPAIRED_SUFFIX}")):
+            self._archive_segments(archive_suffix, first_name=repaired.stem)
+            repaired.rename(repaired.with_suffix(""))
+            sync_dir(self.directory)
+        self._activate_segment(REPAIR_MARKER, header)
+        self._find_readable_segments()
+
+    def _discard_repair(self) -> None:
+        for path in (self.directory / REPAIR_MARKER, *self.directory.glob(f"*{_REPAIRED_SUFFIX}")):
+            path.unlink(missing_ok=True)
+
+    def _find_readable_segments(self) -> None:
+        """Select the uncompressed segments after the last gap."""
+        segments = [Segment(path) for path in list_segments(self.directory) if path.suffix != ZSTD_SUFFIX]
+        gaps = (n for n in reversed(range(1, len(segments))) if segments[n].follows_gap(segments[n - 1]))
+        self._segments = segments[next(gaps, 0) :]
 
     def close(self, closing: SegmentFooter | None = None) -> None:
         """Write the closing line (best effort) and release the file and lock. Idempotent."""
@@ -175,8 +241,9 @@ class DiskLog:
     def _load(self, header_factory: Callable[[], SegmentHeader], visit: Callable[[SegmentLine], None]) -> None:
         (self.directory / _NEW_SEGMENT_TMP).unlink(missing_ok=True)
         clean_up_compression(self.directory)
-        self._segments = [Segment(path) for path in list_segments(self.directory) if path.suffix != ZSTD_SUFFIX]
+        self._resume_repair()
         self._resume_restart()
+        self._find_readable_segments()
         while self._segments:
             if self._load_newest_segment(visit):
                 return
@@ -200,6 +267,8 @@ class DiskLog:
                 has_header = True
                 visit(entry.line)
         if has_header:
+            if self._writer is not None:
+                self._writer.close()
             self._writer = SegmentWriter(segment.path, sync=self._sync)
             if torn:
                 self._writer.truncate(torn.offset)
@@ -219,31 +288,38 @@ class DiskLog:
             case SegmentFooter():
                 pass
 
-    def _resume_restart(self) -> None:
-        staged_path = self.directory / _RESTART_TMP
+    def _read_staged_header(self, name: str) -> SegmentHeader | None:
         try:
-            line = decode_line(staged_path.read_bytes())
-        except FileNotFoundError:
-            return
-        except BadLineError:
-            line = None
-        if isinstance(line, SegmentHeader):
+            data = (self.directory / name).read_bytes()
+            line = decode_line(data)
+        except (FileNotFoundError, BadLineError):
+            return None
+        return line if isinstance(line, SegmentHeader) and data.endswith(b"\n") else None
+
+    def _resume_repair(self) -> None:
+        if (header := self._read_staged_header(REPAIR_MARKER)) is not None:
+            self.warnings.append(f"completed an interrupted repair of the log in {self.directory}")
+            self._complete_repair(header, "interrupted")
+        self._discard_repair()
+
+    def _resume_restart(self) -> None:
+        if (header := self._read_staged_header(_RESTART_TMP)) is not None:
             self.warnings.append(f"completed an interrupted reset of the log in {self.directory}")
             self._archive_segments("interrupted")
-            self._activate_segment(_RESTART_TMP, line)
-        else:
-            staged_path.unlink()
+            self._activate_segment(_RESTART_TMP, header)
+        (self.directory / _RESTART_TMP).unlink(missing_ok=True)
 
-    def _archive_segments(self, suffix: str) -> None:
+    def _archive_segments(self, suffix: str, first_name: str = "") -> None:
         # Wall-clock time is used only to name the directory.
         name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{suffix}"
         names = (name if n == 1 else f"{name}.{n}" for n in count(1))
         target = next(path for name in names if not (path := self.directory / "abandoned" / name).exists())
         target.mkdir(parents=True)
         for path in list_segments(self.directory):
-            path.rename(target / path.name)
+            if path.name >= first_name:
+                path.rename(target / path.name)
         sync_dir(target)
-        self._segments.clear()
+        sync_dir(self.directory)
 
     def _stage_segment(self, name: str, header: SegmentHeader) -> None:
         line = encode_header(header)

@@ -23,6 +23,7 @@ class MemoryLog:
     header: SegmentHeader
     last_term: int
     _first_index: int
+    _base_term: int
     _segment_bytes: int
 
     def __init__(self, header: SegmentHeader, *, limits: LogLimits | None = None) -> None:
@@ -74,6 +75,12 @@ class MemoryLog:
             limit_bytes -= len(self._lines[position])
         return records
 
+    def term_at(self, index: int) -> int | None:
+        """Return the term at `index`, or None outside [first_index - 1, last_index]."""
+        if not self.first_index - 1 <= index <= self.last_index:
+            return None
+        return self._base_term if index < self.first_index else self.read(index, limit_bytes=1)[0].term
+
     @property
     def is_full(self) -> bool:
         """Whether the newest segment is due for rotation."""
@@ -83,7 +90,7 @@ class MemoryLog:
         """Start a new segment from a snapshot taken at the last record, retaining one previous segment."""
         assert header.base_index == self.last_index, "segments must be contiguous"
         del self._lines[: self.header.base_index + 1 - self._first_index]
-        self._first_index = self.header.base_index + 1
+        self._first_index, self._base_term = self.header.base_index + 1, self.header.base_term
         self.header, self._segment_bytes = header, 0
 
     def restart(self, header: SegmentHeader) -> None:
@@ -91,6 +98,16 @@ class MemoryLog:
         assert not self._is_closed, "the log is closed"
         self.abandoned.append(self._lines)
         self._reset(header)
+
+    def repair(self, common_index: int, records: Sequence[Record], header: SegmentHeader) -> None:
+        """Replace the records after `common_index` with `records`, and start a segment at `header`."""
+        n_kept = common_index + 1 - self._first_index
+        self.abandoned.append(self._lines[n_kept:])
+        del self._lines[n_kept:]
+        self.append(records)
+        if self.last_index != header.base_index:
+            self._reset(header)
+        self.header, self.last_term, self._segment_bytes = header, header.base_term, 0
 
     def close(self, closing: SegmentFooter | None = None) -> None:
         """Store the closing line and reject further writes."""
@@ -102,6 +119,6 @@ class MemoryLog:
 
     def _reset(self, header: SegmentHeader) -> None:
         self.header = header
-        self.last_term = header.base_term
+        self.last_term = self._base_term = header.base_term
         self._lines: list[bytes] = []
         self._first_index, self._segment_bytes = header.base_index + 1, 0

@@ -303,6 +303,7 @@ class _SegmentScanner:
         return BadDataError(f"{location} {problem}", *hints, details=details)
 
 
+REPAIR_MARKER = "repair.tmp"  # exists while the writer replaces a divergent suffix
 _TAIL_CHUNK_BYTES = 1 << 16
 
 
@@ -335,7 +336,7 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
 
 def _next_segment(current: Path, directory: Path, wait: Callable[[], None]) -> Path:
     """Return the segment after `current`, or the newest one if the log was reset."""
-    while not (segments := list_segments(directory)):
+    while (directory / REPAIR_MARKER).exists() or not (segments := list_segments(directory)):
         wait()
     return next((segment for segment in segments if _is_newer(segment, current)), segments[-1])
 

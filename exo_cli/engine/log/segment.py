@@ -14,7 +14,7 @@ import zstandard
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import BadLineError, decode_line
+from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader, decode_line
 from exo_cli.engine.log.reader import list_segments
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.system.files import quote_path
@@ -65,6 +65,27 @@ class Segment:
                     index += 1
                 offset += len(raw)
         return records, bytes_read
+
+    def read_header(self) -> SegmentHeader | None:
+        """Return the segment's header, or None if it is corrupt."""
+        with self.path.open("rb") as file, suppress(BadLineError):
+            if isinstance(line := decode_line(file.readline()), SegmentHeader):
+                return line
+        return None
+
+    def read_prefix(self, last_index: int) -> bytes:
+        """Return the file's bytes up to the record after `last_index`."""
+        data = self.path.read_bytes()
+        end = data.find(b"\n%b:%d," % (_RECORD_PREFIX, last_index + 1))
+        return data if end < 0 else data[: end + 1]
+
+    def follows_gap(self, previous: "Segment") -> bool:
+        """Return whether this segment starts at an adopted snapshot that the records of `previous` do not reach."""
+        if (header := self.read_header()) is None or header.adopted_from is None:
+            return False
+        with suppress(BadDataError):
+            return not previous.read(header.base_index, header.base_index, 1)[0]
+        return True
 
     def _decode_record(self, raw: bytes, index: int, offset: int) -> Record:
         try:
@@ -206,6 +227,11 @@ def compact_segments(directory: Path, limits: LogLimits) -> Iterator[str]:
         prune_segments(directory, limits.total_bytes)
     except OSError as error:
         yield f"cannot compress or prune segments in {directory}: {error.strerror}"
+
+
+def uncompressed_bytes(directory: Path) -> int:
+    """Return the total size of the uncompressed segments."""
+    return sum(path.stat().st_size for path in list_segments(directory) if path.suffix != ZSTD_SUFFIX)
 
 
 def compress_segment(path: Path) -> None:

@@ -71,12 +71,19 @@ def is_unspecified(host: str) -> bool:
     return ipaddress.ip_address(host).is_unspecified
 
 
+def source_ip(remote_ip: str) -> str:
+    """Return the local IP on the route to `remote_ip`, or "" for a name or without a route. Sends no packets."""
+    family = socket.AF_INET6 if ":" in remote_ip else socket.AF_INET
+    with contextlib.suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((str(ipaddress.ip_address(remote_ip)), 9))
+        return "" if is_unspecified(ip := str(probe.getsockname()[0])) else ip
+    return ""
+
+
 def default_route_ip() -> str:
     """Return this machine's IP on the default route, else any non-loopback IP, else loopback. Sends no packets."""
-    for family, remote_ip in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((remote_ip, 9))
-            return str(probe.getsockname()[0])
+    if ip := source_ip("192.0.2.1") or source_ip("2001:db8::1"):
+        return ip
     import psutil  # only needed without a default route, e.g. on a direct cable link
 
     candidates = (

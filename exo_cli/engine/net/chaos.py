@@ -79,6 +79,10 @@ class FaultyTransport:
         await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here would lose the messages
         return ready
 
+    def reconnect(self) -> None:
+        """Re-establish the wrapped transport's outgoing connections."""
+        self._transport.reconnect()
+
     def rekey(self, secret: Secret) -> None:
         """Switch the wrapped transport to a new cluster secret."""
         self._transport.rekey(secret)

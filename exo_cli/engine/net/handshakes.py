@@ -1,13 +1,20 @@
-"""Close inbound connections that do not complete their handshake in time."""
+"""Close inbound connections that do not complete their handshake in time, and limit how many may be pending."""
 
 import contextlib
 import errno
+import logging
+import os
 import resource
 import socket
+from collections import Counter
 from collections.abc import Collection, Iterator
-from pathlib import Path
 
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
+MAX_PENDING_HANDSHAKES = 128
+_SCAN_INTERVAL_SECONDS = 5.0
+_POLL_SECONDS, _OVERLOADED_POLL_SECONDS = 0.1, 0.01
+_MAX_LOGGED_HOSTS = 256
+_LOG = logging.getLogger(__name__)
 _MAX_SCANNED_FDS = 1 << 16
 _FAMILIES = (socket.AF_INET, socket.AF_INET6)
 _ConnectionKey = tuple[int, str, int]
@@ -18,32 +25,59 @@ class HandshakeReaper:
     """Closes inbound connections that do not authenticate in time.
 
     nng would wait for them forever, holding a descriptor each. It exposes only established connections, so the others
-    are found by scanning this process's descriptors.
+    are found by scanning this process's descriptors. nng accepts on its own threads, so a burst can exceed
+    `MAX_PENDING_HANDSHAKES` until the next poll.
     """
 
     def __init__(self, ports: Collection[int]) -> None:
         """Watch connections to the local `ports`."""
         self._ports = ports
         self._first_seen: dict[_ConnectionKey, float] = {}
+        self._logged_hosts: set[str] = set()
+        self._next_scan_at = self._overloaded_until = float("-inf")
+        self._fd_budget = 0
+        self.poll_seconds = _POLL_SECONDS
+
+    def is_due(self, now: float) -> bool:
+        """Return whether `reap` should run: periodically, or when the descriptor count suggests an overflow."""
+        return now >= self._next_scan_at or len(_list_open_fds()) > self._fd_budget
 
     def reap(self, authenticated_ports: Collection[int], now: float) -> int:
-        """Close timed-out connections whose remote port is not in `authenticated_ports`, and return their number."""
-        first_seen, count = dict[_ConnectionKey, float](), 0
-        for fd in _list_open_fds():
-            key = _connection_key_for_fd(fd)
-            if key is None or key[0] not in self._ports or key[2] in authenticated_ports:
-                continue
-            first_seen[key] = self._first_seen.get(key, now)
-            if now - first_seen[key] >= HANDSHAKE_TIMEOUT_SECONDS:
-                count += _shut_down_connection(fd, key)
-        self._first_seen = first_seen
-        return count
+        """Close timed-out and excess connections whose remote port is not authenticated, and return their number."""
+        fds = _list_open_fds()
+        pending = {
+            key: fd
+            for fd in fds
+            if (key := _connection_key_for_fd(fd)) and key[0] in self._ports and key[2] not in authenticated_ports
+        }
+        self._first_seen = {key: self._first_seen.get(key, now) for key in pending}
+        expired = {key for key, since in self._first_seen.items() if now - since >= HANDSHAKE_TIMEOUT_SECONDS}
+        excess = _select_excess(sorted(pending.keys() - expired, key=self._first_seen.__getitem__))
+        self._next_scan_at = now + _SCAN_INTERVAL_SECONDS
+        self._fd_budget = len(fds) - len(pending) + MAX_PENDING_HANDSHAKES
+        self._overloaded_until = self._next_scan_at if excess else self._overloaded_until
+        self.poll_seconds = _OVERLOADED_POLL_SECONDS if now < self._overloaded_until else _POLL_SECONDS
+        closed = [key for key in (*expired, *excess) if _shut_down_connection(pending[key], key)]
+        for _, host, _ in closed:
+            if host not in self._logged_hosts and len(self._logged_hosts) < _MAX_LOGGED_HOSTS:
+                self._logged_hosts.add(host)
+                _LOG.warning("closing connections from %s that do not complete the handshake (logged once)", host)
+        return len(closed)
+
+
+def _select_excess(oldest_first: list[_ConnectionKey]) -> list[_ConnectionKey]:
+    """Select the connections over the limit: the oldest of the hosts with the most, so that other hosts can connect."""
+    counts, newer_counts = Counter[str](), dict[_ConnectionKey, int]()
+    for key in reversed(oldest_first):
+        newer_counts[key] = counts[key[1]]
+        counts[key[1]] += 1
+    return sorted(newer_counts, key=newer_counts.__getitem__)[MAX_PENDING_HANDSHAKES:]
 
 
 def _list_open_fds() -> Collection[int]:
     """List the open descriptors, or all possible ones if no descriptor is left to read /dev/fd with."""
     try:
-        return [int(entry.name) for entry in Path("/dev/fd").iterdir()]
+        return list(map(int, os.listdir("/dev/fd")))  # noqa: PTH208  # polled often, and pathlib is much slower
     except OSError:
         return range(min(_MAX_SCANNED_FDS, resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
 

@@ -239,6 +239,9 @@ class MemoryTransport:
             await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here could lose messages
             return self._inbox.pop_ready(trio.current_time())
 
+    def reconnect(self) -> None:
+        """Do nothing: this transport has no connections."""
+
     def rekey(self, secret: Secret) -> None:
         """Switch to a new cluster secret."""
         self.secret = secret

@@ -249,6 +249,12 @@ class ReqRepSocket(NngSocket):
             with contextlib.suppress(pynng.Closed):  # closing the socket already closed its contexts
                 context.close()
 
+    def disconnect(self) -> None:
+        """Drop the established connections, which fails their pending requests. A dialing socket then redials."""
+        for pipe in self._socket.pipes:
+            with contextlib.suppress(pynng.NNGException):  # the pipe just closed
+                pipe.close()
+
     def close(self) -> None:
         """Close the socket. Pending sends and receives raise ClosedResourceError."""
         self._socket.close()
@@ -317,6 +323,7 @@ class Subscriber:
         self._topic, self._secret = topic, secret
         self._dialers: dict[str, pynng.Dialer] = {}
         self._received_counts = dict[int, int]()
+        self._unconnected_dialers = set[int]()
         tls_config = psk_tls_config(secret, is_server=False)
         self._socket = pynng.Sub0(
             recv_max_size=limits.published_bytes, recv_buffer_size=buffer, tls_config=tls_config, **_RECONNECT
@@ -347,9 +354,27 @@ class Subscriber:
         for address in addresses:
             self.subscribe(address)
 
+    def reconnect(self) -> None:
+        """Reconnect to all publishers."""
+        for address in tuple(self._dialers):
+            self._redial(address)
+
     def reconnect_idle(self) -> None:
-        """Reconnect to publishers that have sent nothing since the previous call."""
+        """Reconnect to publishers that have sent nothing since the previous call.
+
+        A connection attempt that is still pending restarts too: nng never times out a TLS handshake, and the kernel
+        backs off for up to a minute between SYNs.
+        """
+        unconnected = {dialer.id for dialer in self._dialers.values()}
+        unconnected -= {pynng.lib.nng_dialer_id(pynng.lib.nng_pipe_dialer(pipe.pipe)) for pipe in self._socket.pipes}
+        stalled, self._unconnected_dialers = unconnected & self._unconnected_dialers, unconnected
+        for address in [address for address, dialer in self._dialers.items() if dialer.id in stalled]:
+            self._redial(address)
         self._received_counts = close_idle_pipes(self._socket, self._received_counts)
+
+    def _redial(self, address: str) -> None:
+        self.unsubscribe(address)
+        self.subscribe(address)
 
     def receive_ready(self) -> list[tuple[str, bytes]]:
         """Return a bounded batch of queued messages without blocking."""

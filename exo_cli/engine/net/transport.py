@@ -149,6 +149,7 @@ class PeerConnection:
         self._connect_waiters = trio.lowlevel.ParkingLot()
         self._send_scopes: set[trio.CancelScope] = set()
         self._in_flight = 0
+        self.response_count = 0
         self._closed = False
         self._socket = open_request_socket(address, port_offset, limits, secret, self._forward_pipe_event)
 
@@ -156,6 +157,15 @@ class PeerConnection:
         """Reconnect with a new cluster secret."""
         self._secret = secret
         self._socket.rekey(secret)
+
+    def disconnect(self) -> None:
+        """Drop the connection and fail the requests that were sent on it."""
+        self._socket.disconnect()
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a request is in flight."""
+        return self._in_flight > 0
 
     @property
     def is_idle(self) -> bool:
@@ -184,7 +194,9 @@ class PeerConnection:
                 await self._wait_connected(min(deadline, trio.current_time() + DIAL_TIMEOUT_SECONDS))
                 with trio.fail_at(deadline), self._socket.open_context() as context:
                     if await self._try_send(context, payload):
-                        return await context.receive()
+                        response = await context.receive()
+                        self.response_count += 1
+                        return response
         except trio.BrokenResourceError:
             self._check_open()  # closing a socket resets its connections first
             raise
@@ -235,7 +247,6 @@ class PeerConnection:
 _log = logging.getLogger(__name__)
 
 _SELF_TEST_SECONDS = 1.0
-_REAP_INTERVAL_SECONDS = 5.0
 _IDLE_RECONNECT_SECONDS = 5.0  # ten heartbeat intervals
 _SEND_TIMEOUT_SECONDS = 30.0  # limits how long a stalled requester can occupy a worker
 
@@ -258,6 +269,7 @@ class NngTransport:
         self._limits, self._secret = limits, secret
         self._closed = False
         self._peers: dict[tuple[str, int], PeerConnection] = {}
+        self._retired_peers: set[PeerConnection] = set()
         self._rejections = Counter[str]()
         self._reaper = HandshakeReaper(range(port, port + PORTS_PER_NODE))
         with contextlib.ExitStack() as stack:
@@ -359,8 +371,7 @@ class NngTransport:
         async with trio.open_nursery() as nursery:
             for sock, socket_handler in workers:
                 nursery.start_soon(self._run_worker, sock, socket_handler, nursery.cancel_scope)
-            if self._secret is not None:  # without TLS, nng times out handshakes itself
-                nursery.start_soon(self._reap_stalled_handshakes)
+            nursery.start_soon(self._reap_stalled_handshakes)
             nursery.start_soon(self._reconnect_idle_subscriptions)
             task_status.started()
         self._check_open()
@@ -381,9 +392,10 @@ class NngTransport:
 
     async def _reap_stalled_handshakes(self) -> None:
         while not self._closed:
-            authenticated_ports = set[int]().union(*(sock.peer_ports for sock in self._listeners))
-            self._rejections["silent"] += self._reaper.reap(authenticated_ports, trio.current_time())
-            await trio.sleep(_REAP_INTERVAL_SECONDS)
+            if self._reaper.is_due(trio.current_time()):
+                authenticated_ports = set[int]().union(*(sock.peer_ports for sock in self._listeners))
+                self._rejections["silent"] += self._reaper.reap(authenticated_ports, trio.current_time())
+            await trio.sleep(self._reaper.poll_seconds)
 
     async def _reconnect_idle_subscriptions(self) -> None:
         """Periodically redial idle publishers. A subscriber never sends, so it cannot detect a half-open connection."""
@@ -409,10 +421,20 @@ class NngTransport:
         if len(payload) > self._limits.message_bytes:
             raise ValueError(f"a request of {len(payload)} bytes exceeds the limit of {self._limits.message_bytes}")
         key = (address, DATA_PORT_OFFSET if data else CONTROL_PORT_OFFSET)
+        peer = self._get_connection(key)
+        response_count = peer.response_count
         try:
-            response = await self._get_connection(key).request(payload, timeout_seconds)
+            response = await peer.request(payload, timeout_seconds)
+        except trio.TooSlowError:
+            # The connection may be half-open, which TCP takes minutes to notice. Later requests get a new one.
+            if peer.response_count == response_count and self._peers.get(key) is peer:
+                self._retired_peers.add(self._peers.pop(key))
+            raise
         finally:
             self._close_if_idle(key)
+            if peer in self._retired_peers and not peer.is_in_use:
+                self._retired_peers.remove(peer)
+                peer.close()
         if response == FAILED_RESPONSE:
             raise trio.BrokenResourceError(f"{address} failed to handle the request")
         return response
@@ -458,13 +480,24 @@ class NngTransport:
         """Wait for published messages and return all that are ready."""
         return await self._reader.receive()
 
+    def reconnect(self) -> None:
+        """Re-establish all outgoing connections."""
+        self._check_open()
+        for subscriber in self._subscribers.values():
+            subscriber.reconnect()
+        for peer in (*self._peers.values(), *self._retired_peers):
+            peer.disconnect()
+        self._retired_peers |= {self._peers.pop(key) for key, peer in tuple(self._peers.items()) if peer.is_in_use}
+        while self._peers:
+            self._peers.popitem()[1].close()
+
     def rekey(self, secret: Secret) -> None:
         """Switch to a new cluster secret and re-establish all connections."""
         self._check_open()
         self._rejections = Counter(self.rejection_counts)  # rekeying resets nng's counters
         self._secret = secret
         sockets: tuple[NngSocket | Subscriber | PeerConnection, ...]
-        sockets = (*self._listeners, *self._subscribers.values(), *self._peers.values())
+        sockets = (*self._listeners, *self._subscribers.values(), *self._peers.values(), *self._retired_peers)
         for sock in sockets:
             sock.rekey(secret)
 
@@ -476,8 +509,9 @@ class NngTransport:
     def _close(self) -> None:
         self._closed = True
         self._exit_stack.close()
-        for peer in self._peers.values():
+        for peer in (*self._peers.values(), *self._retired_peers):
             peer.close()
+        self._retired_peers.clear()
         self._peers.clear()
 
     def _check_open(self) -> None:

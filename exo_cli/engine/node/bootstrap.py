@@ -126,6 +126,12 @@ async def open_transport(options: NodeOptions, secret: Secret | None) -> Transpo
     return transport if options.chaos is None else _with_fault_injection(transport, options.chaos)
 
 
+def has_dynamic_address(options: NodeOptions, secret: Secret | None) -> bool:
+    """Return whether the node listens on all interfaces and chooses the address that it advertises."""
+    is_wildcard = options.listen is None or parse_address_option(options.listen, "--listen")[0] in {"0.0.0.0", "::"}
+    return is_wildcard and secret is not None and options.advertise is None
+
+
 def _with_fault_injection(transport: Transport, chaos_spec: str) -> Transport:
     from exo_cli.engine.net.chaos import FaultyTransport
     from exo_cli.engine.net.faults import parse_chaos_spec
