@@ -1,6 +1,6 @@
 """Run the deterministic simulation: `SEED` traces one run, and `--seeds N` lists the failing seeds among N runs.
 
-The workload includes cordon and promote commands. `--plain` omits them, as the regression seeds require.
+The workload includes rescheduling, cordons and promotions. `--plain` omits them, as the regression seeds require.
 """
 
 import argparse
@@ -24,7 +24,9 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, help="number of seeds to run")
     parser.add_argument("--first", type=int, default=0, help="first seed to run")
     parser.add_argument("--trace", type=int, default=TRACE_LINES, help="number of trace lines to show")
-    parser.add_argument("--plain", action="store_true", help="disable cordon, promote, strict mode and non-voters")
+    parser.add_argument(
+        "--plain", action="store_true", help="disable rescheduling, cordon, promote, strict mode and non-voters"
+    )
     args = parser.parse_args()
     if (args.seed is None) == (args.seeds is None):
         parser.error("specify either a seed or --seeds N")

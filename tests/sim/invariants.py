@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.events import (
     Event,
     InstanceCreated,
@@ -19,6 +20,7 @@ from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from tests.sim.node import SimNode
+from tests.sim.placements import check_placements
 from tests.sim.workload import Clients
 from tests.sim.world import World
 
@@ -34,6 +36,7 @@ def check_all(world: World, clients: Clients) -> None:
         world.fail("a strict cluster started a new epoch without quorum")
     check_acknowledged_commands(world, clients, events)
     check_tasks_end_once(world, events)
+    check_placements(world, _get_master_state(world), events)
     check_no_stale_state(world)
     check_instances_settled(world, clients)
     check_no_pending_work(world)
@@ -98,12 +101,16 @@ def check_acknowledged_commands(world: World, clients: Clients, events: list[Eve
     for name, count in [*created.items(), *deleted.items()]:
         if count != 1:
             world.fail(f"instance {name} is created or deleted {count} times")
+    state = _get_master_state(world)
+    # Placements outlive the records of their instances when they are merged after a partition.
+    placements = {instance.placement_id for instance in desired_instances(state)} | state.ended_placements.keys()
     for command_id, command in clients.commands.items():
         result = clients.results.get(command_id)
         if result is None:
             world.fail(f"{command_id} has no result")
         elif result.status == "committed":
             place_lost = isinstance(command, PlaceInstance) and result.subject not in created
+            place_lost = place_lost and world.placement_ids.get(result.subject or "") not in placements
             # A delete is a no-op on a master that has not yet seen another master's instance.
             knew_instance = result.changed != "unchanged" or len(world.masters) == 1
             delete_lost = isinstance(command, DeleteInstance) and command.instance_id in created.keys() - deleted.keys()

@@ -26,7 +26,7 @@ from exo_cli.engine.core.consensus.effects import (
     Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
-from exo_cli.engine.core.events import InstanceDeleted
+from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import CommandResult, GetLogTail, LogTail, Message, decode_envelope
 from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
@@ -64,6 +64,7 @@ class SimNode:
         self.address = f"{name}:7101"
         self.facts = make_node_facts(name, memory_bytes=world.rng.choice([2048, 2048, 4096]) * MIB)
         self.files: set[str] = set()
+        self.deleted_placements: set[str] = set()
         self.incarnation, self.is_alive, self.is_frozen = 0, False, False
         self.disk = Disk(self)
         self.data_queues: dict[str, list[tuple[int, Input]]] = {}
@@ -144,6 +145,8 @@ class SimNode:
         effects = self.stepper.step(replica_input, self.now())
         index = self.replica.state.index
         if index != previous_index:
+            ended = self.replica.state.ended_placements.items()
+            self.deleted_placements |= {key for key, reason in ended if reason is DeleteReason.REQUESTED}
             if index > self.disk.last_index and effects.reset_log is None:
                 self.world.fail(f"{self.name} applied {index}, its disk holds {self.disk.last_index}")
             if index % HASH_EVERY == 0:
@@ -165,6 +168,8 @@ class SimNode:
             self.world.log_trace(self.name, f"resets its log at {effects.reset_log.base_index}")
         for record in effects.records:
             self.world.log_trace(self.name, "append", record.index, record.event)
+            if isinstance(record.event, InstanceCreated):
+                self.world.placement_ids[record.event.instance.instance_id] = record.event.instance.placement_id
             if isinstance(record.event, InstanceDeleted):
                 self.world.deleted_instances.add(record.event.instance_id)
         self._is_busy = True

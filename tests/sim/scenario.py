@@ -4,6 +4,7 @@ from pathlib import Path
 from random import Random
 
 from exo_cli.engine.core.protocol.commands import RestartInstance
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from tests.sim.invariants import check_all, get_pending_proposals
 from tests.sim.node import SimNode
 from tests.sim.workload import Clients, FaultInjector
@@ -35,6 +36,13 @@ def enable_admin_operations(world: World) -> None:
         node.facts = node.facts.model_copy(update=overrides)
 
 
+def enable_placements(world: World) -> None:
+    """Run the current protocol, in which placements are desired state, rather than the rules of protocol 1."""
+    world.has_placements = True
+    for node in world.nodes.values():
+        node.facts = node.facts.model_copy(update={"protocol": PROTOCOL_VERSION})
+
+
 def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool = False) -> World:
     """Simulate one seed, recording every node incarnation in `recording_dir` if given.
 
@@ -45,6 +53,7 @@ def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool 
     world.recording_dir = recording_dir
     if admin_operations:
         enable_admin_operations(world)
+        enable_placements(world)
     try:
         _run_faults_then_recovery(world)
     except InvariantViolationError as error:

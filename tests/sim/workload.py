@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import (
     Command,
@@ -38,7 +39,7 @@ class Clients:
         node = self._pick_live_node()
         if node is None:
             return
-        instances = list(node.replica.state.instances)
+        instances = [instance.instance_id for instance in desired_instances(node.replica.state)]
         kind = rng.choice(["place", "place", "delete", "chat", "chat", "chat", "cancel", "restart"])
         kind = "admin" if self.world.admin_operations and rng.random() < ADMIN_PROBABILITY else kind
         if kind == "place":
@@ -75,7 +76,10 @@ class Clients:
         name = self.world.rng.choice(MODELS)
         card = make_card(name, layer_bytes=(200 if name == "big" else 10) * MIB)
         return make_place_command(
-            card, min_nodes=self.world.rng.randint(1, min(3, len(self.world.nodes))), new=self.world.chance(0.3)
+            card,
+            min_nodes=self.world.rng.randint(1, min(3, len(self.world.nodes))),
+            new=self.world.chance(0.3),
+            reschedule=self.world.chance(0.9) if self.world.has_placements else None,
         )
 
     def send(self, command: Command) -> None:
@@ -225,6 +229,7 @@ class FaultInjector:
         if node.is_alive and node.seeds and node.name not in voters:
             node.kill()
             node.disk.wipe()
+            node.deleted_placements.clear()
             self.world.call_later(self.world.rng.choice([0.5, 15.0]), lambda: self._restart(node))
 
     def _restart(self, node: SimNode) -> None:

@@ -44,8 +44,10 @@ class World:
         self.masters: dict[int, str] = {}
         self.rolled_back_instances: set[str] = set()
         self.deleted_instances: set[str] = set()
+        self.placement_ids: dict[str, str] = {}
         self.epochs = 0
         self.admin_operations = False
+        self.has_placements = False
         self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []

@@ -333,7 +333,8 @@ class DiskLog:
         if self._writer is not None:
             self._writer.close()
         self._writer = SegmentWriter(path, sync=self._sync)
-        self._segments.append(Segment(path))
+        # The new segment replaces a previous one that has no records.
+        self._segments = [*(segment for segment in self._segments if segment.path != path), Segment(path)]
         self.header, self.last_index, self.last_term = header, header.base_index, header.base_term
 
 

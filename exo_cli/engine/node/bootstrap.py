@@ -14,7 +14,7 @@ from exo_cli import __version__
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import SegmentFooter, SegmentHeader, SegmentLine
+from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.reducer import apply
@@ -82,9 +82,30 @@ def open_log(directory: Path | None, node_id: str, *, fsync: bool) -> tuple[Disk
         hint = f"mv {shlex.quote(str(directory))} {shlex.quote(f'{directory}.damaged')}  # then start to rejoin"
         error.hints = (*error.hints[:1], hint)
         raise
+    if log.header.format < LOG_FORMAT_VERSION:
+        _upgrade_log(log, builder.state)
     for warning in log.warnings:
         _LOG.warning("%s", warning)
     return log, builder.state
+
+
+def _upgrade_log(log: DiskLog, state: State) -> None:
+    """Start a segment in the current format, so that no older segment gains records that its version cannot read."""
+    header = SegmentHeader(
+        version=__version__,
+        cluster_id=state.cluster_id or log.header.cluster_id,
+        node_id=log.header.node_id,
+        base_index=log.last_index,
+        base_term=log.last_term,
+        state_hash=state.hash(),
+        state=state.dump(),
+        adopted_from=log.header.adopted_from if log.header.base_index == log.last_index else None,
+    )
+    try:
+        log.rotate(header)
+    except OSError:
+        log.close()
+        raise
 
 
 def build_log_footer(state: State, log: EventLog) -> SegmentFooter | None:

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING
 import trio
 
 from exo_cli.engine.core.consensus.effects import DownloadChanged, Input
+from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.state import State
 from exo_cli.engine.ports import Store
 from exo_cli.engine.system.concurrency import run_with_background
 
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.models.weight_files import LayerRanges
 
 PROGRESS_SECONDS = 1.0
+SPARE_SCAN_SECONDS = 5.0
 _LOG = logging.getLogger(__name__)
 
 
@@ -66,6 +69,36 @@ class DownloadManager:
             download = self._active[model_id] = _ActiveDownload()
             nursery.start_soon(self._run, instance, download)
         return download.finished
+
+    async def report_spare_copies(self, get_state: Callable[[], State], nursery: trio.Nursery) -> None:
+        """Keep the master informed of local copies of models that run elsewhere, so that rescheduling prefers them."""
+        while True:
+            await trio.sleep(SPARE_SCAN_SECONDS)
+            placed = {instance.model_card.model_id: instance for instance in desired_instances(get_state())}
+            for instance in placed.values():
+                if self._is_spare(get_state(), instance):
+                    try:
+                        await self._report_spare_copy(get_state, instance, nursery)
+                    except Exception as error:
+                        _LOG.debug("cannot locate the files of %a: %s", instance.model_card.model_id, error)
+
+    def _is_spare(self, state: State, instance: Instance) -> bool:
+        local = (other.model_card.model_id for other in state.instances.values() if other.shard_on_node(self._node_id))
+        has_files = not instance.engine.startswith("scripted:")
+        return has_files and self._node_id in state.nodes and instance.model_card.model_id not in local
+
+    async def _report_spare_copy(
+        self, get_state: Callable[[], State], instance: Instance, nursery: trio.Nursery
+    ) -> None:
+        card = instance.model_card
+        is_present = await trio.to_thread.run_sync(self._store.find, card, None) is not None
+        logged = get_state().downloads.get(self._node_id, {}).get(card.model_id)
+        if is_present == (logged is not None and logged.has_layers(None)) or not self._is_spare(get_state(), instance):
+            return
+        if is_present:
+            self.start(instance, nursery)  # completes without fetching anything
+        else:
+            await self._enqueue(DownloadChanged(DownloadTracker(self._node_id, card.model_id).pending_progress()))
 
     def cancel(self, model_id: str) -> None:
         """Cancel the model's download if it is running."""

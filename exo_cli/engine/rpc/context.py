@@ -97,6 +97,10 @@ class PeerClient(ClusterView, Protocol):
 class CommandSubmitter(ClusterView, ModelHost, Protocol):
     """Command submission, with the local defaults that commands are built from."""
 
+    async def lost_peers(self) -> dict[str, str]:
+        """Return the names of lost peers that may rejoin, by node ID."""
+        ...
+
     async def submit(self, submission: "Submission") -> "CommandResult":
         """Submit a command to the master and wait for its result."""
         ...

@@ -139,7 +139,7 @@ def cluster_status_item(node: NodeInfo) -> Item:
         "strict": state.is_strict,
         "nodes": len(state.nodes),
         "node_states": dict(Counter(str(entry["state"]) for entry in nodes)),
-        "instances": len(state.instances),
+        "instances": len(instances),
         "instance_states": dict(Counter(str(entry["status"]) for entry in instances)),
         "downloads": _active_download_items(node),
         "chats": node.open_streams

@@ -16,8 +16,10 @@ from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.proposals import PendingProposals
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
-from exo_cli.engine.core.events import NodeJoined, Record
-from exo_cli.engine.core.protocol.commands import ReportNode
+from exo_cli.engine.core.desired_state import desired_instances, placement_id_of
+from exo_cli.engine.core.events import By, DeleteReason, NodeJoined, Record
+from exo_cli.engine.core.ids import derive_id
+from exo_cli.engine.core.protocol.commands import ReportNode, Submission
 from exo_cli.engine.core.protocol.messages import (
     Envelope,
     ErrorResponse,
@@ -35,6 +37,7 @@ from exo_cli.engine.core.protocol.messages import (
     VoteResponse,
     Welcome,
 )
+from exo_cli.engine.core.scheduler.partition_merge import diff_placements
 from exo_cli.engine.core.state import MAX_OUTCOMES, State, load
 
 
@@ -220,6 +223,9 @@ class PeerMessageHandler:
         if local.cluster_id == state.cluster_id and snapshot.term < self._election.term:
             self._context.follower.link.phase = "seeking"  # that master will raise its term or step down
             return
+        if self._submit_placement_changes(state, effects):
+            self._context.follower.link.phase = "seeking"  # the next snapshot will have them
+            return
         if local.cluster_id not in {"", state.cluster_id}:
             stopped_instances = f", which stops {', '.join(local.instances)[:500]}" if local.instances else ""
             reason = f"is leaving cluster {local.cluster_id} for {state.cluster_id}{stopped_instances}"
@@ -232,6 +238,18 @@ class PeerMessageHandler:
         self._context.follower.link.log_matches = True
         self._resubmit_if_new_term(self._context.fully_replicated_index, now, effects)
         self._context.follower.request_tail(snapshot.term, effects)
+
+    def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:
+        """Send the master the placement changes that its snapshot would roll back. Return whether there are any."""
+        context, link = self._context, self._context.follower.link
+        if context.state.cluster_id != snapshot.cluster_id or not (command := diff_placements(context.state, snapshot)):
+            return False
+        command_id = derive_id("merge", context.node_id, str(snapshot.term), str(snapshot.index))
+        submission = Submission(command_id=command_id, by=By(node=context.node_id), command=command)
+        context.follower.send_request(
+            link.master_address, SubmitRequest(term=snapshot.term, submissions=(submission,)), effects
+        )
+        return True
 
     def _restore_state(self, state: State, term: int, effects: Effects) -> None:
         """Replace the local state with a snapshot's and restart the log from it."""
@@ -279,8 +297,15 @@ def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
         if command_id not in snapshot.outcomes and entry.index > oldest_index
     )
     lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
-    descriptions = [f"{entry.changed} {entry.subject}" for entry in lost_outcomes if entry.subject is not None]
-    return [*dict.fromkeys([*descriptions, *(f"created {entry}" for entry in sorted(lost_instances))])]
+    changes = [(entry.changed, entry.subject) for entry in lost_outcomes if entry.subject is not None]
+    changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
+    merged = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
+    merged |= {key for key, reason in snapshot.ended_placements.items() if reason is DeleteReason.REQUESTED}
+    return [
+        f"{change} {subject}"
+        for change, subject in dict.fromkeys(changes)
+        if placement_id_of(local, subject) not in merged
+    ]
 
 
 class PeerRequestHandler:

@@ -1,0 +1,54 @@
+"""Desired-state invariants, checked after faults stop and the cluster settles."""
+
+from collections import Counter
+
+from exo_cli.engine.core.desired_state import desired_instances, placement_instances
+from exo_cli.engine.core.events import Event, InstanceCreated, PendingReason
+from exo_cli.engine.core.placement import Plan, plan_placement
+from exo_cli.engine.core.placement.eligibility import is_serving
+from exo_cli.engine.core.state import State
+from tests.sim.world import World
+from tests.support.builders import make_place_command
+
+
+def check_placements(world: World, state: State, events: list[Event]) -> None:
+    check_fitting_placements_are_scheduled(world, state)
+    check_no_duplicates(world, state)
+    check_deleted_never_return(world, state)
+    check_options_are_kept(world, events)
+
+
+def check_fitting_placements_are_scheduled(world: World, state: State) -> None:
+    """Check that `exo place` would reject each pending placement. `check_instances_settled` covers the others."""
+    for placement_id, pending in state.pending_placements.items():
+        lost = pending.instance
+        assert lost.placement is not None
+        command = make_place_command(
+            lost.model_card, min_nodes=lost.placement.min_nodes, context_tokens=lost.context_tokens
+        )
+        if pending.reason is PendingReason.RESCHEDULING or isinstance(plan_placement(state, command), Plan):
+            world.fail(f"placement {placement_id} fits but is pending: {pending.reason}")
+
+
+def check_no_duplicates(world: World, state: State) -> None:
+    """Check that each placement has one instance, apart from drain replacements that cannot start."""
+    for placement_id, count in Counter(instance.placement_id for instance in desired_instances(state)).items():
+        extras = placement_instances(state, placement_id)[1:]
+        if count > 1 + sum(bool(extra.replaces) and not is_serving(state, extra) for extra in extras):
+            world.fail(f"placement {placement_id} is duplicated")
+
+
+def check_deleted_never_return(world: World, state: State) -> None:
+    """Check that no placement exists whose deletion reached the disk of any node that was not wiped since."""
+    deleted = {placement_id for node in world.nodes.values() for placement_id in node.deleted_placements}
+    if returned := deleted & {instance.placement_id for instance in desired_instances(state)}:
+        world.fail(f"deleted placements returned: {sorted(returned)}")
+
+
+def check_options_are_kept(world: World, events: list[Event]) -> None:
+    """Check that all instances of a placement differ only in their identity and layout."""
+    first_options: dict[str, object] = {}
+    for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
+        options = instance.model_dump(exclude={"instance_id", "shards", "replaces", "placement"})
+        if first_options.setdefault(instance.placement_id, options) != options:
+            world.fail(f"instance {instance.instance_id} changed the options of its placement")

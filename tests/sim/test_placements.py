@@ -1,0 +1,154 @@
+"""Scripted outages in the simulator, and mutations that each violate one desired-state invariant."""
+
+from itertools import count
+
+import pytest
+
+from exo_cli.engine.core.consensus import handlers
+from exo_cli.engine.core.events import By, InstanceCreated
+from exo_cli.engine.core.protocol.commands import DeleteInstance, MergePlacements, Submission
+from exo_cli.engine.core.scheduler import partition_merge, planner, rescheduler
+from tests.sim.invariants import check_all
+from tests.sim.scenario import enable_placements, make_world
+from tests.sim.workload import Clients
+from tests.sim.world import InvariantViolationError
+from tests.support.builders import make_card, make_place_command
+
+
+class Cluster:
+    """A simulated cluster without random faults. `n0` starts as the master."""
+
+    def __init__(self, n_nodes):
+        self.world = make_world(1, n_nodes)
+        enable_placements(self.world)
+        self.nodes, self._command_ids = list(self.world.nodes.values()), count()
+        for node in self.nodes:
+            node.start()
+        self.run(8)
+
+    def run(self, seconds):
+        self.world.run(self.world.now + seconds)
+
+    def submit(self, command, via=0):
+        results, node = [], self.nodes[via]
+        submission = Submission(command_id=f"x{next(self._command_ids)}", by=By(node=node.name), command=command)
+        node.submit(submission, results.append)
+        self.run(5)
+        assert [result.status for result in results] == ["committed"]
+        return results[0].subject
+
+    def place(self, model="good", via=0, **options):
+        return self.submit(make_place_command(make_card(model), reschedule=True, **options), via)
+
+    def isolate(self, name):
+        others = self.world.nodes.keys() - {name}
+        self.world.partitions |= {pair for other in others for pair in ((name, other), (other, name))}
+        self.run(25)
+
+    def settle(self):
+        """Heal the network, check all invariants and return the instances."""
+        self.world.partitions.clear()
+        self.run(35)
+        check_all(self.world, Clients(self.world))
+        return list(self.nodes[0].replica.state.instances.values())
+
+
+@pytest.mark.parametrize("laptop", [0, 1])
+def test_split_model_returns_after_a_laptop_sleeps(laptop):
+    cluster = Cluster(2)
+    placement_id = cluster.place(min_nodes=2, context_tokens=256)
+    cluster.nodes[laptop].freeze(30)
+    cluster.run(29)
+    assert list(cluster.nodes[1 - laptop].replica.state.pending_placements) == [placement_id]
+    [instance] = cluster.settle()
+    assert (instance.placement_id, instance.context_tokens, len(instance.shards)) == (placement_id, 256, 2)
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_staggered_reboot(late):
+    cluster = Cluster(2)
+    placement_id = cluster.place(min_nodes=2)
+    for node in cluster.nodes:
+        node.kill()
+    cluster.nodes[1 - late].start()
+    cluster.run(25)
+    cluster.nodes[late].start()
+    assert [instance.placement_id for instance in cluster.settle()] == [placement_id]
+
+
+@pytest.mark.parametrize("side", [0, 1])
+def test_changes_on_either_side_of_a_partition_survive(side):
+    cluster = Cluster(2)
+    deleted = cluster.place()
+    cluster.isolate("n1")
+    cluster.submit(DeleteInstance(instance_id=deleted), via=side)
+    placed = cluster.place(via=side, context_tokens=256)
+    assert [instance.placement_id for instance in cluster.settle()] == [placed]
+
+
+@pytest.mark.parametrize("n_nodes", [2, 3])
+def test_partition_leaves_no_duplicates(n_nodes):
+    cluster = Cluster(n_nodes)
+    cluster.place(nodes=["n0", "n1"])
+    cluster.isolate("n1")
+    for side in (0, 1):
+        cluster.place("other", via=side)
+        assert len(cluster.nodes[side].replica.state.instances) == 2
+    assert sorted(instance.model_card.model_id for instance in cluster.settle()) == ["good", "other"]
+
+
+def test_network_errors_are_retried_without_limit():
+    cluster = Cluster(2)
+    instance_id = cluster.place(min_nodes=2)
+    executor = cluster.nodes[1].executor
+    for _ in range(7):
+        cluster.run(20)
+        [process] = executor.processes.values()
+        executor.report_status(process, "Failed", error_message="connection reset", is_network_error=True)
+    assert [instance.instance_id for instance in cluster.settle()] == [instance_id]
+    assert cluster.nodes[0].replica.state.failures[instance_id].count == 7
+
+
+def never_retry_blocked_placements(patch):
+    original = rescheduler.decide_reconcile
+
+    def decide_once(state, command, command_id):
+        is_blocked = state.pending_placements[command.placement_id].reason != "rescheduling"
+        return () if is_blocked else original(state, command, command_id)
+
+    patch.setattr(rescheduler, "decide_reconcile", decide_once)
+
+
+def keep_instances_of_both_sides(patch):
+    def diff(local, snapshot):
+        known = snapshot.instances.keys() | snapshot.past_instances.keys()
+        missing = tuple(instance for key, instance in local.instances.items() if key not in known)
+        return MergePlacements(restored=missing) if missing else None
+
+    patch.setattr(handlers, "diff_placements", diff)
+    patch.setattr(
+        partition_merge, "decide_merge", lambda _, merge: tuple(InstanceCreated(instance=i) for i in merge.restored)
+    )
+
+
+def discard_changes_of_the_losing_side(patch):
+    patch.setattr(handlers, "diff_placements", lambda local, snapshot: None)
+
+
+def keep_runners_of_replaced_instances(patch):
+    patch.setattr(planner, "_is_placed", lambda view, runner: True)
+
+
+@pytest.mark.parametrize(
+    ("mutation", "scenario", "argument", "violation"),
+    [
+        (never_retry_blocked_placements, test_staggered_reboot, 1, "fits but is pending"),
+        (keep_instances_of_both_sides, test_partition_leaves_no_duplicates, 2, "is duplicated"),
+        (discard_changes_of_the_losing_side, test_changes_on_either_side_of_a_partition_survive, 1, "returned"),
+        (keep_runners_of_replaced_instances, test_partition_leaves_no_duplicates, 2, "but the state has None"),
+    ],
+)
+def test_invariant_detects_mutation(monkeypatch, mutation, scenario, argument, violation):
+    mutation(monkeypatch)
+    with pytest.raises(InvariantViolationError, match=violation):
+        scenario(argument)
