@@ -1,10 +1,11 @@
 """A fake Hugging Face Hub on loopback, with one repository and configurable faults."""
 
+import gzip
 import hashlib
 import json
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -18,6 +19,7 @@ CONFIG = {
     "model_type": "llama", "num_hidden_layers": 2, "hidden_size": 64, "num_attention_heads": 4, "vocab_size": 100,
     "max_position_embeddings": 512,
 }  # fmt: skip
+TOKENIZER = b'{"model": {"type": "BPE", "vocab": {"a": 0}, "merges": []}}'
 COMMIT = "c" * 40
 WEIGHTS_FILE = "model.safetensors"
 
@@ -32,7 +34,7 @@ WEIGHTS = make_safetensors(1 << 20)
 REQUIRED_FILES = {
     "config.json": json.dumps(CONFIG).encode(),
     WEIGHTS_FILE: WEIGHTS,
-    "tokenizer.json": b"{}",
+    "tokenizer.json": TOKENIZER,
 }
 CARD = card_from_config("org/tiny", CONFIG, len(WEIGHTS), commit=COMMIT)
 FILES = {
@@ -52,7 +54,7 @@ _TENSORS_BY_FILE = {
 SHARDED_CONFIG = CONFIG | {"num_hidden_layers": 4}
 SHARDED_FILES = {
     "config.json": json.dumps(SHARDED_CONFIG).encode(),
-    "tokenizer.json": b"{}",
+    "tokenizer.json": TOKENIZER,
     "model.safetensors.index.json": json.dumps(
         {"weight_map": {name: file for file, names in _TENSORS_BY_FILE.items() for name in names}}
     ).encode(),
@@ -107,6 +109,9 @@ class FakeHub:
         lists_sizes: Whether listings include sizes and hashes, which some mirrors omit.
         max_concurrent: Concurrent requests beyond this limit get a 429.
         search_results: Response to model searches.
+        gzips_json: Whether JSON files are compressed, whatever the client accepts.
+        head_headers: Headers of HEAD responses, which are not recorded.
+        routes: Handlers for additional paths.
     """
 
     files: dict[str, bytes] = field(default_factory=lambda: dict(FILES))
@@ -128,6 +133,9 @@ class FakeHub:
     max_concurrent: int = 1000
     search_results: object = None
     chunk_delay_seconds: float = 0.0
+    gzips_json: bool = False
+    head_headers: Mapping[str, str] = field(default_factory=dict)
+    routes: dict[str, Callable[[RecordedRequest], bytes]] = field(default_factory=dict)
 
     url: str = ""
     requests: list[RecordedRequest] = field(default_factory=list)
@@ -151,6 +159,8 @@ class FakeHub:
         self.requests.append(recorded)
         if self.status:
             return self._send(request, self.status, b'{"error": "no"}', self.headers)
+        if route := self.routes.get(recorded.path):
+            return self._send(request, 200, route(recorded))
         if recorded.path.startswith("/api/models?"):
             return self._send(request, 200, json.dumps(self.search_results).encode())
         if recorded.path.startswith("/api/models/org/tiny/revision/"):
@@ -159,7 +169,10 @@ class FakeHub:
         if content is None:
             return self._send(request, 404, b"{}", {"X-Error-Code": "EntryNotFound"})
         if recorded.file != WEIGHTS_FILE:
-            return self._send(request, 200, content, {"ETag": f'"{git_blob_id(content)}"'})
+            headers = {"ETag": f'"{git_blob_id(content)}"'}
+            if self.gzips_json and recorded.file.endswith(".json"):
+                content, headers = gzip.compress(content), headers | {"Content-Encoding": "gzip"}
+            return self._send(request, 200, content, headers)
         with self._lock:
             self._in_flight += 1
         try:
@@ -174,7 +187,7 @@ class FakeHub:
             entry: dict[str, object] = {"rfilename": name}
             if self.lists_sizes:
                 entry |= {"size": len(content), "blobId": git_blob_id(content)}
-                if name.endswith(".safetensors"):
+                if name.endswith((".safetensors", ".gguf")):
                     entry["lfs"] = {"sha256": sha256(content), "size": len(content), "pointerSize": 1}
             siblings.append(entry)
         return json.dumps({"id": "org/tiny", "sha": self.commit, "siblings": siblings}).encode()
@@ -258,6 +271,10 @@ def serve_hub(hub: FakeHub) -> Iterator[FakeHub]:
         def do_GET(self) -> None:
             with suppress(ConnectionError):
                 hub.handle_request(self)
+
+        def do_HEAD(self) -> None:
+            with suppress(ConnectionError):
+                hub._send_headers(self, 200, 0, hub.head_headers)
 
         def log_message(self, *_: object) -> None:
             pass

@@ -22,9 +22,11 @@ Identifier = Annotated[str, _ID_CONSTRAINTS]
 
 _MAX_MODEL_NAME_LENGTH = 200
 _ID_CANDIDATE_PATTERN = re.compile(r"[\w.:/@-]+")
-# Hugging Face naming rules. `..` and `--` are forbidden; `--` encodes the slash in directory names.
+# Hugging Face naming rules. `..` and `--` are forbidden; `--` encodes the slash and colon in directory names.
 _NAME_COMPONENT = r"[A-Za-z0-9_](?:[A-Za-z0-9._-]{0,94}[A-Za-z0-9_])?"
-_MODEL_NAME_PATTERN = re.compile(rf"(?!.*(?:--|\.\.))(?:{_NAME_COMPONENT}/)?{_NAME_COMPONENT}(?:@{_NAME_COMPONENT})?")
+_MODEL_NAME_PATTERN = re.compile(
+    rf"(?!.*(?:--|\.\.)){_NAME_COMPONENT}(?:/{_NAME_COMPONENT}(?::{_NAME_COMPONENT})?)?(?:@{_NAME_COMPONENT})?"
+)
 
 
 def derive_id(prefix: str, *parts: str) -> str:
@@ -56,7 +58,7 @@ def extract_ids(text: str) -> set[str]:
 
 
 def validate_model_name(name: str) -> str | None:
-    """Return an error message unless `name` has the form `name`, `org/name` or `org/name@revision`.
+    """Return an error message unless `name` has the form `name` or `org/name[:TAG][@revision]`.
 
     The CLI, the wire protocol and the log share this check. A valid name cannot cause path traversal.
     """

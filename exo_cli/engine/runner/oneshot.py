@@ -1,4 +1,4 @@
-"""One-shot jobs of the runner program (probe, inspect, convert, quantize), and process diagnostics.
+"""One-shot jobs of the runner program (probe, inspect, check, convert, quantize), and process diagnostics.
 
 The jobs need inference libraries, which only the runner program may import. Each prints at most one line.
 """
@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.inference import EngineError
 
 
@@ -34,6 +35,29 @@ def run_inspect(model: str) -> int:
     from exo_cli.engine.inference.model_capabilities import detect_capabilities
 
     return _run_model_job(lambda: sys.stdout.write(" ".join(detect_capabilities(Path(model))) + "\n"))
+
+
+def run_check_tokenizer(model: str, *flags: str) -> int:
+    """Load and exercise a model's tokenizer, which needs no weights, and return the exit code. Errors go to stderr."""
+    from exo_cli.engine.inference.mlx.device import detect_backends
+    from exo_cli.engine.inference.model_files import load_optional_model_json
+    from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+
+    def check() -> None:
+        config = load_optional_model_json(Path(model), "config.json")
+        try:
+            tokenizer = load_tokenizer(Path(model), config, trusts_code=TRUST_REMOTE_CODE_FLAG in flags)
+            text = tokenizer.decode(tokenizer.encode("hello"))
+        except Exception as error:  # Remote code may raise anything.
+            raise EngineError(f"tokenizer: {' '.join(str(error).split())}", "bad_model") from error
+        if not text:
+            raise EngineError("the tokenizer has no vocabulary", "bad_model")
+
+    try:
+        detect_backends()
+    except EngineError:  # mlx-lm cannot be imported without a backend
+        return ExitCode.UNAVAILABLE
+    return _run_model_job(check)
 
 
 def run_convert(source: str, target: str) -> int:
@@ -77,6 +101,7 @@ def _exit_with_parent(parent_pid: int) -> None:
 JOBS: Mapping[str, Callable[..., int]] = {
     "--probe": run_probe,
     "--inspect": run_inspect,
+    "--check-tokenizer": run_check_tokenizer,
     "--convert": run_convert,
     "--pack": run_quantize,
 }

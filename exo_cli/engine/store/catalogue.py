@@ -11,6 +11,7 @@ from functools import lru_cache
 from importlib.resources import files
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
+from exo_cli.engine.core.models.hub_names import normalize_hub_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +60,7 @@ def short_names(name: str) -> list[str]:
 
 
 def resolve_short_name(name: str) -> str:
-    """Expand a short name to its repository ID, keeping any revision. Other names are returned unchanged."""
+    """Expand a short name or hub URL to its repository ID, keeping any revision. Other names are unchanged."""
     short, at, revision = name.partition("@")
     entry = load_catalog().get(short)
-    return f"{entry.repository}{at}{revision}" if entry else name
+    return f"{entry.repository}{at}{revision}" if entry else normalize_hub_name(name)

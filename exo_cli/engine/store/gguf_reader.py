@@ -7,7 +7,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.gguf import Header, ShortHeaderError, parse_header
 
-_FIRST_READ_BYTES, _MAX_HEADER_BYTES = 1 << 22, 1 << 26
+_FIRST_READ_BYTES, MAX_HEADER_BYTES = 1 << 22, 1 << 26
 
 
 def read_headers(file: Path) -> dict[Path, Header]:
@@ -53,7 +53,7 @@ def read_header(file: Path, arrays: Collection[str] = ()) -> Header:
         try:
             return parse_header(head, file.stat().st_size, arrays)
         except ShortHeaderError:
-            if length >= _MAX_HEADER_BYTES:
+            if length >= MAX_HEADER_BYTES:
                 raise
             length *= 4
 

@@ -3,6 +3,7 @@
 These functions block on disk I/O, so call them in a thread. Other programs' files are never modified.
 """
 
+import base64
 import os
 import re
 import shlex
@@ -14,17 +15,18 @@ from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, NotFoundError
-from exo_cli.engine.core.gguf import Header, card_from_headers
+from exo_cli.engine.core.gguf import Header, card_from_headers, parse_header
 from exo_cli.engine.core.ids import derive_id, validate_model_name
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
 from exo_cli.engine.store.files import CONFIG, FULL_MODEL, MANIFEST, folder_has_remote_code, gguf_parts, missing_files
 from exo_cli.engine.store.gguf_reader import read_headers
-from exo_cli.engine.store.locations import ModelLocation, read_commit, writable_folders
+from exo_cli.engine.store.locations import ModelLocation, load_path, read_commit, writable_folders
 from exo_cli.engine.store.manifest import (
     count_downloaded_bytes,
     file_size,
+    is_checksum,
     is_intact,
     lock_model_folder,
     read_manifest,
@@ -54,6 +56,8 @@ def card_from_path(path: Path) -> ModelCard:
             )
         if missing:
             raise BadDataError(f"{path} is incomplete: missing {', '.join(missing[:3])}", hint, details=_PERMANENT)
+        if (file := load_path(path)) != path:
+            return card_from_path(file)
         return card_from_folder(path, _model_name_from_path(path), "folder")
     if not os.path.exists(path):  # noqa: PTH110
         raise NotFoundError(
@@ -67,7 +71,9 @@ def card_from_path(path: Path) -> ModelCard:
 
 
 def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
-    """Build the card of a directory with `config.json` and safetensors weights."""
+    """Build the card of a directory with `config.json` and safetensors weights, or with a downloaded GGUF model."""
+    if (file := load_path(folder)) != folder:
+        return card_from_gguf_file(file, name).model_copy(update={"path": None, "commit": read_commit(folder)})
     try:
         config = read_json(folder / CONFIG)
         remote_code = folder_has_remote_code(folder, config)
@@ -79,9 +85,15 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
         raise BadDataError(f"{folder}: {error}", f"ls -l {shlex.quote(str(folder))}", details=_PERMANENT) from None
 
 
-def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> ModelCard:
-    """Build a card from the result of the hub subprocess's `config` operation."""
+def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[ModelCard, list[Header]]:
+    """Build a card, and any GGUF headers, from the result of the hub subprocess's `config` operation."""
     match metadata:
+        case {"gguf": list(parts), "commit": str(commit)}:
+            try:
+                headers = [parse_header(base64.b64decode(head), size) for size, head in parts]
+                return card_from_headers(name, headers).model_copy(update={"commit": commit}), headers
+            except ValueError as error:
+                raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
         case {
             "config": dict() as config,
             "weight_bytes": int(size),
@@ -89,7 +101,7 @@ def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> ModelCa
             "own_code": bool(remote_code),
         }:
             try:
-                return card_from_config(name, config, size, commit=commit, own_code=remote_code)
+                return card_from_config(name, config, size, commit=commit, own_code=remote_code), []
             except ValueError as error:
                 raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
         case _:
@@ -232,7 +244,7 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
         expected_hash = (
             manifest.hashes.get(file.name, "") if manifest else file.resolve().name if file.is_symlink() else ""
         )
-        if len(expected_hash) in {40, 64}:
+        if is_checksum(expected_hash):
             by_result[is_intact(file, expected_hash, add_progress)].append(file.name)
         else:
             by_result[None].append(file.name)

@@ -23,7 +23,7 @@ READ_ONLY = "read-only"
 class ModelLocation:
     """A directory of models. `kind` names the program that owns it.
 
-    The `flat` layout uses `org--name`, `nested` uses `org/name`, and `cache` has one snapshot per commit.
+    The `flat` layout uses `org--name[--TAG]`, `nested` uses `org/name`, and `cache` has one snapshot per commit.
     """
 
     root: Path
@@ -40,11 +40,11 @@ class ModelLocation:
             return repo / "snapshots" / snapshot if is_commit(snapshot) else None
         if revision and not self.is_writable:
             return None
-        return self.root / (repository if self.layout == "nested" else name.replace("/", "--"))
+        return self.root / (repository if self.layout == "nested" else _flat_name(name))
 
     def gguf_file(self, name: str) -> Path | None:
         """Return the imported or read-only GGUF file called `name`, if any."""
-        stem = name.replace("/", "--")
+        stem = _flat_name(name)
         if self.kind == READ_ONLY and (file := self.root / f"{stem}.gguf").is_file():
             return file
         return _imported_gguf(self.root / stem) if self.is_writable or self.kind == READ_ONLY else None
@@ -66,10 +66,14 @@ class ModelLocation:
         if self.layout == "nested":
             return f"{folder.parent.name}/{folder.name}"
         if self.layout == "flat":
-            return (folder.name if folder.is_dir() else folder.stem).replace("--", "/", 1)
+            return (folder.name if folder.is_dir() else folder.stem).replace("--", "/", 1).replace("--", ":", 1)
         repo = folder.parent.parent
         name = repo.name.removeprefix("models--").replace("--", "/", 1)
         return name if _read_ref(repo / "refs" / "main") == folder.name else f"{name}@{folder.name}"
+
+
+def _flat_name(name: str) -> str:
+    return name.replace("/", "--").replace(":", "--")
 
 
 def _imported_gguf(folder: Path) -> Path | None:
@@ -120,6 +124,12 @@ def find_model_folders(locations: Sequence[ModelLocation], name: str, commit: st
 def find_gguf_file(locations: Sequence[ModelLocation], name: str) -> Path | None:
     """Return the first GGUF file called `name` in search order."""
     return next((file for location in locations if (file := location.gguf_file(name))), None)
+
+
+def load_path(folder: Path) -> Path:
+    """Return what a runner loads from a downloaded model's directory: its first GGUF part, else the directory."""
+    manifest = read_manifest(folder)
+    return folder / manifest.gguf_file if manifest and manifest.gguf_file else folder
 
 
 def writable_folders(locations: Sequence[ModelLocation], name: str) -> list[Path]:

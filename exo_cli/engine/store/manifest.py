@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
-from email.message import Message
 from pathlib import Path
 from typing import Protocol
 
@@ -19,7 +18,6 @@ from exo_cli.engine.store.files import INDEX, MANIFEST, missing_files, weight_fi
 from exo_cli.engine.system.files import atomic_write, exclusive_lock, read_json
 
 _SAFE_FILENAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
-_ETAG = re.compile(r'(?:W/)?"?(.*?)(?:[-;:+]{1,2}(?:gzip|br|zstd|deflate))?"?')
 
 
 class Digest(Protocol):
@@ -37,7 +35,8 @@ class Manifest:
     """The sizes and hashes of the files of one commit that a runner may need.
 
     A hash is the SHA-256 of an LFS file (64 digits), a git blob ID (40 digits), or `etag:` plus the server's ETag if a
-    mirror provides neither. `layers` maps weight files to their layers; it is empty if every shard needs all files.
+    mirror provides neither; the download then replaces it with the SHA-256. `repository` includes any GGUF tag.
+    `layers` maps weight files to their layers; it is empty if every shard needs all files.
     """
 
     repository: str
@@ -50,6 +49,11 @@ class Manifest:
     def total_bytes(self) -> int:
         """The total size of all files."""
         return sum(self.files.values())
+
+    @property
+    def gguf_file(self) -> str | None:
+        """The first part of a GGUF model, or None for a safetensors model."""
+        return min((file for file in self.files if file.endswith(".gguf")), default=None)
 
     def select(self, selection: FileSelection) -> "Manifest":
         """Return a copy restricted to the selected files."""
@@ -66,7 +70,7 @@ class Manifest:
 
         Code never qualifies: its hash may itself come from a peer, and only the hub is trusted for code.
         """
-        return not is_code_file(file) and new_digest(self.hashes.get(file, ""), 0) is not None
+        return not is_code_file(file) and is_checksum(self.hashes.get(file, ""))
 
     def write(self, folder: Path) -> None:
         """Atomically write the manifest into `folder`."""
@@ -135,7 +139,8 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
             is_unchanged or is_intact(folder / file, expected_hash, on_read)
         )
 
-    for path in [*folder.glob("*.safetensors"), folder / INDEX, *map(folder.joinpath, manifest.files)]:
+    old_parts = previous.files if previous and previous.gguf_file else {}
+    for path in [*folder.glob("*.safetensors"), *map(folder.joinpath, [INDEX, *old_parts, *manifest.files])]:
         if os.path.lexists(path) and not matches_manifest(path.name):
             path.unlink()
     for partial in folder.glob(".*.partial"):
@@ -155,15 +160,16 @@ def is_commit(revision: str) -> bool:
     return re.fullmatch(r"[0-9a-f]{40}", revision) is not None
 
 
+def is_checksum(value: str) -> bool:
+    """Return whether a manifest hash is a SHA-256 or a git blob ID, rather than an ETag."""
+    return len(value) in {40, 64} and not value.startswith("etag:")
+
+
 def new_digest(expected_hash: str, size: int) -> Digest | None:
     """Create a digest of the same algorithm as `expected_hash`, or return None if that is not a checksum."""
-    match len(expected_hash):
-        case 64:
-            return hashlib.sha256()
-        case 40:
-            return hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
-        case _:
-            return None
+    if not is_checksum(expected_hash):
+        return None
+    return hashlib.sha256() if len(expected_hash) == 64 else hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
 
 
 def is_intact(file: Path, expected_hash: str, on_read: Callable[[int], None] = lambda _n_bytes: None) -> bool:
@@ -176,12 +182,6 @@ def is_intact(file: Path, expected_hash: str, on_read: Callable[[int], None] = l
             digest.update(chunk)
             on_read(len(chunk))
     return digest.hexdigest() == expected_hash
-
-
-def parse_etag(headers: Message) -> str:
-    """Return the ETag without its weak prefix, quotes or compression suffix; empty if there is none."""
-    match = _ETAG.fullmatch((headers.get("X-Linked-Etag") or headers.get("ETag") or "").strip())
-    return match[1] if match else ""
 
 
 def etag_conflicts(expected_hash: str, etag: str) -> bool:

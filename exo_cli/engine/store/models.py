@@ -1,8 +1,8 @@
 """The model store: resolve names to files, check completeness and download what is missing.
 
-A name is a catalog short name, a hub `org/name[@revision]`, a preset, the name of a GGUF file in a search path, or an
-absolute or ./relative path to an mlx-lm directory or GGUF file. Models given by path are never modified. Hub requests
-run in a subprocess so that a hung download can be killed.
+A name is a catalog short name, a hub `org/name[:TAG][@revision]` or URL, a preset, the name of a GGUF file in a search
+path, or an absolute or ./relative path to an mlx-lm directory or GGUF file. Models given by path are never modified.
+Hub requests run in a subprocess so that a hung download can be killed.
 """
 
 import os
@@ -22,7 +22,9 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     UsageError,
 )
+from exo_cli.engine.core.gguf import Header
 from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.models.hub_names import normalize_hub_name, parse_hub_name
 from exo_cli.engine.core.models.weight_files import (
     TRUST_REMOTE_CODE_FLAG,
     FileSelection,
@@ -39,6 +41,7 @@ from exo_cli.engine.store.locations import (
     choose_download_folder,
     find_gguf_file,
     find_model_folders,
+    load_path,
     model_locations,
     read_commit,
     writable_folders,
@@ -75,6 +78,7 @@ class ModelStore:
         self._locations = model_locations(models, self._environment)
         self.presets = PresetStore(models / ".presets")
         self.conversions = ConversionCache(conversions)
+        self._last_hub_lookup: tuple[ModelCard, list[Header]] | None = None
 
     # Store interface
 
@@ -97,18 +101,31 @@ class ModelStore:
             return card
         if "/" not in name:
             raise await trio.to_thread.run_sync(self._unknown_model_error, name)
+        return (await self._look_up_on_hub(name, name))[0]
+
+    async def _look_up_on_hub(self, name: str, reference: str) -> tuple[ModelCard, list[Header]]:
         self._require_online(name)
-        return inventory.card_from_hub_metadata(
-            await client.call_hub("config", resolve_short_name(name), self._environment), name
-        )
+        metadata = await client.call_hub("config", reference, self._environment, "--gguf")
+        self._last_hub_lookup = await trio.to_thread.run_sync(inventory.card_from_hub_metadata, metadata, name)
+        return self._last_hub_lookup
+
+    async def gguf_headers(self, card: ModelCard) -> list[Header]:
+        """Return the headers of a GGUF model's parts, downloaded or not, or an empty list for any other model."""
+        if card.source != "gguf":
+            return []
+        if file := card.path or await trio.to_thread.run_sync(self.find, card):
+            return (await trio.to_thread.run_sync(inventory.read_gguf, Path(file), card.model_id))[1]
+        if self._last_hub_lookup and self._last_hub_lookup[0] == card:
+            return self._last_hub_lookup[1]
+        return (await self._look_up_on_hub(card.model_id, f"{card.model_id.partition('@')[0]}@{card.commit}"))[1]
 
     def find(self, card: ModelCard, layers: range | None = None) -> Path | None:
         """Return the path with all files needed for `layers` (default: all), or None. Blocks on disk I/O."""
-        if card.source == "hub":
+        if is_hub_model(card):
             paths, selection = self._find_folders(card.model_id, card.commit), file_selection(card, layers)
             return next(
                 (
-                    candidate
+                    load_path(candidate)
                     for candidate in paths
                     if not missing_files(candidate, selection) and _folder_matches_card(candidate, card)
                 ),
@@ -134,14 +151,14 @@ class ModelStore:
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of a partial download, or None for a complete model. Blocks on disk I/O."""
-        return runnable_layers(self.download_folder(card)) if card.source == "hub" and self.find(card) is None else None
+        return runnable_layers(self.download_folder(card)) if is_hub_model(card) and self.find(card) is None else None
 
     def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
         """Return the downloaded and total bytes of the files needed for `layers`. Blocks on disk I/O."""
         complete = self.find(card, layers)
         folder = complete or (
             choose_download_folder(self._locations, resolve_short_name(card.model_id), 0)
-            if card.source == "hub"
+            if is_hub_model(card)
             else None
         )
         if folder and (manifest := read_manifest(folder)) and manifest.commit == card.commit:
@@ -157,7 +174,7 @@ class ModelStore:
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             on_progress(*await trio.to_thread.run_sync(self.download_progress, card, layers))
             return path
-        if card.source == "hub":
+        if is_hub_model(card):
             name = resolve_short_name(card.model_id)
             import_hint = f"exo models import PATH {name}  # on this machine too"
             if card.commit is None and "/" not in name:
@@ -166,6 +183,12 @@ class ModelStore:
             self._require_online(card.model_id)
             folder = self.download_folder(card)
             copies = [candidate for candidate in self._find_folders(card.model_id, card.commit) if candidate != folder]
+            if card.source == "gguf":  # another tag, or none, may have selected the same files
+                repository = parse_hub_name(name).repository
+                tagged = folder.parent.glob(f"{repository.replace('/', '--')}--*")
+                copies += [
+                    other for other in (*self._find_folders(repository, card.commit), *tagged) if other != folder
+                ]
             if card.commit:
                 name = f"{name.partition('@')[0]}@{card.commit}"
             arguments: list[str | Path] = [file_selection(card, layers).argument, folder, *copies]
@@ -214,7 +237,7 @@ class ModelStore:
         """
         if path := self.find(card, layers):
             return path
-        if card.source == "hub":
+        if is_hub_model(card):
             location, hint = self._format_search_paths(), f"exo place {card.model_id}  # downloads it"
         else:
             location, hint = str(card.path), "copy it to the same path on each machine that runs a shard"
@@ -276,6 +299,8 @@ class ModelStore:
             ConflictError: the name is taken.
         """
         self._check_name(name)
+        if ":" in name:
+            raise UsageError(f"{name!a} has a tag, which only hub models can have", details=_PERMANENT)
         if preset := self.presets.get(name):
             raise ConflictError(f"{name} is a preset for {preset.model}", f"exo models rm {name}", details=_PERMANENT)
         if (repository := resolve_short_name(name)) != name:
@@ -286,7 +311,7 @@ class ModelStore:
     def remove(self, name: str) -> list[Path]:
         """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.
 
-        An imported GGUF is deleted with its cached conversion. `name` may also be that of a conversion.
+        A GGUF model is deleted with its cached conversion. `name` may also be that of a conversion.
 
         Raises:
             NotFoundError: the model is in no writable location.
@@ -295,8 +320,10 @@ class ModelStore:
         if deleted := self.conversions.remove(name):
             return deleted
         self._check_name(name)
+        writable = [location for location in self._locations if location.is_writable]
+        paths = map(load_path, writable_folders(writable, resolve_short_name(name)))
         cached = conversion_names(
-            find_gguf_file([location for location in self._locations if location.is_writable], resolve_short_name(name))
+            find_gguf_file(writable, resolve_short_name(name)) or next(filter(Path.is_file, paths), None)
         )
         if deleted := inventory.remove_model(self._locations, resolve_short_name(name)):
             return deleted + [folder for conversion in cached for folder in self.conversions.remove(conversion)]
@@ -305,9 +332,9 @@ class ModelStore:
     # Helpers
 
     def _resolve_preset(self, name: str) -> str:
-        """Return the model of the preset called `name`, or `name` itself if it is not a preset."""
+        """Return the model of the preset called `name`, else `name` with any hub URL or tag normalized."""
         preset = self.presets.get(name)
-        return preset.model if preset else name
+        return preset.model if preset else normalize_hub_name(name)
 
     def _check_name(self, name: str) -> None:
         """Raise UsageError for an invalid model name. Valid names cannot traverse out of a directory."""
@@ -366,6 +393,11 @@ class ModelStore:
         raise UnavailableError(f"offline, and {reason}", f"unset {variable}", details=_PERMANENT)
 
 
+def is_hub_model(card: ModelCard) -> bool:
+    """Return whether a model is stored under its name and can be downloaded. Only hub GGUF models have a commit."""
+    return card.source == "hub" or (card.source == "gguf" and card.commit is not None)
+
+
 def file_selection(card: ModelCard, layers: range | None = None) -> FileSelection:
     """Return the selection of files needed to run `layers` of a model (default: all)."""
     return FileSelection(layers, code=bool(card.own_code))
@@ -375,7 +407,7 @@ def _folder_matches_card(folder: Path, card: ModelCard) -> bool:
     """Return whether a directory has the card's commit, comparing weight sizes if either commit is unknown."""
     if card.commit and (commit := read_commit(folder)):
         return commit == card.commit
-    return total_weight_bytes(folder) == card.storage_bytes
+    return card.source != "gguf" and total_weight_bytes(folder) == card.storage_bytes
 
 
 def _is_path(name: str) -> bool:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 PACKAGE = "exo-cli"
-_BACKEND_EXTRAS = {"cpu", "cuda"}
+_BACKEND_EXTRAS = {"cpu", "cuda", "cuda13"}
 
 
 def install_command(extra: str) -> str:

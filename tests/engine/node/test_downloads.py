@@ -12,8 +12,9 @@ from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.hub import client
-from exo_cli.engine.store.hub.download import fetch_manifest
-from exo_cli.engine.store.hub.http import HubEndpoint, RetryPolicy
+from exo_cli.engine.store.hub.endpoint import HubEndpoint
+from exo_cli.engine.store.hub.metadata import fetch_manifest
+from exo_cli.engine.store.hub.retry import RetryPolicy
 from tests.support.builders import make_instance
 from tests.support.fake_hub import (
     CARD,

@@ -20,8 +20,9 @@ from exo_cli.engine.core.protocol.messages import (
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.node import model_sharing
 from exo_cli.engine.node.model_sharing import SharingStore
-from exo_cli.engine.store.hub.download import fetch_manifest
-from exo_cli.engine.store.hub.http import HubEndpoint, RetryPolicy
+from exo_cli.engine.store.hub.endpoint import HubEndpoint
+from exo_cli.engine.store.hub.metadata import fetch_manifest
+from exo_cli.engine.store.hub.retry import RetryPolicy
 from exo_cli.engine.store.manifest import Manifest, lock_model_folder, partial_path, read_manifest
 from exo_cli.engine.store.peer_transfer import TRANSFER_CHUNK_BYTES
 from tests.support.builders import make_node_facts

@@ -1,12 +1,14 @@
 """The hub subprocess, which runs one operation:
 
-    python -m exo_cli.engine.store.hub config ORG/NAME[@REVISION]
-    python -m exo_cli.engine.store.hub files ORG/NAME[@REVISION] SELECTION DIR [COPY...]
+    python -m exo_cli.engine.store.hub config ORG/NAME[:TAG][@REVISION] [--gguf]
+    python -m exo_cli.engine.store.hub files ORG/NAME[:TAG][@REVISION] SELECTION DIR [COPY...]
     python -m exo_cli.engine.store.hub search QUERY
 
 `config` returns the metadata for a model card. `files` downloads the selected files into DIR, reusing those in the
 COPY directories. `search` lists models. The output is JSON lines: any number of `{"progress": [downloaded, total]}`
 and `{"note": ...}`, then `{"answer": ...}` or `{"error": ...}`. The process exits when stdin closes.
+
+`--gguf` allows GGUF metadata in the answer, which a running 0.1.0 node would not understand.
 """
 
 import contextlib
@@ -22,8 +24,10 @@ from pathlib import Path
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, NotFoundError
 from exo_cli.engine.core.models.weight_files import FileSelection, parse_file_selection
 from exo_cli.engine.store.files import MANIFEST
-from exo_cli.engine.store.hub.download import download_model, fetch_card_metadata, no_space_error, search_models
-from exo_cli.engine.store.hub.http import RetryPolicy, default_hub
+from exo_cli.engine.store.hub.download import download_model, no_space_error
+from exo_cli.engine.store.hub.endpoint import default_hub
+from exo_cli.engine.store.hub.metadata import fetch_card_metadata, search_models
+from exo_cli.engine.store.hub.retry import RetryPolicy
 
 # Short enough to report an unresponsive hub within the CLI's one-minute request timeout.
 INTERACTIVE_RETRY_POLICY = RetryPolicy(
@@ -105,8 +109,15 @@ def _emit_error(error: ExoError) -> None:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["config", name]:
-            os._exit(main(name, lambda: fetch_card_metadata(default_hub(INTERACTIVE_RETRY_POLICY, _emit_log), name)))
+        case ["config", name, *flags]:
+            os._exit(
+                main(
+                    name,
+                    lambda: fetch_card_metadata(
+                        default_hub(INTERACTIVE_RETRY_POLICY, _emit_log), name, accepts_gguf="--gguf" in flags
+                    ),
+                )
+            )
         case ["files", name, need, folder, *copies]:
             os._exit(
                 main(

@@ -1,212 +1,48 @@
-"""Hub search, file listings and resumable downloads. Runs in the hub subprocess, which may be killed at any time.
+"""Resumable, verified downloads. Runs in the hub subprocess, which may be killed at any time."""
 
-If a repository has weights in several layouts, only those that mlx-lm loads are listed. Code files are always listed;
-the caller decides whether to download them.
-"""
-
-import re
+import hashlib
 import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import replace
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, cast
 
-from exo_cli.engine.core.errors import BadDataError, FailedError, NotFoundError
+import httpx2
+from huggingface_hub.constants import MAX_HTTP_DOWNLOAD_SIZE
+
+from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.models.weight_files import (
     FileSelection,
-    has_native_weights,
-    is_code_file,
-    is_known_architecture,
-    layers_by_file,
-    requires_remote_code,
 )
 from exo_cli.engine.store.files import (
-    CONFIG,
     FULL_MODEL,
-    INDEX,
-    TOKENIZER,
-    is_auxiliary_file,
     missing_files,
-    select_weight_files,
 )
-from exo_cli.engine.store.hub.http import HubEndpoint, HubResponse, TransientError
+from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
+from exo_cli.engine.store.hub.metadata import MAX_CONCURRENT_REQUESTS, fetch_manifest, list_files
+from exo_cli.engine.store.hub.preflight import check_config_and_tokenizer
+from exo_cli.engine.store.hub.retry import TransientError
+from exo_cli.engine.store.hub.xet import stream_xet_file
 from exo_cli.engine.store.manifest import (
     Manifest,
     PartialFile,
     count_downloaded_bytes,
     etag_conflicts,
     file_size,
-    is_safe_filename,
+    is_checksum,
     lock_model_folder,
-    parse_etag,
     partial_path,
     prepare_download,
     read_manifest,
 )
-from exo_cli.engine.system.files import parse_json_object
-
-_MAX_LISTING_BYTES = 1 << 26
-_MAX_INDEX_BYTES = 1 << 26
-_MAX_CONFIG_BYTES = 1 << 22
-_MAX_SEARCH_BYTES = 1 << 22
-_MAX_SEARCH_RESULTS = 30
-_DTYPE_BYTES = {"F64": 8, "I64": 8, "U64": 8, "F32": 4, "I32": 4, "U32": 4, "F16": 2, "BF16": 2, "I16": 2, "U16": 2}
-_PERMANENT: dict[str, object] = {"permanent": True}
-
-
-def fetch_manifest(hub: HubEndpoint, name: str) -> Manifest:
-    """Resolve `org/name[@revision]` to a commit and return its manifest.
-
-    Raises:
-        ExoError: the hub rejects the request, or the repository has no runnable model.
-    """
-    manifest, weight_map = _list_files(hub, name)
-    if len(set(weight_map.values())) < 2:
-        return manifest
-    model_config = _fetch_json(
-        hub, name, _file_url_path(manifest.repository, manifest.commit, CONFIG), _MAX_CONFIG_BYTES
-    )
-    is_shardable = is_known_architecture(model_config) and has_native_weights(model_config, manifest.files.__contains__)
-    return replace(manifest, layers=layers_by_file(weight_map)) if is_shardable else manifest
-
-
-def _list_files(hub: HubEndpoint, name: str) -> tuple[Manifest, dict[str, str]]:
-    """Return a repository's manifest, without layers, and its map of weight names to files."""
-    repository, _, revision = name.partition("@")
-    response = _fetch_json(
-        hub, name, f"/api/models/{repository}/revision/{revision or 'main'}?blobs=true", _MAX_LISTING_BYTES
-    )
-    try:
-        commit, siblings = str(response["sha"]), cast("list[dict[str, Any]]", response["siblings"])
-        entries = {str(entry["rfilename"]): entry for entry in siblings if is_safe_filename(str(entry["rfilename"]))}
-        if not is_safe_filename(commit):  # mirrors may use IDs that are not git hashes
-            raise ValueError
-    except (KeyError, TypeError, ValueError):
-        raise BadDataError(
-            f"the hub at {hub.address} returned an invalid file list for {name}", details=_PERMANENT
-        ) from None
-    index = (
-        _fetch_json(hub, name, _file_url_path(repository, commit, INDEX), _MAX_INDEX_BYTES)
-        if INDEX in entries
-        else None
-    )
-    weights = _require_weight_files(name, entries, index)
-    files, hashes = dict[str, int](), dict[str, str]()
-    for file in sorted(file for file in entries if is_auxiliary_file(file) or is_code_file(file) or file in weights):
-        files[file], hashes[file] = _parse_size_and_hash(entries[file]) or _fetch_size_and_hash(
-            hub, name, _file_url_path(repository, commit, file)
-        )
-    weight_map = cast("dict[object, object]", index["weight_map"]) if index else {}
-    if set(map(str, weight_map.values())) != set(weights):
-        weight_map = {}  # A stale index cannot tell which files a shard needs.
-    return Manifest(repository, commit, files, hashes), {str(weight): str(file) for weight, file in weight_map.items()}
-
-
-def fetch_card_metadata(hub: HubEndpoint, name: str) -> dict[str, object]:
-    """Fetch the inputs of a model card. Read the tokenizer config only if the repository contains code."""
-    manifest, _ = _list_files(hub, name)
-
-    def fetch_json_file(file: str) -> dict[str, object]:
-        return _fetch_json(hub, name, _file_url_path(manifest.repository, manifest.commit, file), _MAX_CONFIG_BYTES)
-
-    model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
-    remote_code = requires_remote_code(
-        model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
-    )
-    weight_bytes = sum(size for file, size in manifest.files.items() if file.endswith(".safetensors"))
-    return {"config": model_config, "weight_bytes": weight_bytes, "commit": manifest.commit, "own_code": remote_code}
-
-
-def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
-    """Search the hub for MLX models by name, most downloaded first."""
-    search_terms = re.sub(r"[^\w.-]+", " ", query).strip()
-    expand = "&expand=".join(("", "downloads", "gated", "safetensors"))
-    path = f"/api/models?filter=mlx&search={search_terms}&sort=downloads&limit={_MAX_SEARCH_RESULTS}{expand}"
-    try:
-        response = parse_json_object(b'{"models": %b}' % hub.read("the hub", path, _MAX_SEARCH_BYTES), "the response")[
-            "models"
-        ]
-        entries = cast("list[dict[str, Any]]", response)
-        models = [_parse_search_result(entry) for entry in entries[:_MAX_SEARCH_RESULTS]]
-    except (KeyError, TypeError, ValueError, NotFoundError):
-        raise BadDataError(f"the hub at {hub.address} does not support search", details=_PERMANENT) from None
-    return {"models": models}
-
-
-def _parse_search_result(entry: Mapping[str, Any]) -> dict[str, object]:
-    """Summarize one search hit, computing its size from the parameter counts per dtype if present."""
-    repository, downloads = str(entry["id"]), entry.get("downloads")
-    match entry.get("safetensors"):
-        case {"parameters": dict(counts)} if all(isinstance(count, int) for count in counts.values()):
-            size = sum(count * _DTYPE_BYTES.get(str(dtype), 1) for dtype, count in counts.items())
-        case _:
-            size = None
-    return {
-        "repository": repository,
-        "bytes": size,
-        "downloads": downloads if isinstance(downloads, int) else None,
-        "gated": bool(entry.get("gated")),
-    }
-
-
-def _require_weight_files(name: str, files: Mapping[str, object], index: Mapping[str, object] | None) -> list[str]:
-    try:
-        weights = select_weight_files(files, index)
-    except ValueError as error:
-        raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
-    if missing := [file for file in weights if file not in files]:
-        raise BadDataError(f"{name} is missing {missing[0]}, which its index lists", details=_PERMANENT)
-    if not weights or CONFIG not in files:
-        raise NotFoundError(
-            f"{name} has no safetensors weights with a {CONFIG}",
-            "look for a repository in mlx-lm format, e.g. in mlx-community",
-            details=_PERMANENT,
-        )
-    return weights
-
-
-def _parse_size_and_hash(entry: Mapping[str, Any]) -> tuple[int, str] | None:
-    """Return the size and hash in a listing entry, or None if a mirror omits them."""
-    match entry:
-        case {"lfs": {"sha256": str(sha256), "size": int(size)}}:
-            return size, sha256.lower()
-        case {"size": int(size), "blobId": str(blob)}:
-            return size, blob.lower()
-        case _:
-            return None
-
-
-def _fetch_size_and_hash(hub: HubEndpoint, name: str, path: str) -> tuple[int, str]:
-    """Read a file's size and hash (or ETag) from its response headers."""
-
-    def read_headers() -> tuple[int | None, str]:
-        with hub.get(name, path) as response:
-            return response.total_bytes, parse_etag(response.hub_headers)
-
-    size, version = hub.with_retries(name, read_headers)
-    if size is None:
-        raise BadDataError(f"the hub at {hub.address} did not report the size of {path}", details=_PERMANENT)
-    return size, version if re.fullmatch(r"[0-9a-f]{64}", version) else f"etag:{version}"
-
-
-def _file_url_path(repository: str, commit: str, file: str) -> str:
-    return f"/{repository}/resolve/{commit}/{file}"
-
-
-def _fetch_json(hub: HubEndpoint, name: str, path: str, limit_bytes: int) -> dict[str, object]:
-    try:
-        return parse_json_object(hub.read(name, path, limit_bytes), path.rpartition("/")[2])
-    except ValueError as error:
-        raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
-
 
 _CHUNK_BYTES = 1 << 20
 _PROGRESS_INTERVAL_SECONDS = 0.1
 _MIN_PROGRESS_BYTES = 1 << 16
+_WEIGHT_SUFFIXES = (".safetensors", ".gguf")
+_MANIFEST_LOCK = threading.Lock()
 
 
 class ProgressTracker:
@@ -241,12 +77,12 @@ class FileDownload:
     """The resumable download of one file. It restarts once if the content does not match the manifest."""
 
     def __init__(
-        self, hub: HubEndpoint, manifest: Manifest, file: str, folder: Path, progress: ProgressTracker
+        self, hub: HubEndpoint, manifest: Manifest, file: str, url: str, folder: Path, progress: ProgressTracker
     ) -> None:
-        """Prepare the download without doing any I/O."""
+        """Prepare the download without doing any I/O. `manifest` must be the full one, since it may be rewritten."""
         self._hub, self._manifest, self._file, self._folder, self._progress = hub, manifest, file, folder, progress
         self._hash = manifest.hashes.get(file, "")
-        self._path = f"/{manifest.repository}/resolve/{manifest.commit}/{file}"
+        self._url, self._tries_xet = url, file.endswith(_WEIGHT_SUFFIXES)
 
     def run(self, copy: Path | None) -> None:
         """Download and verify the file, first trying the local `copy`, which may have different content.
@@ -256,15 +92,25 @@ class FileDownload:
             OSError: the file cannot be written. Partial data is kept.
         """
         reason = None
-        for source in (copy, None):
+        for source in (copy if is_checksum(self._hash) else None, None):
             with closing(PartialFile(self._manifest, self._file, self._folder)) as target:
                 reason = self._download_remainder(target, source)
+                if target.offset == target.size and not is_checksum(self._hash):
+                    self._record_checksum()
                 if target.finish():
                     return
             self._progress.update(self._file, 0)
         message = f"{self._manifest.repository}: {self._file} {reason or 'failed checksum verification'} (2 attempts)"
-        hint = f"curl -sSIL {self._hub.address}{self._path}  # on the downloading node"
+        hint = f"curl -sSIL {self._url}  # on the downloading node"
         raise FailedError(message, hint, code="damaged", details={"permanent": True})
+
+    def _record_checksum(self) -> None:
+        """Store the hash that the mirror did not supply, so that the file can be verified and shared later."""
+        with partial_path(self._folder, self._file).open("rb") as stream:
+            checksum = hashlib.file_digest(stream, "sha256").hexdigest()
+        with _MANIFEST_LOCK:
+            self._manifest.hashes[self._file] = checksum
+            self._manifest.write(self._folder)
 
     def _download_remainder(self, target: PartialFile, copy: Path | None) -> str | None:
         """Download the missing bytes with retries. Return the reason if the file must be restarted, else None."""
@@ -286,30 +132,41 @@ class FileDownload:
         return None
 
     def _download_once(self, target: PartialFile) -> str | None:
-        """Append the body of one request to `target`. Return the reason if the response does not match, else None."""
-        with self._hub.get(
-            self._manifest.repository, self._path, f"{target.offset}-" if target.offset else ""
-        ) as response:
-            if response.start_offset not in {0, target.offset}:
-                return "cannot be resumed"
-            if response.total_bytes not in {None, target.size} or etag_conflicts(
-                self._hash, parse_etag(response.hub_headers)
-            ):
-                return "does not match the hub's file list"
-            if response.start_offset < target.offset:
-                target.reset()
-                self._progress.update(self._file, 0)
-            for chunk in self._iter_chunks(response, target):
-                self._write(target, chunk)
+        """Append the data of one request to `target`. Return the reason if the response does not match, else None."""
+        # Firewalls may block the Xet hosts, so any retry uses HTTP, unless the file is too large for that.
+        tries_xet, self._tries_xet = self._tries_xet, target.size > MAX_HTTP_DOWNLOAD_SIZE
+        if tries_xet and (xet_file := self._hub.find_xet_file(self._manifest.repository, self._url)):
+            with closing(stream_xet_file(self._hub, *xet_file, target.offset, target.size)) as chunks:
+                for chunk in chunks:
+                    self._write(target, chunk)
+        elif reason := self._download_over_http(target):
+            return reason
+        if target.offset < target.size:
+            raise TransientError(f"the connection was closed at {target.offset} of {target.size} bytes of {self._file}")
         return None
 
-    def _iter_chunks(self, response: HubResponse, target: PartialFile) -> Iterator[bytes]:
-        """Yield chunks until the file is complete. Raises TransientError if the connection closes or is too slow."""
+    def _download_over_http(self, target: PartialFile) -> str | None:
+        byte_range = f"{target.offset}-" if target.offset else ""
+        with self._hub.get(self._manifest.repository, self._url, byte_range) as response:
+            start, total_bytes = content_range(response)
+            if start not in {0, target.offset}:
+                return "cannot be resumed"
+            if total_bytes not in {None, target.size} or etag_conflicts(self._hash, self._hub.etag(response)):
+                return "does not match the hub's file list"
+            if start != target.offset:
+                target.reset()
+                self._progress.update(self._file, 0)
+            with suppress(httpx2.RemoteProtocolError):  # the caller reports where the connection closed
+                for chunk in self._iter_chunks(response, target):
+                    self._write(target, chunk)
+        return None
+
+    def _iter_chunks(self, response: httpx2.Response, target: PartialFile) -> Iterator[bytes]:
+        """Yield chunks until the body ends or exceeds the file. Raises TransientError if the connection is too slow."""
         policy, window_start, window_offset = self._hub.retry_policy, time.monotonic(), target.offset
-        while target.offset < target.size:
-            if not (chunk := response.read()):
-                position = f"{target.offset} of {target.size} bytes of {self._file}"
-                raise TransientError(f"the connection was closed at {position}")
+        for chunk in response.iter_bytes():
+            if target.offset > target.size:
+                return
             yield chunk
             if (now := time.monotonic()) - window_start >= policy.slow_seconds:
                 if (received := target.offset - window_offset) < policy.slow_bytes:
@@ -324,8 +181,6 @@ class FileDownload:
 
 
 ProgressCallback = Callable[[int, int], None]
-# Matches the default of huggingface_hub.
-_MAX_CONCURRENT_DOWNLOADS = 8
 _LOCK_POLL_SECONDS = 0.25
 
 
@@ -337,7 +192,7 @@ def download_model(
     on_progress: ProgressCallback,
     selection: FileSelection = FULL_MODEL,
 ) -> None:
-    """Download the selected files of `org/name[@revision]` into `folder`, reusing files from the `copies` directories.
+    """Download the selected files of the model `name` into `folder`, reusing files from the `copies` directories.
 
     One process downloads at a time; others wait and report its progress. Reported progress never decreases.
 
@@ -360,21 +215,29 @@ def download_model(
         if needed > free:
             raise no_space_error(name, folder, f"needs {needed} more bytes, {free} available")
         progress = ProgressTracker(manifest.total_bytes, downloaded, on_progress)
+        urls = {file: hub.file_url(name, manifest.commit, file) for file in missing}
+        if missing and manifest.gguf_file:  # the manifest does not record subdirectories
+            urls |= list_files(hub, f"{manifest.repository}@{manifest.commit}").urls
 
         def download_file(file: str) -> None:
             local_copies = (copy / file for copy in copies if file_size(copy / file) == manifest.files[file] > 0)
-            FileDownload(hub, manifest, file, folder, progress).run(next(local_copies, None))
+            FileDownload(hub, full_manifest, file, urls[file], folder, progress).run(next(local_copies, None))
 
-        pool = ThreadPoolExecutor(_MAX_CONCURRENT_DOWNLOADS)
-        try:
-            # Start with small files so that repository-wide errors surface early.
-            for future in as_completed(
-                [pool.submit(download_file, file) for file in sorted(missing, key=manifest.files.__getitem__)]
-            ):
-                future.result()
-        finally:
-            # After a failure the process exits, so do not wait for the other downloads.
-            pool.shutdown(wait=False, cancel_futures=True)
+        weights = sorted((file for file in missing if file.endswith(_WEIGHT_SUFFIXES)), key=manifest.files.__getitem__)
+        _download_concurrently(download_file, [file for file in missing if file not in weights])
+        if weights and not manifest.gguf_file:
+            check_config_and_tokenizer(manifest.repository, folder, trusts_code=selection.code)
+        _download_concurrently(download_file, weights)
+
+
+def _download_concurrently(download_file: Callable[[str], None], files: list[str]) -> None:
+    pool = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS)
+    try:
+        for future in as_completed([pool.submit(download_file, file) for file in files]):
+            future.result()
+    finally:
+        # After a failure the process exits, so do not wait for the other downloads.
+        pool.shutdown(wait=False, cancel_futures=True)
 
 
 def no_space_error(name: str, folder: Path | None, reason: str) -> FailedError:

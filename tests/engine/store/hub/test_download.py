@@ -19,9 +19,10 @@ from exo_cli.engine.core import errors
 from exo_cli.engine.core.models.weight_files import FileSelection
 from exo_cli.engine.store.files import FULL_MODEL, MANIFEST, missing_files
 from exo_cli.engine.store.hub import download
-from exo_cli.engine.store.hub.download import fetch_card_metadata, fetch_manifest, search_models
-from exo_cli.engine.store.hub.http import HubEndpoint, RetryPolicy
-from exo_cli.engine.store.manifest import read_manifest, runnable_layers
+from exo_cli.engine.store.hub.endpoint import HubEndpoint
+from exo_cli.engine.store.hub.metadata import fetch_card_metadata, fetch_manifest, search_models
+from exo_cli.engine.store.hub.retry import RetryPolicy
+from exo_cli.engine.store.manifest import is_intact, read_manifest, runnable_layers
 from tests.support.fake_hub import (
     CONFIG,
     FILES,
@@ -40,6 +41,7 @@ FAST_RETRIES = RetryPolicy(max_attempts=3, initial_backoff_seconds=0.001)
 # Used only for stall faults. Long enough to tolerate pauses on a loaded machine.
 SHORT_TIMEOUTS = replace(FAST_RETRIES, stall_seconds=0.25, slow_seconds=0.25, slow_bytes=1000)
 TOKEN = "hf_secret"
+OTHER_TOKENIZER = REQUIRED_FILES["tokenizer.json"].replace(b'"a"', b'"b"')
 
 
 class Downloader:
@@ -177,6 +179,9 @@ def test_partial_download_is_resumed_or_restarted(hub, fetch, partial, ranges, s
         {"etag": '"{}-gzip"'},
         {"etag": '"1234-5"'},
         {"lists_sizes": False},
+        {"lists_sizes": False, "etag": '"' + "e" * 32 + '-12"'},  # S3's multipart form
+        {"gzips_json": True},
+        {"gzips_json": True, "lists_sizes": False},
         {"lists_sizes": False, "etag": '"1234-5"'},
     ],
     ids=lambda fault: " ".join(f"{name}={value}" for name, value in fault.items() if name != "close_rng") or "random",
@@ -188,7 +193,25 @@ def test_download_recovers_from_transient_faults(hub, fetch, fault):
     fetch(retry_policy=replace(select_retry_policy(fault), max_attempts=10))
     assert fetch.files() == REQUIRED_FILES
     assert fetch.partial() is None
+    assert all(is_intact(fetch.folder / file, read_manifest(fetch.folder).hashes[file]) for file in REQUIRED_FILES)
     assert fetch.progress == sorted(set(fetch.progress))
+
+
+def test_computed_hashes_keep_other_shards_in_manifest(hub, fetch):
+    hub.files, hub.lists_sizes = SHARDED_FILES, False
+    fetch(selection=FileSelection(range(2, 3)))
+    manifest = read_manifest(fetch.folder)
+    assert manifest.files.keys() == SHARDED_FILES.keys()
+    assert set(filter(manifest.is_peer_verifiable, manifest.files)) == select_sharded_files(2).keys()
+
+
+@pytest.mark.parametrize("file", ["config.json", "tokenizer.json", "tokenizer_config.json"])
+def test_broken_config_or_tokenizer_fails_before_weights(hub, fetch, file):
+    hub.files[file] = b"[]"
+    for _ in range(2):
+        with pytest.raises(errors.BadDataError, match=f"weights were not downloaded: .*{file}"):
+            fetch()
+    assert hub.requested_ranges() == []
 
 
 def test_token_is_not_sent_to_redirect_host(hub, fetch):
@@ -264,13 +287,13 @@ def test_disk_space_is_checked_before_download(hub, fetch, monkeypatch):
 
 def test_commit_stays_pinned_until_another_is_requested(hub, fetch):
     fetch.write_partial(WEIGHTS[:1000])
-    hub.files = {**FILES, "config.json": b"{}", "tokenizer.json": b"[]"}
+    hub.files = {**FILES, "config.json": b"{}", "tokenizer.json": OTHER_TOKENIZER}
     fetch()
     assert fetch.files() == REQUIRED_FILES, "the original commit is resumed"
     hub.commit = "d" * 40
     hub.requests.clear()
     fetch(f"org/tiny@{hub.commit}")
-    assert fetch.files() == {**REQUIRED_FILES, "config.json": b"{}", "tokenizer.json": b"[]"}
+    assert fetch.files() == {**REQUIRED_FILES, "config.json": b"{}", "tokenizer.json": OTHER_TOKENIZER}
     assert hub.requested_ranges() == [], "the same weights are not fetched again"
     assert read_manifest(fetch.folder).commit == hub.commit
 
@@ -289,7 +312,7 @@ def test_files_in_other_directories_are_reused(hub, fetch, tmp_path):
     other = tmp_path / "elsewhere"
     other.mkdir()
     (other / WEIGHTS_FILE).write_bytes(WEIGHTS)
-    (other / "tokenizer.json").write_bytes(b"[]")
+    (other / "tokenizer.json").write_bytes(OTHER_TOKENIZER)
     fetch(copies=[tmp_path / "nowhere", other])
     assert fetch.files() == REQUIRED_FILES
     assert hub.requested_ranges() == []
@@ -298,7 +321,7 @@ def test_files_in_other_directories_are_reused(hub, fetch, tmp_path):
 def test_manually_copied_files_are_kept_if_valid(hub, fetch):
     fetch.folder.mkdir()
     (fetch.folder / WEIGHTS_FILE).write_bytes(WEIGHTS)
-    (fetch.folder / "tokenizer.json").write_bytes(b"[]")
+    (fetch.folder / "tokenizer.json").write_bytes(OTHER_TOKENIZER)
     fetch()
     assert fetch.files() == REQUIRED_FILES
     assert hub.requested_ranges() == []
@@ -511,7 +534,7 @@ def test_download_subprocess_exits_with_parent(hub, fetch):
 
 def test_hub_subprocess_avoids_heavy_imports():
     """Each of these imports would add half a second to every lookup."""
-    code = "import sys, exo_cli.engine.store.hub; print({'pydantic', 'trio'} & set(sys.modules))"
+    code = "import sys, exo_cli.engine.store.hub.__main__; print({'pydantic', 'trio'} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "set()\n"
 
 
@@ -519,7 +542,7 @@ def test_search_sanitizes_query_and_validates_response():
     tensors = {"parameters": {"BF16": 10, "U32": 100, "odd": 1}, "total": 111}
     response = [
         {"id": "org/a", "downloads": 7, "gated": "auto", "safetensors": tensors},
-        {"id": "org/b", "downloads": "many", "safetensors": {"parameters": {"F32": "x"}}},
+        {"id": "org/b", "downloads": "many", "safetensors": {"parameters": {"F32": "x"}, "total": 1}},
     ]
     with serve_hub(FakeHub(search_results=response)) as hub:
         endpoint = HubEndpoint(hub.url, None, FAST_RETRIES, print)
@@ -527,7 +550,7 @@ def test_search_sanitizes_query_and_validates_response():
             {"repository": "org/a", "bytes": 421, "downloads": 7, "gated": True},
             {"repository": "org/b", "bytes": None, "downloads": None, "gated": False},
         ]
-        assert "filter=mlx&search=qwen3%208b%20limit%209%202e&sort" in hub.requests[0].path
+        assert "filter=mlx&search=qwen3+8b+limit+9+2e&sort" in hub.requests[0].path
         for malformed in (None, {"error": "no"}, [{"name": "a"}], ["a"]):
             hub.search_results = malformed
             with pytest.raises(errors.BadDataError, match="does not support search"):

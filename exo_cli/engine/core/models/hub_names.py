@@ -1,0 +1,95 @@
+"""Hub model references: `org/name[:TAG][@revision]`, hub URLs, and the GGUF files that a tag selects.
+
+The CLI and the download subprocess import this module, so keep its imports light.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+_HUB_URL = re.compile(
+    r"(?:hf://|(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/)(?P<name>\w[^/?#]*/[^/?#]+)"
+    r"(?:/(?:tree|blob|resolve)/(?P<revision>[^/?#]+)(?:/(?P<path>[^?#]*?))?)?/?(?:[?#].*)?"
+)
+_GGUF_SUFFIX = re.compile(r"(?:-[0-9]{5}-of-[0-9]{5})?\.gguf$")
+_QUANTIZATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:[IT]?Q[0-9]|B?F16|FP16|F32|MXFP4)[A-Z0-9_]*)$")
+_COMPANION_FILE = re.compile(r"MMPROJ|^IMATRIX|\.IMATRIX$")
+_DEFAULT_TAGS = ("Q4_K_M", "Q4_0", "Q8_0")
+
+
+class HubName(NamedTuple):
+    """The parts of `org/name[:TAG][@revision]`; absent ones are empty."""
+
+    repository: str
+    tag: str
+    revision: str
+
+    def __str__(self) -> str:
+        return self.repository + (self.tag and f":{self.tag}") + (self.revision and f"@{self.revision}")
+
+
+def parse_hub_name(name: str) -> HubName:
+    """Split a model name without validating it."""
+    model, _, revision = name.partition("@")
+    repository, _, tag = model.partition(":")
+    return HubName(repository, tag, revision)
+
+
+def normalize_hub_name(name: str) -> str:
+    """Convert a hub URL to a model name, uppercase the tag and drop `:latest`. Other strings are unchanged."""
+    if url := _HUB_URL.fullmatch(name):
+        repository, tag, revision = parse_hub_name(url["name"])
+        path = url["path"] or ""
+        if path.endswith(".gguf") or _QUANTIZATION.search(path.upper()):
+            tag = _strip_model_name(_gguf_stem(path), repository)
+        name = str(HubName(repository, tag, revision if url["revision"] in {None, "main"} else url["revision"]))
+    if not re.fullmatch(r"\w[\w.-]*/[\w.-]+:[\w.-]+(?:@.+)?", name, re.ASCII):
+        return name
+    repository, tag, revision = parse_hub_name(name)
+    return str(HubName(repository, "" if tag.upper() == "LATEST" else tag.upper(), revision))
+
+
+def gguf_variants(paths: Iterable[str]) -> dict[str, str]:
+    """Map the uppercase name of each GGUF model in a repository to the path of its first listed part.
+
+    Vision projectors and importance matrices are left out. Among equal names, the least nested wins.
+    """
+    variants = dict[str, str]()
+    for path in sorted(paths, key=lambda path: (path.count("/"), path)):
+        if path.endswith(".gguf") and not _COMPANION_FILE.search(stem := _gguf_stem(path)):
+            variants.setdefault(stem, path)
+    return variants
+
+
+def match_gguf_tag(variants: list[str], tag: str, repository: str) -> list[str]:
+    """Return the variants that match `tag` best: by name, else by quantization, else by whole words of the name.
+
+    An empty tag selects the first default quantization that exists, else all variants.
+    """
+    if not tag:
+        defaults = (match_gguf_tag(variants, default, repository) for default in _DEFAULT_TAGS)
+        return next(filter(None, defaults), variants)
+    return (
+        [variant for variant in variants if tag in {variant, _strip_model_name(variant, repository)}]
+        or [variant for variant in variants if _quantization(variant) == tag]
+        or [variant for variant in variants if re.search(rf"[-._]{re.escape(tag)}(?:[-.]|$)", variant)]
+    )
+
+
+def gguf_tags(variants: list[str]) -> list[str]:
+    """Return a tag that selects each variant: its quantization if that is unique, else its name."""
+    tags = [_quantization(variant) for variant in variants]
+    return [tag if tags.count(tag) == 1 else variant for tag, variant in zip(tags, variants, strict=True)]
+
+
+def _gguf_stem(path: str) -> str:
+    return _GGUF_SUFFIX.sub("", path.rpartition("/")[2]).upper()
+
+
+def _strip_model_name(variant: str, repository: str) -> str:
+    model = repository.partition("/")[2].upper().removesuffix("-GGUF")
+    return re.sub(rf"^{re.escape(model)}[-._]", "", variant)
+
+
+def _quantization(variant: str) -> str:
+    return match[1] if (match := _QUANTIZATION.search(variant)) else variant

@@ -1,0 +1,216 @@
+"""Adapter for `huggingface_hub`: configures its HTTP session and translates its errors. Hub subprocess only.
+
+The token is sent only to the endpoint and never appears in a message.
+"""
+
+import contextlib
+import re
+import ssl
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import urlsplit
+
+import httpx2
+import huggingface_hub
+from huggingface_hub import constants
+from huggingface_hub.errors import HfHubHTTPError
+
+from exo_cli import __version__
+from exo_cli.engine.core.errors import AuthError, ExoError, FailedError, NotFoundError, UsageError
+from exo_cli.engine.core.models.hub_names import parse_hub_name
+from exo_cli.engine.store.hub.retry import Retrier, RetryPolicy, TransientError, parse_retry_after
+
+if TYPE_CHECKING:
+    from huggingface_hub import HfApi
+
+T = TypeVar("T")
+_PERMANENT: dict[str, object] = {"permanent": True}
+_ETAG = re.compile(r'(?:W/)?"?(.*?)(?:[-;:+]{1,2}(?:gzip|br|zstd|deflate))?"?')
+
+
+class HubEndpoint:
+    """The Hugging Face hub or a mirror. The library's session is global, so a new endpoint closes the last."""
+
+    def __init__(self, address: str, token: str | None, retry_policy: RetryPolicy, log: Callable[[str], None]) -> None:
+        """Validate the settings without connecting. Retried failures are reported to `log`.
+
+        Raises:
+            UsageError: `address` or `token` is invalid.
+        """
+        error = None if _origin(address) else "HF_ENDPOINT is not an http(s) URL"
+        if "@" in urlsplit(address).netloc:
+            error = "HF_ENDPOINT must not contain a username or password"
+        if token is not None and not re.fullmatch(r"[!-~]+", token):
+            error = "the hub token contains invalid characters"
+        if error:
+            raise UsageError(error, "env | grep ^HF_  # on the downloading node", details=_PERMANENT)
+        self.address, self._token, self.retry_policy, self.log = address, token, retry_policy, log
+        self._host = urlsplit(address).netloc
+        self.headers = {"user-agent": f"exo-cli/{__version__}; hf_hub/{huggingface_hub.__version__}"}
+        if token:
+            self.headers["authorization"] = f"Bearer {token}"
+        constants.HF_HUB_DISABLE_TELEMETRY = True
+        huggingface_hub.set_client_factory(
+            lambda: httpx2.Client(
+                follow_redirects=True, event_hooks={"request": [self._prepare_request], "response": [_reject_downgrade]}
+            )
+        )
+        try:
+            self._session = huggingface_hub.get_session()
+        except (OSError, ValueError, httpx2.InvalidURL):
+            hint = "env | grep -iE '_proxy|^SSL_CERT'  # on the downloading node"
+            raise UsageError("a proxy or certificate variable is invalid", hint, details=_PERMANENT) from None
+
+    def _prepare_request(self, request: httpx2.Request) -> None:
+        # The library sends some requests without a timeout, and follows pagination links with the token.
+        request.extensions["timeout"] = httpx2.Timeout(self.retry_policy.stall_seconds).as_dict()
+        if not self._is_own_url(request.url):
+            request.headers.pop("authorization", None)
+
+    def _is_own_url(self, url: httpx2.URL | str) -> bool:
+        return _origin(str(url)) == _origin(self.address)
+
+    def call_api(self, name: str, call: Callable[["HfApi"], T]) -> T:
+        """Call the hub API with retries. `name` identifies the model in errors."""
+        api = huggingface_hub.HfApi(self.address, token=False, headers=self.headers)
+
+        def attempt() -> T:
+            with self._translate_errors(name):
+                return call(api)
+
+        return self.with_retries(name, attempt)
+
+    def file_url(self, name: str, commit: str, path: str) -> str:
+        """Return the URL of a file in the repository of the model `name`."""
+        return huggingface_hub.hf_hub_url(parse_hub_name(name).repository, path, revision=commit, endpoint=self.address)
+
+    def find_xet_file(self, name: str, url: str) -> tuple[str, str] | None:
+        """Return a file's Xet hash and the URL that issues access tokens, or None to download it over HTTP."""
+        if constants.HF_HUB_DISABLE_XET:
+            return None
+        try:
+            with self._translate_errors(name):
+                xet = huggingface_hub.get_hf_file_metadata(
+                    url, token=False, headers=self.headers, endpoint=self.address
+                ).xet_file_data
+        except ExoError:
+            return None  # Some mirrors reject HEAD. The GET request reports any real problem.
+        return (xet.file_hash, xet.refresh_route) if xet and self._is_own_url(xet.refresh_route) else None
+
+    @contextlib.contextmanager
+    def get(self, name: str, url: str, byte_range: str = "") -> Iterator[httpx2.Response]:
+        """Stream a file. `byte_range` is "FIRST-" or "FIRST-LAST".
+
+        Raises:
+            ExoError: the request failed permanently.
+            TransientError: a retry may succeed.
+        """
+        headers = (
+            self.headers | {"Accept-Encoding": "identity"} | ({"Range": f"bytes={byte_range}"} if byte_range else {})
+        )
+        with self._translate_errors(name), self._session.stream("GET", url, headers=headers) as response:
+            yield response.raise_for_status()
+
+    def etag(self, response: httpx2.Response) -> str:
+        """Return the ETag from the endpoint, not its CDN, without weak prefix, quotes or compression suffix."""
+        etags = [hop.headers.get("X-Linked-Etag") for hop in (*response.history, response)]
+        if self._is_own_url(response.url):
+            etags.append(response.headers.get("ETag"))
+        match = _ETAG.fullmatch(next(filter(None, etags), "").strip())
+        return match[1] if match else ""
+
+    def with_retries(self, subject: str, attempt: Callable[[], T]) -> T:
+        """Call `attempt` and return its result, retrying transient errors."""
+        retrier = self.new_retrier(subject)
+        while True:
+            try:
+                return attempt()
+            except TransientError as error:
+                retrier.back_off(error)
+
+    def new_retrier(self, subject: str) -> Retrier:
+        """Create the retry state for one operation on this endpoint."""
+        return Retrier(subject, self.retry_policy, self.log, f"curl -sSI {self.address}  # on the downloading node")
+
+    @contextlib.contextmanager
+    def _translate_errors(self, name: str) -> Iterator[None]:
+        """Convert library errors, dropping their messages, which may contain the token or signed URLs."""
+        try:
+            yield
+        except (HfHubHTTPError, httpx2.HTTPStatusError) as error:
+            url, status, headers = error.response.url, error.response.status_code, error.response.headers
+            # Errors from a redirect target are transient: signed URLs expire.
+            if self._is_own_url(url) and (permanent := self._permanent_error(name, status, headers)):
+                raise permanent from None
+            reason = f"{url.netloc.decode()} returned HTTP {status}"
+            raise TransientError(reason, status=status, retry_after_seconds=parse_retry_after(headers)) from None
+        except httpx2.TimeoutException:
+            raise TransientError(f"{self._host} timed out") from None
+        except httpx2.DecodingError:
+            raise TransientError(f"{self._host} sent invalid compressed data") from None
+        except (httpx2.HTTPError, httpx2.InvalidURL) as error:
+            cause: BaseException = error
+            while not isinstance(cause, OSError) and (inner := cause.__cause__ or cause.__context__):
+                cause = inner
+            if isinstance(cause, ssl.SSLCertVerificationError):
+                message = f"the certificate of {self._host} is not trusted: {cause.verify_message}"
+                hint = "export SSL_CERT_FILE=...  # to trust your own CA"
+                raise FailedError(message, hint, details=_PERMANENT) from None
+            reason = getattr(cause, "strerror", None) or type(error).__name__
+            raise TransientError(f"{self._host} cannot be reached ({reason})") from None
+
+    def _permanent_error(self, name: str, status: int, headers: httpx2.Headers) -> ExoError | None:
+        page = f"{self.address}/{parse_hub_name(name).repository}"
+        details: dict[str, object] = {"permanent": True, "status": status}
+        match status:
+            case 401 if self._token:
+                message = f"{name} does not exist on the hub, or this node's token cannot access it"
+                return AuthError(message, "hf auth whoami  # on the downloading node", details=details)
+            case 401:
+                hint = "export HF_TOKEN=... (on the downloading node), or check the name"
+                return AuthError(f"{name} does not exist on the hub, or needs a token", hint, details=details)
+            case 403:
+                return AuthError(f"access to {name} is denied", f"accept its terms at {page}", details=details)
+            case 404 | 410:
+                is_unknown_revision = headers.get("X-Error-Code") == "RevisionNotFound"
+                message = (
+                    f"{name} has no such revision on the hub" if is_unknown_revision else f"{name} not found on the hub"
+                )
+                return NotFoundError(message, f"check the name at {page}", details=details)
+            case _ if status >= 500 or status in {408, 416, 425, 429}:
+                return None
+            case _:
+                return FailedError(f"the hub at {self.address} returned HTTP {status} for {name}", details=details)
+
+
+def content_range(response: httpx2.Response) -> tuple[int | None, int | None]:
+    """Return the file offset of the decoded body and the size of the whole file, each None if unknown."""
+    is_partial = response.status_code == 206
+    if response.headers.get("Content-Encoding", "identity") != "identity":  # the headers count compressed bytes
+        return (None if is_partial else 0), None
+    if not is_partial:
+        length = response.headers.get("Content-Length", "")
+        return 0, int(length) if length.isdecimal() else None
+    match = re.fullmatch(r"bytes (\d+)-\d+/(?:(\d+)|\*)", response.headers.get("Content-Range", ""))
+    return (int(match[1]), int(match[2]) if match[2] else None) if match else (None, None)
+
+
+def _reject_downgrade(response: httpx2.Response) -> None:
+    is_https_redirect = response.has_redirect_location and response.url.scheme == "https"
+    if is_https_redirect and response.url.join(response.headers["Location"]).scheme != "https":
+        raise FailedError(f"{response.url.host} redirected from HTTPS to an insecure URL", details=_PERMANENT)
+
+
+def _origin(address: str) -> tuple[str, str, int | None] | None:
+    """Return the scheme, host and port of an http(s) URL, or None if it is invalid."""
+    try:
+        url = httpx2.URL(address)
+    except httpx2.InvalidURL:
+        return None
+    return (url.scheme, url.host, url.port) if url.scheme in {"http", "https"} and url.host else None
+
+
+def default_hub(retry_policy: RetryPolicy, log: Callable[[str], None]) -> HubEndpoint:
+    """Create the endpoint with the address and token that `huggingface_hub` is configured with."""
+    token = None if constants.HF_HUB_DISABLE_IMPLICIT_TOKEN else huggingface_hub.get_token()
+    return HubEndpoint(constants.ENDPOINT, token, retry_policy, log)

@@ -1,0 +1,65 @@
+"""GGUF repositories: select the files of one quantization, and read their headers without the weights."""
+
+from collections.abc import Collection
+from pathlib import Path
+
+from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
+from exo_cli.engine.core.models.hub_names import gguf_tags, gguf_variants, match_gguf_tag, parse_hub_name
+from exo_cli.engine.store.files import gguf_parts
+from exo_cli.engine.store.hub.endpoint import HubEndpoint
+from exo_cli.engine.store.hub.retry import TransientError
+
+_PERMANENT: dict[str, object] = {"permanent": True}
+
+
+def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
+    """Return the repository paths of all parts of the GGUF model that `org/name[:TAG]` selects.
+
+    Raises:
+        ExoError: the tag matches no model or several, or a part is missing.
+    """
+    parsed, variants = parse_hub_name(name), gguf_variants(paths)
+    if not variants:
+        hint = f"omit the tag: {parsed._replace(tag='')}"
+        raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=_PERMANENT)
+    matches = match_gguf_tag(list(variants), parsed.tag, parsed.repository)
+    if len(matches) != 1:
+        tags = gguf_tags(matches or list(variants))
+        problem = "several matching GGUF models" if matches else f"no {parsed.tag} file"
+        raise (UsageError if matches else NotFoundError)(
+            f"{parsed.repository} has {problem} (available: {', '.join(tags)})",
+            f"name one, e.g. {parsed._replace(tag=tags[0])}",
+            details=_PERMANENT,
+        )
+    parts = [str(part) for part in gguf_parts(Path(variants[matches[0]]))]
+    if missing := [part for part in parts if part not in paths]:
+        raise BadDataError(f"{name} is missing {missing[0]}", details=_PERMANENT)
+    return parts
+
+
+def fetch_gguf_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes:
+    """Download the header of a GGUF file of `size` bytes. Raises BadDataError if it is invalid."""
+    # These import pydantic, which other hub operations avoid.
+    from exo_cli.engine.core.gguf import ShortHeaderError, parse_header
+    from exo_cli.engine.store.gguf_reader import MAX_HEADER_BYTES
+
+    def read_header() -> bytes:
+        if not size:
+            raise ValueError("the file is empty")
+        head, limit, parse_at = bytearray(), min(size, MAX_HEADER_BYTES), 1 << 16
+        with hub.get(name, url, f"0-{limit - 1}") as response:
+            for chunk in response.iter_bytes():
+                head += chunk
+                if len(head) >= min(parse_at, limit):
+                    try:
+                        return bytes(head[: parse_header(bytes(head), size).data_offset])
+                    except ShortHeaderError:
+                        if len(head) >= limit:
+                            raise
+                        parse_at = 2 * len(head)
+        raise TransientError("the connection was closed")
+
+    try:
+        return hub.with_retries(name, read_header)
+    except ValueError as error:
+        raise BadDataError(f"{name}: {url.rpartition('/')[2]}: {error}", details=_PERMANENT) from None

@@ -1,0 +1,225 @@
+"""Hub search, file listings and the inputs of model cards.
+
+If a repository has weights in several layouts, only those that mlx-lm loads are listed, or else one GGUF model. Code
+files are always listed; the caller decides whether to download them.
+"""
+
+import base64
+import re
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, cast
+
+from huggingface_hub.errors import HFValidationError
+
+from exo_cli.engine.core.errors import BadDataError, NotFoundError
+from exo_cli.engine.core.models.hub_names import gguf_variants, parse_hub_name
+from exo_cli.engine.core.models.weight_files import (
+    has_native_weights,
+    is_code_file,
+    is_known_architecture,
+    layers_by_file,
+    requires_remote_code,
+)
+from exo_cli.engine.store.files import (
+    CONFIG,
+    INDEX,
+    TOKENIZER,
+    is_auxiliary_file,
+    select_weight_files,
+)
+from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
+from exo_cli.engine.store.hub.gguf import fetch_gguf_header, select_gguf_paths
+from exo_cli.engine.store.manifest import Manifest, is_safe_filename
+from exo_cli.engine.system.files import parse_json_object
+
+if TYPE_CHECKING:
+    from huggingface_hub.hf_api import HfApi, ModelInfo, RepoSibling
+
+# Matches the default of huggingface_hub.
+MAX_CONCURRENT_REQUESTS = 8
+# What the library raises when it parses an unexpected response.
+_PARSE_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
+_MAX_INDEX_BYTES = 1 << 26
+_MAX_CONFIG_BYTES = 1 << 22
+_MAX_SEARCH_RESULTS = 30
+_DTYPE_BYTES = {"F64": 8, "I64": 8, "U64": 8, "F32": 4, "I32": 4, "U32": 4, "F16": 2, "BF16": 2, "I16": 2, "U16": 2}
+_PERMANENT: dict[str, object] = {"permanent": True}
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """A model's manifest (without layers), the URL of each file, and the map of weight names to files."""
+
+    manifest: Manifest
+    urls: dict[str, str]
+    weight_map: dict[str, str]
+
+
+def fetch_manifest(hub: HubEndpoint, name: str) -> Manifest:
+    """Resolve `org/name[:TAG][@revision]` to a commit and return its manifest.
+
+    Raises:
+        ExoError: the hub rejects the request, or the repository has no runnable model.
+    """
+    listing = list_files(hub, name)
+    manifest, weight_map = listing.manifest, listing.weight_map
+    if len(set(weight_map.values())) < 2:
+        return manifest
+    model_config = _fetch_json(hub, name, listing.urls[CONFIG], _MAX_CONFIG_BYTES)
+    is_shardable = is_known_architecture(model_config) and has_native_weights(model_config, manifest.files.__contains__)
+    return replace(manifest, layers=layers_by_file(weight_map)) if is_shardable else manifest
+
+
+def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Listing:
+    """List the files of a model. GGUF files in subdirectories are stored under their base names."""
+    commit, entries = _fetch_entries(hub, name)
+    top_level = {path: entry for path, entry in entries.items() if "/" not in path}
+    has_safetensors = CONFIG in top_level and any(path.endswith(".safetensors") for path in top_level)
+    weight_map = dict[str, str]()
+    if accepts_gguf and (parse_hub_name(name).tag or (not has_safetensors and gguf_variants(entries))):
+        paths = select_gguf_paths(name, entries)
+    else:
+        index = (
+            _fetch_json(hub, name, hub.file_url(name, commit, INDEX), _MAX_INDEX_BYTES) if INDEX in entries else None
+        )
+        weights = _require_weight_files(name, top_level, index)
+        paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weights)
+        indexed = cast("dict[object, object]", index["weight_map"]) if index else {}
+        if set(map(str, indexed.values())) == set(weights):  # A stale index cannot tell which files a shard needs.
+            weight_map = {str(weight): str(file) for weight, file in indexed.items()}
+    files, hashes, urls = dict[str, int](), dict[str, str](), dict[str, str]()
+    for path in paths:
+        file = path.rpartition("/")[2]
+        urls[file] = hub.file_url(name, commit, path)
+        files[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
+    return Listing(Manifest(name.partition("@")[0], commit, files, hashes), urls, weight_map)
+
+
+def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSibling"]]:
+    """Return the commit of a revision and its files by path, leaving out unsafe paths."""
+    repository, _, revision = parse_hub_name(name)
+    try:
+        info = hub.call_api(
+            name, lambda api: api.model_info(repository, revision=revision or "main", files_metadata=True)
+        )
+        # Mirrors may use commit IDs that are not git hashes.
+        if info.sha is None or info.siblings is None or not is_safe_filename(info.sha):
+            raise ValueError
+        return info.sha, {
+            entry.rfilename: entry for entry in info.siblings if all(map(is_safe_filename, entry.rfilename.split("/")))
+        }
+    except HFValidationError:
+        raise NotFoundError(f"{name} is not a valid hub repository name", details=_PERMANENT) from None
+    except _PARSE_ERRORS:
+        message = f"the hub at {hub.address} returned an invalid file list for {name}"
+        raise BadDataError(message, details=_PERMANENT) from None
+
+
+def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> dict[str, object]:
+    """Fetch the inputs of a model card: its config, or under `gguf` the size and base64 header of each part."""
+    listing = list_files(hub, name, accepts_gguf=accepts_gguf)
+    manifest = listing.manifest
+
+    def fetch_json_file(file: str) -> dict[str, object]:
+        return _fetch_json(hub, name, listing.urls[file], _MAX_CONFIG_BYTES)
+
+    def fetch_part(file: str) -> tuple[int, str]:
+        size = manifest.files[file]
+        return size, base64.b64encode(fetch_gguf_header(hub, name, listing.urls[file], size)).decode()
+
+    if manifest.gguf_file:
+        with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
+            return {"gguf": list(pool.map(fetch_part, manifest.files)), "commit": manifest.commit}
+    model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
+    remote_code = requires_remote_code(
+        model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
+    )
+    weight_bytes = sum(size for file, size in manifest.files.items() if file.endswith(".safetensors"))
+    return {"config": model_config, "weight_bytes": weight_bytes, "commit": manifest.commit, "own_code": remote_code}
+
+
+def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
+    """Search the hub for MLX models by name, most downloaded first."""
+    search_terms = re.sub(r"[^\w.-]+", " ", query).strip()
+
+    def search(api: "HfApi") -> list[dict[str, object]]:
+        hits = api.list_models(
+            filter="mlx",
+            search=search_terms,
+            sort="downloads",
+            limit=_MAX_SEARCH_RESULTS,
+            expand=["downloads", "gated", "safetensors"],
+        )
+        return [_summarize_hit(hit) for hit in hits]
+
+    try:
+        return {"models": hub.call_api("the hub", search)}
+    except (*_PARSE_ERRORS, NotFoundError):
+        raise BadDataError(f"the hub at {hub.address} does not support search", details=_PERMANENT) from None
+
+
+def _summarize_hit(hit: "ModelInfo") -> dict[str, object]:
+    """Summarize one search hit, computing its size from the parameter counts per dtype if present."""
+    counts, size = hit.safetensors.parameters if hit.safetensors else {}, None
+    if counts and all(isinstance(count, int) for count in counts.values()):
+        size = sum(count * _DTYPE_BYTES.get(dtype, 1) for dtype, count in counts.items())
+    downloads = hit.downloads if isinstance(hit.downloads, int) else None
+    return {"repository": str(hit.id), "bytes": size, "downloads": downloads, "gated": bool(hit.gated)}
+
+
+def _require_weight_files(name: str, files: Mapping[str, object], index: Mapping[str, object] | None) -> list[str]:
+    try:
+        weights = select_weight_files(files, index)
+    except ValueError as error:
+        raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
+    if missing := [file for file in weights if file not in files]:
+        raise BadDataError(f"{name} is missing {missing[0]}, which its index lists", details=_PERMANENT)
+    if not weights or CONFIG not in files:
+        raise NotFoundError(
+            f"{name} has no safetensors weights with a {CONFIG}",
+            "look for a repository in mlx-lm format, e.g. in mlx-community",
+            details=_PERMANENT,
+        )
+    return weights
+
+
+def _listed_size_and_hash(entry: "RepoSibling") -> tuple[int, str] | None:
+    """Return the size and hash in a listing entry, or None if a mirror omits them."""
+    size, checksum = (entry.lfs.size, entry.lfs.sha256) if entry.lfs else (entry.size, entry.blob_id)
+    return (size, checksum.lower()) if isinstance(size, int) and isinstance(checksum, str) else None
+
+
+def _fetch_size_and_hash(hub: HubEndpoint, name: str, url: str) -> tuple[int, str]:
+    """Read a file's size and hash (or ETag) from its response headers. A compressed body is measured instead."""
+
+    def measure() -> tuple[int, str]:
+        with hub.get(name, url) as response:
+            etag, (_, size) = hub.etag(response), content_range(response)
+            if size is None:
+                size = 0
+                for chunk in response.iter_bytes():
+                    if (size := size + len(chunk)) > _MAX_INDEX_BYTES:
+                        raise BadDataError(f"the hub did not report the size of {url}", details=_PERMANENT)
+            return size, etag if re.fullmatch(r"[0-9a-f]{64}", etag) else f"etag:{etag}"
+
+    return hub.with_retries(name, measure)
+
+
+def _fetch_json(hub: HubEndpoint, name: str, url: str, limit_bytes: int) -> dict[str, object]:
+    file = url.rpartition("/")[2]
+
+    def read_body() -> bytes:
+        body = bytearray()
+        with hub.get(name, url) as response:
+            for chunk in response.iter_bytes():
+                body += chunk
+                if len(body) > limit_bytes:
+                    raise ValueError(f"{file} exceeds {limit_bytes} bytes")
+        return bytes(body)
+
+    try:
+        return parse_json_object(hub.with_retries(name, read_body), file)
+    except ValueError as error:
+        raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
