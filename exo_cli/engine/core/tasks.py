@@ -71,6 +71,27 @@ DEFAULT_SAMPLING = Sampling(
 )
 
 
+MigrationCause = Literal["node_lost", "runner_failed", "instance_deleted"]
+
+
+class Migration(FrozenModel):
+    """The interrupted task that a new task continues, and its instance.
+
+    `tokens` counts the output tokens carried over. `pause_seconds` runs from the last output to the new admission.
+    """
+
+    task_id: Identifier
+    instance_id: Identifier
+    cause: MigrationCause
+    tokens: int = Field(ge=0)
+    pause_seconds: float = Field(ge=0)
+    attempt: int = Field(ge=1)
+
+
+def _is_none(value: object) -> bool:
+    return value is None
+
+
 class _GenerationBase(FrozenModel):
     task_id: Identifier
     instance_id: Identifier
@@ -83,6 +104,7 @@ class _GenerationBase(FrozenModel):
     client: str | None = None
     sampling: Sampling | None = None
     error_message: str | None = None
+    migration: Migration | None = Field(default=None, exclude_if=_is_none)
 
 
 class TextGeneration(_GenerationBase):
@@ -208,10 +230,6 @@ MAX_SCHEMA_CHARS = 1 << 16
 Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100)]]
 """A token ID and the bias added to its logit."""
 MAX_STOP_STRINGS, MAX_STOP_CHARS = 256, 1024
-
-
-def _is_none(value: object) -> bool:
-    return value is None
 
 
 class ChatParams(ToolParams):

@@ -15,7 +15,7 @@ from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.model_sharing import FetchStatus
 from exo_cli.engine.core.runners import FrozenModel, copy_with
-from exo_cli.engine.core.tasks import GenerationKind, GenerationParams
+from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration
 from exo_cli.engine.core.topology import NodeFacts
 
 PROTOCOL_VERSION = 1
@@ -228,6 +228,7 @@ class StartGeneration(FrozenModel):
     instance_id: Identifier
     params: GenerationParams
     client: str | None = Field(default=None, max_length=64)
+    migration: Migration | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class AdmitTask(FrozenModel):
