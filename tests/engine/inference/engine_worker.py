@@ -100,7 +100,7 @@ def load_engines(strategy, rank_arg, addresses, *folders):
     shard = instance.shards[rank].model_copy(update={"start_layer": layers.start, "end_layer": layers.stop})
     assert shard.layers == layers
     for folder in map(Path, folders):
-        engine = MlxEngine(EngineConfig(instance, shard, 1, "auto", *RunnerOptions(folder)), "")
+        engine = MlxEngine(EngineConfig(instance, shard, 1, "stored", *RunnerOptions(folder)), "")
         engine._ring = ring
         engine.load(folder, lambda *_: None, lambda: False)
         yield folder.name, engine

@@ -26,7 +26,12 @@ def find_free_addresses(count):
 
 
 def compute_sharded_logits(
-    size, folders, strategy="pipeline", module="tests.engine.inference.rank_worker", seconds=RING_TIMEOUT_SECONDS
+    size,
+    folders,
+    strategy="pipeline",
+    module="tests.engine.inference.rank_worker",
+    seconds=RING_TIMEOUT_SECONDS,
+    env=None,
 ):
     """Run `size` workers in a ring and return rank 0's logits by model name."""
     addresses = find_free_addresses(size)
@@ -37,7 +42,7 @@ def compute_sharded_logits(
                 [sys.executable, "-m", module, strategy, str(rank), ",".join(addresses), *map(str, folders)],
                 stdout=subprocess.PIPE,
                 text=True,
-                env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},
+                env={**os.environ, "OPENBLAS_NUM_THREADS": "1", **(env or {})},
             )
             stack.callback(process.wait, 10)
             stack.callback(process.kill)

@@ -5,6 +5,7 @@ import numpy as np
 
 from exo_cli.engine.core.models.sharding import is_splittable, tensor_parallel_sizes
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
+from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference.engine_worker import SEQUENCES
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
@@ -13,7 +14,8 @@ TOLERANCE = 2e-4
 WEIGHT_FORMATS = {
     "float32": {},
     "bfloat16": {"dtype": "bfloat16"},
-    "4bit": {"dtype": "bfloat16", "quantized": True},
+    "4bit": {"quantized": True},
+    "4bit-bfloat16": {"dtype": "bfloat16", "quantized": True},
     "mxfp4": {"dtype": "bfloat16", "quantized": True, "mode": "mxfp4"},
 }
 
@@ -21,9 +23,10 @@ WEIGHT_FORMATS = {
 class ReferenceModels:
     """A tiny model of each architecture in one weight format, with mlx-lm's logits for `SEQUENCES`."""
 
-    def __init__(self, root, weight_format):
+    def __init__(self, root, weight_format, names=tuple(ALL_CONFIGS)):
+        self._environment = blas_environment(root / "cache", 1)
         options = WEIGHT_FORMATS[weight_format]
-        self._folders = {name: write_tiny_model(root / name, name, **options) for name in ALL_CONFIGS}
+        self._folders = {name: write_tiny_model(root / name, name, **options) for name in names}
         mx.disable_compile()  # On a CPU, each compiled function runs the C++ compiler.
         try:
             self._expected = {name: _compute_logits(folder) for name, folder in self._folders.items()}
@@ -32,13 +35,12 @@ class ReferenceModels:
 
     def measure_errors(self, strategy, size):
         """Run each model that placement would allow on `size` ranks, and return its largest logit error."""
-        names = [
-            name
-            for name, config in ALL_CONFIGS.items()
-            if size == 1 or (tensor_parallel_sizes(config) if strategy == "tensor" else is_splittable(config))
-        ]
+        can_split = tensor_parallel_sizes if strategy == "tensor" else is_splittable
+        names = [name for name in self._folders if size == 1 or can_split(ALL_CONFIGS[name])]
         folders = [self._folders[name] for name in names]
-        actual = compute_sharded_logits(size, folders, strategy, "tests.engine.inference.engine_worker", seconds=600)
+        actual = compute_sharded_logits(
+            size, folders, strategy, "tests.engine.inference.engine_worker", seconds=600, env=self._environment
+        )
         return {
             name: np.abs([self._expected[name][row][position] - logits for row, position, logits in actual[name]]).max()
             for name in names

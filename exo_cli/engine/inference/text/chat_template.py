@@ -110,10 +110,11 @@ class ChatTemplate:
         return self._compiled[source]
 
 
-def thinking_defaults(has_token: Callable[[str], bool]) -> dict[str, bool]:
+def thinking_defaults(
+    has_token: Callable[[str], bool], start: str = "<think>", end: str = "</think>"
+) -> dict[str, bool]:
     """Like mlx-lm, enable reasoning by default for a model with thinking tokens."""
-    pairs = (("<think>", "</think>"), ("<|channel>", "<channel|>"))
-    return {"enable_thinking": True} if any(has_token(start) and has_token(end) for start, end in pairs) else {}
+    return {"enable_thinking": True} if has_token(start) and has_token(end) else {}
 
 
 def is_valid_template(source: str) -> bool:

@@ -183,7 +183,8 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
         return tokenizer.token_to_id(token) is not None
 
     source, tool_source = read_chat_templates(folder, tokenizer_config)
-    template = ChatTemplate(source, {**special_tokens, **thinking_defaults(has_token)}, tool_source)
+    defaults = thinking_defaults(has_token) | thinking_defaults(has_token, "<|channel>", "<channel|>")
+    template = ChatTemplate(source, {**special_tokens, **defaults}, tool_source)
 
     def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
         has_bos = "bos_token" in special_tokens and text.startswith(special_tokens["bos_token"])
