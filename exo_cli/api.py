@@ -136,13 +136,18 @@ class Host(OutputPrinter):
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 
-    def wait_instance(self, client: Client, instance_id: str, goal: str, timeout_seconds: float) -> Message:
-        """Wait until an instance is `ready` or `deleted` and return it. Progress goes to stderr."""
-        params: Message = {"instance_id": instance_id, "for": goal, "timeout_seconds": timeout_seconds}
+    def wait_instance(self, client: Client, instance_id: str, goal: str, timeout_seconds: float | None) -> Message:
+        """Wait until an instance is `ready` or `deleted` and return it. Progress goes to stderr.
+
+        If `timeout_seconds` is None, the wait fails after 10 minutes without progress.
+        """
+        params: Message = {"instance_id": instance_id, "for": goal}
+        if timeout_seconds is not None:
+            params["timeout_seconds"] = timeout_seconds
         stream = ReconnectingClient(client, self.console.info).stream("wait", **params)
         return self.follow(stream).get("item") or {}
 
-    def wait_until_ready(self, client: Client, item: Message, timeout_seconds: float) -> Message:
+    def wait_until_ready(self, client: Client, item: Message, timeout_seconds: float | None) -> Message:
         """Wait until a placed instance is ready and return the updated item. Progress goes to stderr."""
         instance_id, previous_message = str(item["instance_id"]), self.interrupted
         if not client.hello.get("solo"):  # a solo node and its instances exit with the client
@@ -197,8 +202,10 @@ class Host(OutputPrinter):
 
 
 def normalize_model_name(given: str) -> str:
-    """Strip the `model/` prefix and make a relative path absolute, since the node has another working directory."""
-    name = given.removeprefix("model/")
+    """Strip the `model/` prefix, convert a hub URL to a name, and make a relative path absolute for the node."""
+    from exo_cli.engine.core.models.hub_names import normalize_hub_name
+
+    name = normalize_hub_name(given.removeprefix("model/"))
     return os.path.abspath(Path(name).expanduser()) if name.startswith(("./", "../", "~/")) else name  # noqa: PTH100
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ExoError, NotFoundError, UsageError
+from exo_cli.api import ExoError, NotFoundError, UsageError, normalize_model_name
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import EVENTS_METHOD, ChoiceDelta, ChoiceResult, Generation, JsonObject, NodeRequest
@@ -97,7 +97,8 @@ async def show_model(context: ServerContext, exchange: Exchange, model: str) -> 
 
 async def find_instance(context: ServerContext, name: str) -> JsonObject:
     """Return the instance that serves a model name, preset or alias. Raises NotFoundError."""
-    if (instance := (await _fetch_instances_by_name(context)).get(name)) is None:
+    instances = await _fetch_instances_by_name(context)
+    if (instance := instances.get(name) or instances.get(normalize_model_name(name))) is None:
         raise NotFoundError(f"model {name!a} is not placed", "exo place smollm2", code="no_instance")
     return instance
 

@@ -23,8 +23,9 @@ def apply(
         bool, typer.Option("--wait/--no-wait", help="Wait for completion; --no-wait deletes old instances at once.")
     ] = True,
     timeout: Annotated[
-        float, typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m")
-    ] = 600.0,
+        float | None,
+        typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m without progress"),
+    ] = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
@@ -40,7 +41,7 @@ def apply(
     host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
         changes = plan_changes(client, specs, prune=prune)
-        applier = ChangeApplier(host, client, changes, time.monotonic() + timeout if wait else None)
+        applier = ChangeApplier(host, client, changes, timeout, wait=wait)
         applier.run()
     if host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": [change.item for change in changes]})
@@ -49,9 +50,12 @@ def apply(
 class ChangeApplier:
     """Executes planned changes: creations and updates first, then deletions."""
 
-    def __init__(self, host: Host, client: Client, changes: list[InstanceChange], deadline: float | None) -> None:
-        """Prepare the changes. `deadline` is a monotonic time, or None to skip waiting."""
-        self._host, self._client, self._changes, self._deadline = host, client, changes, deadline
+    def __init__(
+        self, host: Host, client: Client, changes: list[InstanceChange], timeout: float | None, *, wait: bool
+    ) -> None:
+        """Prepare the changes. `timeout` limits all waits together; without it, each ends when progress stops."""
+        self._host, self._client, self._changes, self._wait = host, client, changes, wait
+        self._deadline = None if timeout is None else time.monotonic() + timeout
         self._pending_deletes = [change for change in changes if change.action == "deleted"]
 
     def run(self) -> None:
@@ -65,7 +69,7 @@ class ChangeApplier:
                 self._client.call("keep", **params, **self._host.command_metadata())
             self._print_change(change)
         for change in desired:
-            if self._deadline is not None:
+            if self._wait:
                 self._host.wait_until_ready(
                     self._client, {"instance_id": change.instance_id}, self._remaining_seconds()
                 )
@@ -92,16 +96,15 @@ class ChangeApplier:
             with suppress(NotFoundError):  # already deleted
                 self._client.call("delete", instance_id=change.instance_id, **self._host.command_metadata())
         for change in deletes:
-            if self._deadline is not None:
+            if self._wait:
                 with suppress(NotFoundError):
                     self._host.wait_instance(
                         self._client, str(change.instance_id), "deleted", self._remaining_seconds()
                     )
             self._print_change(change)
 
-    def _remaining_seconds(self) -> float:
-        assert self._deadline is not None, "only called when waiting"
-        return max(0.001, self._deadline - time.monotonic())
+    def _remaining_seconds(self) -> float | None:
+        return None if self._deadline is None else max(0.001, self._deadline - time.monotonic())
 
     def _print_change(self, change: InstanceChange) -> None:
         name = sanitize(str(change.instance_id))

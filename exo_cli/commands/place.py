@@ -175,7 +175,10 @@ PlanFileOption = Annotated[
 ]
 WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")]
 TimeoutOption = Annotated[
-    float, typer.Option(metavar="TIME", help="Maximum time to wait (e.g. 90s, 5m, 1h).", show_default="10m")
+    float | None,
+    typer.Option(
+        metavar="TIME", help="Maximum total time to wait (e.g. 90s, 5m, 1h).", show_default="10m without progress"
+    ),
 ]
 
 
@@ -201,7 +204,7 @@ def place(
     every: AllPlansOption = False,
     plan: PlanFileOption = None,
     wait: WaitOption = True,
-    timeout: TimeoutOption = 600.0,
+    timeout: TimeoutOption = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
@@ -236,7 +239,7 @@ def place(
             _show_plans(host, client.call("place", deadline_seconds=60, **params))
         else:
             reply = client.call("place", deadline_seconds=60, **params, **host.command_metadata())
-            _report_and_wait(host, client, reply, timeout if wait else None)
+            _report_and_wait(host, client, reply, timeout, wait=wait)
 
 
 def _show_plans(host: Host, reply: Message) -> None:
@@ -255,8 +258,8 @@ def _show_plans(host: Host, reply: Message) -> None:
         host.console.info(views.format_dry_run(item, reply.get("revision")))
 
 
-def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float | None) -> None:
-    """Print the instance ID and wait until the instance is ready, unless `timeout` is None."""
+def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float | None, *, wait: bool) -> None:
+    """Print the instance ID and, if `wait` is set, wait until the instance is ready."""
     item: Message = reply["item"]
     if host.format not in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")
@@ -265,7 +268,7 @@ def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float 
         host.console.info(views.format_placement(item))
     if item.get("pending_reason"):
         host.console.info(f"to place it with other options, first run: exo delete {item['instance_id']}")
-    if timeout is not None and item.get("status") != "ready":
+    if wait and item.get("status") != "ready":
         reply["item"] = host.wait_until_ready(client, item, timeout)
     if host.format in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")

@@ -109,7 +109,10 @@ def restart(
     ctx: typer.Context,
     runner: Annotated[str, typer.Argument(metavar="RUNNER", help="Runner ID, instance ID or model.")],
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")] = True,
-    timeout: Annotated[float, typer.Option(metavar="TIME", help="Maximum time to wait.", show_default="10m")] = 600.0,
+    timeout: Annotated[
+        float | None,
+        typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m without progress"),
+    ] = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:

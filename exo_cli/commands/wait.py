@@ -10,6 +10,8 @@ from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
+IDLE_TIMEOUT_SECONDS = 300.0
+
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 WAIT_RESULT = views.Kind(
     "Awaited",
@@ -40,13 +42,13 @@ def wait(
     every: Annotated[bool, typer.Option("--all/--any", help="Wait for all targets, or for any one.")] = True,
     must_exist: Annotated[bool, typer.Option("--must-exist", help="Exit with 3 if a target does not exist.")] = False,
     timeout: Annotated[
-        float,
+        float | None,
         typer.Option(
             metavar="TIME",
-            help="Maximum time to wait (e.g. 90s, 5m); 0 checks once and exits with 8 if unmet.",
-            show_default="5m",
+            help="Maximum total time to wait (e.g. 90s, 5m); 0 checks once and exits with 8 if unmet.",
+            show_default="5m without progress",
         ),
-    ] = 300.0,
+    ] = None,
     reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
     output: OutputOption = None,
     headers: HeadersOption = True,
@@ -70,7 +72,7 @@ def wait(
         "for": goal,
         "any": not every,
         "must_exist": must_exist,
-        "timeout_seconds": timeout,
+        **({"idle_seconds": IDLE_TIMEOUT_SECONDS} if timeout is None else {"timeout_seconds": timeout}),
     }
     with host.connect() as client:
         reply = host.follow(ReconnectingClient(client, host.console.info, reconnect_timeout).stream("wait", **params))

@@ -50,7 +50,7 @@ def test_place_prints_only_instance_id_to_stdout(exo, node):
         "force": False,
         "dry_run": False,
     }
-    assert requests[1]["params"] == {"instance_id": "i-abc", "for": "ready", "timeout_seconds": 600.0}
+    assert requests[1]["params"] == {"instance_id": "i-abc", "for": "ready"}
 
 
 @pytest.mark.parametrize(("value", "expected"), [("90s", 90), ("600", 600), ("1h", 3600), ("forever", 0)])

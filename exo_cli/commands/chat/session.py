@@ -64,7 +64,6 @@ class Conversation:
 
 DEFAULT_MODEL = "smollm2"
 """A small model that is downloaded on first use."""
-LOAD_TIMEOUT_SECONDS = 900.0
 PLACEMENT_RETRY_SECONDS = 1.0
 _MAX_MODEL_NAME_BYTES = 4096
 
@@ -136,12 +135,7 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
 
 def _wait_ready(host: Host, client: Client, conversation: Conversation, item: Message) -> None:
     if item.get("status") != "ready":
-        remaining_seconds = conversation.remaining_seconds
-        host.wait_until_ready(
-            client,
-            item,
-            LOAD_TIMEOUT_SECONDS if remaining_seconds is None else min(LOAD_TIMEOUT_SECONDS, remaining_seconds),
-        )
+        host.wait_until_ready(client, item, conversation.remaining_seconds)
 
 
 def _last_model_path(host: Host) -> Path:

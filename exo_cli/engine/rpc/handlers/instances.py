@@ -1,7 +1,6 @@
 """RPC handlers that place, delete and restart instances, and placement dry runs."""
 
 import shlex
-from pathlib import Path
 from typing import cast
 
 import trio
@@ -60,7 +59,6 @@ from exo_cli.engine.rpc.handlers.presets import find_preset, resolve_model_name,
 from exo_cli.engine.rpc.params import resolve_item, resolve_node, resolve_placement, str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.rpc.views import master_link_item, no_master_error, no_quorum_error, node_items
-from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.random_ids import random_id
 
@@ -106,13 +104,6 @@ def build_place_command(
             f"{option}: {problem['msg'].removeprefix('Value error, ')} (got {problem['input']!a:.60})",
             "exo place --help",
         ) from None
-
-
-async def read_gguf_headers(card: ModelCard) -> list[Header]:
-    """Return the headers of a GGUF model's parts, or an empty list for any other model."""
-    if card.source != "gguf" or card.path is None:
-        return []
-    return (await trio.to_thread.run_sync(read_gguf, Path(card.path), card.model_id))[1]
 
 
 def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) -> PlaceInstance:
@@ -287,7 +278,7 @@ class InstanceHandlers:
             params = {**params, "context_tokens": params.get("context_tokens") or preset.context_tokens}
         engine = self._node.engine_name(str_param(params, "engine"))
         card = await self._resolve_card(name, engine)
-        headers = await read_gguf_headers(card)
+        headers = await self._node.store.gguf_headers(card)
         warning = await warning_field(self._node, card)
         state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
         last_deletion = state.latest_tombstone(card.model_id) if params.get("again") else None

@@ -30,7 +30,7 @@ from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.inventory import not_stored_error
-from exo_cli.engine.store.models import ModelStore, file_selection
+from exo_cli.engine.store.models import ModelStore, file_selection, is_hub_model
 from exo_cli.engine.system.concurrency import run_with_background
 from exo_cli.engine.system.files import clean_up_partial
 from exo_cli.engine.system.paths import find_paths
@@ -240,7 +240,9 @@ class ModelImportHandlers:
         )
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, card.storage_bytes)
         on_progress = make_progress_callback(emit, name, "copying")
-        await trio.to_thread.run_sync(import_model_files, path, target, on_progress, file_selection(card))
+        await trio.to_thread.run_sync(
+            import_model_files, Path(card.path or path), target, on_progress, file_selection(card)
+        )
         return await self._local_models.complete_model_response(name)
 
     async def convert_model(self, params: Params, emit: Emit) -> Item:
@@ -263,7 +265,7 @@ class ModelImportHandlers:
         name = f"{_default_name(card.model_id)}-{bits}bit" if requested_name is None else requested_name
         needed_bytes = card.storage_bytes * bits // 16
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, needed_bytes)
-        if card.source == "hub":
+        if is_hub_model(card):
             await self._local_models.pull_model({"model": source_name}, emit)
         source = await trio.to_thread.run_sync(self._node.store.model_path, card)
         await emit(progress_event(name, "packing", f"to {bits} bits"))
@@ -272,8 +274,8 @@ class ModelImportHandlers:
 
 
 def _default_name(model_id: str) -> str:
-    """Strip the revision, or the part number of a split GGUF file."""
-    return re.sub(r"@.*|-00001-of-[0-9]{5}$", "", model_id)
+    """Strip the tag and revision, or the part number of a split GGUF file."""
+    return re.sub(r"[:@].*|-00001-of-[0-9]{5}$", "", model_id)
 
 
 async def _run_conversion(target: Path, *arguments: str | Path) -> None:

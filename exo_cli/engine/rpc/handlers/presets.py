@@ -10,6 +10,7 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ConflictError, UsageError, format_validation_error
+from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.rpc.context import ModelHost
@@ -31,9 +32,9 @@ async def find_preset(node: ModelHost, name: str | None) -> Preset | None:
 
 
 async def resolve_model_name(node: ModelHost, name: str) -> str:
-    """Return a preset's base model, or `name` unchanged if it is not a preset."""
+    """Return a preset's base model, else `name` with any hub URL or tag normalized."""
     preset = await find_preset(node, name)
-    return preset.model if preset else name
+    return preset.model if preset else normalize_hub_name(name)
 
 
 def serves_model(instance: Instance, model: str | None, context_tokens: int | None = None) -> bool:

@@ -34,9 +34,11 @@ from exo_cli.engine.core.protocol.views import (
 )
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import ClusterView, EventLogReader, RunnerView, WatchContext
+from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
 from exo_cli.engine.rpc.handlers.router import instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
@@ -327,6 +329,10 @@ class WaitTarget:
                 actual = get_json_path(item, self._path)
                 return self._expected_value == (actual if isinstance(actual, str) else json.dumps(actual))
 
+    def awaited_instance(self, state: State) -> Instance | None:
+        """Return the instance that an unsatisfied target is or belongs to."""
+        return None if self.is_done else state.instances.get(str(self.item.get("instance_id")))
+
     @property
     def progress_item(self) -> Item:
         """The latest item, with the `target` reference that resumes the wait."""
@@ -414,9 +420,10 @@ class WatchHandlers:
             for: the condition (see `WaitTarget`).
             any: return when one target meets it, instead of all.
             must_exist: fail if a target does not exist.
-            timeout_seconds: the time limit; 0 checks once.
+            timeout_seconds: the total time limit; 0 checks once.
+            idle_seconds: the time limit without progress, which applies if there is no total.
         """
-        started_at, timeout = trio.current_time(), timeout_param(params, 600.0)
+        deadline = WaitDeadline(params)
         targets = await self._parse_targets(params)
         cursor = await self._open_cursor(params)
         await emit({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
@@ -432,9 +439,13 @@ class WatchHandlers:
                     last_items[position] = target.progress_item
                     await emit({"type": "progress", "item": target.progress_item})
             if not await cursor.advance():
-                remaining_seconds = started_at + timeout - trio.current_time()
+                deadline.observe(
+                    cursor.state, filter(None, (target.awaited_instance(cursor.state) for target in targets))
+                )
+                remaining_seconds = deadline.expires_at - trio.current_time()
                 if remaining_seconds <= 0:
-                    raise _timeout_error(targets, timeout_param({"timeout_seconds": params.get("of_seconds")}, timeout))
+                    seconds = timeout_param({"timeout_seconds": params.get("of_seconds")}, deadline.seconds)
+                    raise _timeout_error(targets, seconds, is_total=deadline.is_total)
                 await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
 
     async def _parse_targets(self, params: Params) -> list[WaitTarget]:
@@ -470,7 +481,7 @@ def _satisfied_targets(targets: list[WaitTarget], *, is_any: bool) -> list[WaitT
     return satisfied if is_any or len(satisfied) == len(targets) else []
 
 
-def _timeout_error(targets: list[WaitTarget], timeout_seconds: float) -> ExoError:
+def _timeout_error(targets: list[WaitTarget], timeout_seconds: float, *, is_total: bool) -> ExoError:
     """Build the timeout error, listing the status of each unsatisfied target."""
     unsatisfied = [target for target in targets if not target.is_done]
     lines, hints = (
@@ -481,6 +492,5 @@ def _timeout_error(targets: list[WaitTarget], timeout_seconds: float) -> ExoErro
     if timeout_seconds == 0:
         message = f"not {unsatisfied[0].condition} yet{lines}"
         return FailedError(message, *hints, code="pending", exit_code=ExitCode.PENDING, details=details)
-    return WaitTimeoutError(
-        f"not {unsatisfied[0].condition} after {timeout_seconds:g} s{lines}", *hints, details=details
-    )
+    elapsed = f"{timeout_seconds:g} s" + ("" if is_total else " without progress")
+    return WaitTimeoutError(f"not {unsatisfied[0].condition} after {elapsed}{lines}", *hints, details=details)

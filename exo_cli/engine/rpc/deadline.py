@@ -1,0 +1,51 @@
+"""Deadlines for requests that wait while a model is downloaded and loaded."""
+
+from collections.abc import Iterable
+
+import trio
+
+from exo_cli.engine.core.runners import RunnerLoading
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.server import Params
+
+IDLE_TIMEOUT_SECONDS = 600.0
+
+
+class WaitDeadline:
+    """A total limit if the request sets `timeout_seconds`, else a limit of `idle_seconds` without progress.
+
+    Progress is a new high-water mark of downloaded bytes, runner status or loaded layers, so a runner that keeps
+    restarting does not extend the wait.
+    """
+
+    def __init__(self, params: Params) -> None:
+        self.is_total = isinstance(params.get("timeout_seconds"), int | float)
+        seconds = params.get("timeout_seconds" if self.is_total else "idle_seconds")
+        self.seconds = float(seconds) if isinstance(seconds, int | float) else IDLE_TIMEOUT_SECONDS
+        self.expires_at = trio.current_time() + self.seconds
+        self._marks = dict[tuple[str, str, str], int]()
+        self._scope: trio.CancelScope | None = None
+
+    def cancel_scope(self) -> trio.CancelScope:
+        """Return a new cancel scope that follows this deadline."""
+        self._scope = trio.move_on_at(self.expires_at)
+        return self._scope
+
+    def observe(self, state: State, instances: Iterable[Instance]) -> None:
+        """Restart an idle limit if any of `instances` has made progress."""
+        for instance in () if self.is_total else instances:
+            model_id = instance.model_card.model_id
+            for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True):
+                if download := state.downloads.get(node_id, {}).get(model_id):
+                    self._advance((node_id, model_id, download.kind), download.downloaded_bytes)
+                if runner := state.runners.get(runner_id):
+                    layers = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
+                    self._advance((node_id, model_id, runner.status.type), layers)
+
+    def _advance(self, key: tuple[str, str, str], value: int) -> None:
+        if value > self._marks.get(key, -1):
+            self._marks[key] = value
+            self.expires_at = trio.current_time() + self.seconds
+            if self._scope is not None:
+                self._scope.deadline = self.expires_at
