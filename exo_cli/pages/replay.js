@@ -5,7 +5,7 @@
   const SVG = "http://www.w3.org/2000/svg";
   const ROW_HEIGHT = 22, HEADING_HEIGHT = 28, INSTANCE_GAP = 8, AXIS_HEIGHT = 30, CHAR_WIDTH = 7.3;
   const HEIGHTS = { node: 8, instance: 8, runner: 14 };
-  const FIRST = data.first_index, END = data.last_index + 1;
+  const INCIDENT_HEIGHT = 16, MIN_INCIDENT_WIDTH = 6;
 
   // -- DOM helpers ----------------------------------------------------------------------------------------------------
 
@@ -24,22 +24,96 @@
 
   const pluralize = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 
+  // -- scales ---------------------------------------------------------------------------------------------------------
+  // A scale maps record indexes to positions on the axis, from `first` to `end`.
+
+  const recordScale = {
+    first: data.first_index, end: data.last_index + 1, minSize: 2, revealSize: 20, tickOffset: 0.5,
+    locate: (index) => index,
+    chooseStep(minStep) {
+      const power = 10 ** Math.floor(Math.log10(Math.max(minStep, 1)));
+      return [1, 2, 5, 10].map((value) => value * power).find((value) => value >= minStep);
+    },
+    format: (position) => Math.floor(position).toLocaleString("en"),
+    caption: () => "Record",
+  };
+
+  // Returns the known [index, time] pairs in order. Masters' clocks differ, so time is clamped to never decrease.
+  function collectAnchors() {
+    const pairs = [
+      [data.first_index, data.first_at], [data.last_index, data.last_at],
+      ...data.lanes.flatMap((lane) => lane.stretches).flatMap((span) => [[span.from_index, span.from_at], [span.to_index, span.to_at]]),
+      ...data.incidents.flatMap((incident) => [[incident.since_index, incident.at], [incident.until_index, incident.until_at]]),
+    ].map(([index, at]) => [index, Date.parse(at)]).filter(
+      ([index, time]) => index !== null && index >= data.first_index && index <= data.last_index && !Number.isNaN(time),
+    );
+    let latest = -Infinity;
+    return [...new Map(pairs)].sort((a, b) => a[0] - b[0]).map(([index, time]) => [index, latest = Math.max(latest, time)]);
+  }
+
+  // Positions are milliseconds since the epoch. Returns null for a log without timestamps.
+  function createTimeScale() {
+    const anchors = collectAnchors();
+    if (anchors.length < 2 || anchors[0][1] === anchors.at(-1)[1]) return null;
+    // The margin after the last record keeps the final statuses visible.
+    const first = anchors[0][1], end = first + (anchors.at(-1)[1] - first) * 1.05;
+    anchors.push([data.last_index + 1, end]);
+    const SECOND = 1000, MINUTE = 60 * SECOND, HOUR = 60 * MINUTE, DAY = 24 * HOUR;
+    const steps = [
+      ...[SECOND, MINUTE].flatMap((unit) => [1, 2, 5, 10, 15, 30].map((count) => count * unit)),
+      ...[1, 2, 3, 6, 12].map((count) => count * HOUR),
+    ];
+    const toIso = (time) => new Date(time).toISOString().replace("T", " ");
+    return {
+      first, end, minSize: 10, revealSize: SECOND, tickOffset: 0,
+      locate(index) {
+        let low = 0, high = anchors.length - 1;
+        while (high - low > 1) {
+          const middle = (low + high) >> 1;
+          if (anchors[middle][0] <= index) low = middle; else high = middle;
+        }
+        const [[fromIndex, fromTime], [toIndex, toTime]] = [anchors[low], anchors[high]];
+        return fromTime + ((index - fromIndex) / (toIndex - fromIndex)) * (toTime - fromTime);
+      },
+      chooseStep: (minStep) => (minStep < SECOND ? recordScale.chooseStep(minStep)
+        : steps.find((step) => step >= minStep) || recordScale.chooseStep(minStep / DAY) * DAY),
+      format: (time, step = 0) => toIso(time).slice(...(step >= DAY ? [0, 10] : step >= HOUR ? [5, 16] : [11, step >= SECOND ? 19 : 23])),
+      caption: (time) => `${toIso(time).slice(0, 10)} (UTC)`,
+    };
+  }
+
+  const timeScale = createTimeScale();
+  let scale = timeScale || recordScale;
+
+  function setScale(newScale) {
+    scale = newScale;
+    const locate = (index) => scale.locate(Math.min(Math.max(index, recordScale.first), recordScale.end));
+    for (const item of allItems) [item.begin, item.end] = item.records.map(locate);
+    byId("scale").textContent = scale === timeScale ? "By record" : "By time";
+    setView(scale.first, scale.end);
+  }
+
   // -- lanes ----------------------------------------------------------------------------------------------------------
 
   const axis = createSvg("svg", { id: "axis", height: AXIS_HEIGHT, "aria-hidden": "true" });
   const names = createSvg("svg", { id: "names" });
   const lanes = createSvg("svg", { id: "lanes" });
-  const layers = Object.fromEntries(["grid", "rows", "spans", "labels", "cursor"].map(
+  const layers = Object.fromEntries(["grid", "rows", "bands", "spans", "labels", "cursor"].map(
     (name) => [name, createSvg("g", { "aria-hidden": name === "spans" ? null : "true" })],
   ));
-  const view = { from: FIRST, to: END };
-  const allItems = []; // span segments and rejection markers: {lane, element, begin, end, info}
+  const view = { from: scale.first, to: scale.end };
+  const allItems = []; // spans, rejections and incidents: {lane, element, records, begin, end, info}
+  const markedIncidents = data.incidents.filter((incident) => incident.since_index !== null);
+  const incidentLanes = [...new Set(markedIncidents.map((incident) => incident.kind))].map(
+    (kind) => ({ sort: "incidents", kind, id: kind.replaceAll("_", " "), stretches: [], refused: [] }),
+  );
+  data.lanes.unshift(...incidentLanes);
   let width = 800, selected = null;
 
   function layOut() {
     let y = 0, previousGroup = "";
     for (const lane of data.lanes) {
-      const group = lane.sort === "node" ? "Nodes" : "Instances and their runners";
+      const group = { incidents: "Incidents", node: "Nodes" }[lane.sort] || "Instances and their runners";
       if (group !== previousGroup) {
         names.append(createSvg("text", { class: "heading", x: 0, y: y + 19 }, group));
         y += HEADING_HEIGHT;
@@ -60,18 +134,19 @@
     layers.rows.append(lane.highlight);
     lane.name = createSvg("text", { class: lane.sort, x: lane.sort === "runner" && lane.of ? 16 : 0, y: middle + 4 });
     names.append(lane.name);
-    lane.group = createSvg("g", { id: `lane-${index}`, "data-lane": lane.id, "data-sort": lane.sort });
+    lane.group = createSvg("g", { id: `lane-${index}`, "data-lane": lane.kind ? null : lane.id, "data-sort": lane.sort });
     lane.items = [];
+    for (const incident of markedIncidents) if (incident.kind === lane.kind) drawIncident(lane, incident, middle);
     const height = HEIGHTS[lane.sort];
     for (const segment of lane.stretches) {
       const element = createSvg("rect", {
         class: "span", y: middle - height / 2, height, rx: 2, role: "img", tabindex: -1,
         "data-status": segment.status, "data-begin": segment.begin, "data-end": segment.end,
         "data-stale": segment.stale.length ? segment.stale.join(" ") : null,
-        "aria-label": `${lane.id}: ${segment.status}, records ${segment.begin} to ${segment.end - 1}`
+        "aria-label": `${formatLaneName(lane)}: ${segment.status}, records ${segment.begin} to ${segment.end - 1}`
           + (segment.stale.length ? `, ${segment.stale.join(", ")}` : ""),
       });
-      const item = { lane, element, begin: segment.begin, end: segment.end, info: segment };
+      const item = { lane, element, records: [segment.begin, segment.end], info: segment };
       if (segment.stale.length) {
         item.hatch = createSvg("rect", { class: "hatch", y: middle - height / 2, height, rx: 2 });
       }
@@ -82,7 +157,7 @@
         class: "rejected", cy: middle, r: 4.5, role: "img", tabindex: -1, "data-refused": rejection.index,
         "aria-label": `${lane.id}: report rejected: ${rejection.why}`,
       });
-      addItem(lane, { lane, element, begin: rejection.index, end: rejection.index + 1, info: rejection, isRejection: true });
+      addItem(lane, { lane, element, records: [rejection.index, rejection.index + 1], info: rejection, isRejection: true });
     }
     // Later elements paint on top, so append failures, findings and rejections last.
     const zOrder = (item) => (item.isRejection ? 3 : item.hatch ? 2 : item.info.status === "Failed" ? 1 : 0);
@@ -90,6 +165,22 @@
       lane.group.append(item.element, ...(item.hatch ? [item.hatch] : []));
     }
     layers.spans.append(lane.group);
+  }
+
+  const formatLaneName = (lane) => (lane.label && !lane.label.endsWith(`(${lane.id})`) && lane.label !== lane.id
+    ? `${lane.label} ${lane.id}` : lane.label || lane.id);
+
+  function drawIncident(lane, incident, middle) {
+    const y = middle - INCIDENT_HEIGHT / 2;
+    const element = createSvg("rect", {
+      class: "incident", y, height: INCIDENT_HEIGHT, rx: 3, role: "img", tabindex: -1,
+      "data-outcome": incident.status, "aria-label": `${incident.start}: ${incident.title}`,
+    });
+    const band = createSvg("rect", { class: "band", y, height: layers.height - y, "data-outcome": incident.status });
+    layers.bands.append(band);
+    const records = [incident.since_index, incident.until_index ?? recordScale.end];
+    incident.item = { lane, element, band, records, info: incident, isIncident: true };
+    addItem(lane, incident.item);
   }
 
   function addItem(lane, item) {
@@ -100,12 +191,12 @@
 
   // -- viewport -------------------------------------------------------------------------------------------------------
 
-  const indexToX = (index) => ((index - view.from) / (view.to - view.from)) * width;
-  const xToIndex = (x) => view.from + (x / width) * (view.to - view.from);
+  const positionToX = (position) => ((position - view.from) / (view.to - view.from)) * width;
+  const xToPosition = (x) => view.from + (x / width) * (view.to - view.from);
 
   function setView(from, to) {
-    const size = Math.min(Math.max(to - from, Math.min(2, END - FIRST)), END - FIRST);
-    view.from = Math.min(Math.max(from, FIRST), END - size);
+    const size = Math.min(Math.max(to - from, scale.minSize), scale.end - scale.first);
+    view.from = Math.min(Math.max(from, scale.first), scale.end - size);
     view.to = view.from + size;
     scheduleRender();
   }
@@ -133,47 +224,49 @@
   }
 
   function positionItem(item, labels) {
-    const isVisible = item.end > view.from && item.begin < view.to;
-    for (const shape of [item.element, item.hatch]) {
+    const isVisible = item.end >= view.from && item.begin < view.to;
+    for (const shape of [item.element, item.hatch, item.band]) {
       if (shape) isVisible ? shape.removeAttribute("display") : shape.setAttribute("display", "none");
     }
     if (!isVisible) return;
     if (item.isRejection) {
-      item.element.setAttribute("cx", Math.min(Math.max(indexToX(item.begin + 0.5), 5), width - 5));
+      item.element.setAttribute("cx", Math.min(Math.max(positionToX(item.begin + scale.tickOffset), 5), width - 5));
       return;
     }
     // Clamp off-screen edges, because browsers do not draw extremely wide rectangles.
-    const left = Math.max(indexToX(item.begin), -9), right = Math.min(indexToX(item.end), width + 9);
-    const size = Math.max(right - left - (right - left > 5 ? 1 : 0), 1.5);
-    for (const shape of [item.element, item.hatch]) {
+    const left = Math.max(positionToX(item.begin), -9), right = Math.min(positionToX(item.end), width + 9);
+    const size = Math.max(right - left - (right - left > 5 ? 1 : 0), item.isIncident ? MIN_INCIDENT_WIDTH : 1.5);
+    for (const shape of [item.element, item.hatch, item.band]) {
       if (!shape) continue;
       shape.setAttribute("x", left.toFixed(2));
       shape.setAttribute("width", size.toFixed(2));
     }
     const visibleWidth = Math.min(right, width) - Math.max(left, 0);
-    if (item.lane.sort === "runner" && visibleWidth > 14 + item.info.status.length * 6.5) {
+    const texts = item.isIncident ? [item.info.title, item.info.host] : item.lane.sort === "runner" ? [item.info.status] : [];
+    const text = texts.find((candidate) => candidate && visibleWidth > 14 + candidate.length * 6.5);
+    // Incidents of one kind can overlap; the later one is on top.
+    const next = item.isIncident && item.lane.items[item.indexInLane + 1];
+    if (text && !(next && positionToX(next.begin) < Math.max(left, 0) + 6 + text.length * 6.5)) {
       labels.push(createSvg("text", {
-        class: "span-label", x: (Math.max(left, 0) + 6).toFixed(1), y: item.lane.y + ROW_HEIGHT / 2 + 4, "data-label-status": item.info.status,
-        "data-on": item.hatch ? "hatch" : null,
-      }, item.info.status));
+        class: "span-label", x: (Math.max(left, 0) + 6).toFixed(1), y: item.lane.y + ROW_HEIGHT / 2 + 4,
+        "data-label-status": item.isIncident ? "incident" : item.info.status, "data-on": item.hatch ? "hatch" : null,
+      }, text));
     }
   }
 
   function drawAxis() {
-    const size = view.to - view.from;
-    const minStep = Math.max((size * 90) / width, 1), power = 10 ** Math.floor(Math.log10(minStep));
-    const step = Math.max(1, [1, 2, 5, 10].map((value) => value * power).find((value) => value >= minStep));
+    const size = view.to - view.from, step = scale.chooseStep((size * (scale === timeScale ? 120 : 90)) / width);
     const ticks = [], lines = [];
-    for (let index = Math.ceil(view.from / step) * step; index < view.to; index += step) {
-      const x = indexToX(index + 0.5);
+    for (let position = Math.ceil(view.from / step) * step; position < view.to; position += step) {
+      const x = positionToX(position + scale.tickOffset), label = scale.format(position, step);
       if (x > width) break;
       lines.push(createSvg("line", { class: "grid", x1: x, x2: x, y1: 0, y2: layers.height }));
-      const labelX = Math.min(Math.max(x, 4 * String(index).length), width - 4 * String(index).length);
-      ticks.push(createSvg("text", { x: labelX, y: 17 }, index.toLocaleString("en")));
+      ticks.push(createSvg("text", { x: Math.min(Math.max(x, 4 * label.length), width - 4 * label.length), y: 17 }, label));
     }
-    if (size < END - FIRST) {
-      const total = END - FIRST;
-      const left = ((view.from - FIRST) / total) * width, thumbWidth = Math.max((size / total) * width, 6);
+    byId("corner").textContent = scale.caption(view.from);
+    if (size < scale.end - scale.first) {
+      const total = scale.end - scale.first;
+      const left = ((view.from - scale.first) / total) * width, thumbWidth = Math.max((size / total) * width, 6);
       ticks.push(createSvg("rect", { class: "window", x: Math.min(left, width - thumbWidth), y: AXIS_HEIGHT - 4, width: thumbWidth, height: 3, rx: 1.5 }));
     }
     axis.replaceChildren(...ticks);
@@ -183,9 +276,10 @@
   function fitNames() {
     const columns = Math.floor((names.clientWidth || 240) / CHAR_WIDTH) - 1;
     for (const lane of data.lanes) {
-      const maxChars = columns - (lane.sort === "runner" && lane.of ? 2 : 0), half = Math.floor((maxChars - 1) / 2);
-      const short = lane.id.length <= maxChars ? lane.id : `${lane.id.slice(0, half)}\u2026${lane.id.slice(-half)}`;
-      lane.name.replaceChildren(short, createSvg("title", {}, lane.id));
+      const maxChars = columns - (lane.sort === "runner" && lane.of ? 2 : 0);
+      const name = formatLaneName(lane), split = (lane.label || lane.id).length;
+      const short = name.length <= maxChars ? name : `${name.slice(0, maxChars - 1)}\u2026`;
+      lane.name.replaceChildren(short.slice(0, split), createSvg("tspan", {}, short.slice(split)), createSvg("title", {}, name));
     }
   }
 
@@ -206,9 +300,15 @@
         list.append(createHtml("dt", {}, name), createHtml("dd", kind ? { class: kind } : {}, String(text)));
       }
     };
+    if (item.isIncident) {
+      for (const key of ["start", "outcome", "cause", "effect"]) addRow(key, item.info[key]);
+      for (const key of ["next", "remedy"]) addRow(key, item.info[key], "id");
+      detail.replaceChildren(createHtml("h2", {}, item.info.title), list);
+      return;
+    }
     (item.isRejection ? addRejectionRows : addSpanRows)(item.info, addRow);
     const findings = item.isRejection ? [] : data.findings.filter(
-      (finding) => finding.id === item.lane.id && item.info.stale.includes(finding.kind) && finding.since_index < item.end,
+      (finding) => finding.id === item.lane.id && item.info.stale.includes(finding.kind) && finding.since_index < item.info.end,
     );
     for (const finding of findings) {
       addRow(finding.kind, finding.why, "finding");
@@ -216,7 +316,7 @@
       addRow("check", finding.look, "id");
     }
     detail.replaceChildren(
-      createHtml("h2", {}, createSwatch(item), item.isRejection ? "Report rejected" : item.info.status, createHtml("span", { class: "id" }, item.lane.id)),
+      createHtml("h2", {}, createSwatch(item), item.isRejection ? "Report rejected" : item.info.status, createHtml("span", { class: "id" }, formatLaneName(item.lane))),
       list,
     );
   }
@@ -265,9 +365,10 @@
   function reveal(item) {
     const size = view.to - view.from, itemSize = item.end - item.begin;
     if (item.begin < view.from || item.end > view.to || (itemSize / size) * width < 3) {
-      const targetSize = (itemSize / size) * width < 3 ? Math.max(itemSize * 12, 20) : Math.max(size, itemSize * 1.2);
+      const targetSize = (itemSize / size) * width < 3 ? Math.max(itemSize * 12, scale.revealSize) : Math.max(size, itemSize * 1.2);
       setView(item.begin + itemSize / 2 - targetSize / 2, item.begin + itemSize / 2 + targetSize / 2);
     }
+    render(); // a hidden element cannot take the focus
     select(item); // background windows do not fire focus events
     item.element.focus({ preventScroll: true });
     const box = item.element.getBoundingClientRect();
@@ -279,7 +380,7 @@
   function revealFinding(finding) {
     const lane = data.lanes.find((candidate) => candidate.id === finding.id);
     const item = lane && (lane.items.find(
-      (segment) => !segment.isRejection && segment.info.stale.includes(finding.kind) && segment.end > finding.since_index,
+      (segment) => !segment.isRejection && segment.info.stale.includes(finding.kind) && segment.info.end > finding.since_index,
     ) || lane.items[0]);
     if (!item) return;
     reveal(item);
@@ -309,14 +410,37 @@
     const times = data.first_at ? `, ${data.first_at} to ${data.last_at}` : "";
     byId("summary").textContent =
       `Records ${data.first_index.toLocaleString("en")} to ${data.last_index.toLocaleString("en")}${times}: ${counts.join(", ")}`;
+    byId("incidents").append(createHtml("h2", {}, data.incidents.length ? data.headline : "No incidents"));
+    // Ongoing incidents come first, because the list scrolls.
+    const isOngoing = (incident) => incident.status === "ongoing";
+    const incidents = [...data.incidents].sort((a, b) => isOngoing(b) - isOngoing(a));
+    if (incidents.length) byId("incidents").append(createHtml("ol", {}, ...incidents.map(renderIncident)));
     const section = byId("findings");
-    section.append(createHtml("h2", {}, data.findings.length ? pluralize(data.findings.length, "finding") : "No findings"));
+    section.append(createHtml("h2", {}, data.findings.length ? pluralize(data.findings.length, "finding") : "No stale or inconsistent state"));
     if (data.findings.length) section.append(createHtml("ol", {}, ...data.findings.map(renderFinding)));
     const notes = [
       data.elsewhere && `${pluralize(data.elsewhere, "finding")} outside this range`,
       data.left_out && `The ${data.left_out.toLocaleString("en")} oldest finished spans are omitted. Use --from and --to to select a range.`,
     ];
     for (const note of notes) if (note) section.append(createHtml("p", { class: "note" }, note));
+  }
+
+  function renderIncident(incident) {
+    const { item } = incident;
+    const title = createHtml(item ? "a" : "span", { class: "title", href: item ? "#chart" : null }, incident.title);
+    if (item) {
+      title.addEventListener("click", (event) => {
+        event.preventDefault();
+        const margin = Math.max((item.end - item.begin) / 2, scale.revealSize);
+        setView(item.begin - margin, item.end + margin);
+        reveal(item);
+      });
+    }
+    return createHtml("li", { "data-incident": incident.kind, "data-outcome": incident.status },
+      createHtml("p", {}, title, createHtml("span", { class: "when" }, incident.start), " ",
+        createHtml("span", { class: "outcome" }, incident.outcome)),
+      createHtml("p", {}, `Cause: ${incident.cause}. Effect: ${incident.effect}.`),
+      createHtml("p", {}, ...[incident.next, incident.remedy].filter(Boolean).map((command) => createHtml("code", {}, command))));
   }
 
   function renderFinding(finding) {
@@ -334,7 +458,7 @@
 
   function renderLegend() {
     const order = ["Present", "Placed", "Idle", "Connecting", "Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running", "ShuttingDown", "Failed"];
-    const used = new Set(allItems.filter((item) => !item.isRejection).map((item) => item.info.status));
+    const used = new Set(allItems.filter((item) => !item.isRejection && !item.isIncident).map((item) => item.info.status));
     const statuses = [...order.filter((status) => used.has(status)), ...[...used].filter((status) => !order.includes(status))];
     const entries = statuses.map((status) => [{ info: { status } }, status]);
     if (allItems.some((item) => item.hatch)) entries.push([{ info: { status: "" }, hatch: true }, "stale"]);
@@ -344,7 +468,7 @@
 
   function showCursor(event) {
     const x = event.clientX - lanes.getBoundingClientRect().left;
-    const index = Math.min(Math.max(Math.floor(xToIndex(x)), FIRST), END - 1), label = index.toLocaleString("en");
+    const label = scale.format(Math.min(Math.max(xToPosition(x), scale.first), scale.end - 1));
     const half = label.length * 3.6 + 4, labelX = Math.min(Math.max(x, half), width - half);
     layers.cursor.replaceChildren(createSvg("line", { class: "cursor", x1: x, x2: x, y1: 0, y2: layers.height }));
     for (const element of axis.querySelectorAll(".cursor, .cursor-backdrop")) element.remove();
@@ -381,7 +505,7 @@
     lanes.addEventListener("wheel", (event) => {
       const panDelta = event.shiftKey ? event.deltaY || event.deltaX : event.deltaX;
       if (event.ctrlKey || event.metaKey) {
-        zoom(Math.exp(Math.max(-60, Math.min(60, event.deltaY)) * 0.006), xToIndex(event.clientX - lanes.getBoundingClientRect().left));
+        zoom(Math.exp(Math.max(-60, Math.min(60, event.deltaY)) * 0.006), xToPosition(event.clientX - lanes.getBoundingClientRect().left));
       } else if (panDelta !== 0 && (event.shiftKey || Math.abs(panDelta) > Math.abs(event.deltaY))) {
         pan(panDelta / width);
       } else {
@@ -396,7 +520,7 @@
       ? (Math.max(selected.begin, view.from) + Math.min(selected.end, view.to)) / 2 : undefined);
     const keys = {
       "+": () => zoom(1 / 1.6, center()), "=": () => zoom(1 / 1.6, center()), "-": () => zoom(1.6, center()),
-      0: () => setView(FIRST, END),
+      0: () => setView(scale.first, scale.end),
     };
     const arrows = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] };
     document.addEventListener("keydown", (event) => {
@@ -422,10 +546,13 @@
   function init() {
     const pattern = createSvg("pattern", { id: "stale", width: 6, height: 6, patternUnits: "userSpaceOnUse", patternTransform: "rotate(45)" },
       createSvg("line", { class: "hatch-line", x1: 0, x2: 0, y1: 0, y2: 6 }));
-    lanes.append(createSvg("defs", {}, pattern), layers.grid, layers.rows, layers.spans, layers.labels, layers.cursor);
+    lanes.append(createSvg("defs", {}, pattern), layers.grid, layers.rows, layers.bands, layers.spans, layers.labels, layers.cursor);
     byId("chart").append(createHtml("div", { id: "corner" }), axis, names, lanes);
     layOut();
     data.lanes.forEach(drawLane);
+    setScale(scale);
+    byId("scale").hidden = timeScale === null;
+    byId("scale").addEventListener("click", () => setScale(scale === timeScale ? recordScale : timeScale));
     renderHeader();
     renderLegend();
     showDetail(null);

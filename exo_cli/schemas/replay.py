@@ -21,6 +21,42 @@ class Finding(BaseModel):
     look: str | None
 
 
+class Incident(BaseModel):
+    """A fault and its effect. `status` is ongoing, recovered or ended. `next` and `remedy` are commands."""
+
+    kind: str
+    status: str
+    at: str | None
+    since_index: int | None
+    until_index: int | None
+    until_at: str | None
+    recovery_seconds: float | None
+    host: str | None
+    node_id: str | None
+    models: list[str]
+    model_ids: list[str]
+    instance_ids: list[str]
+    runner_id: str | None
+    task_ids: list[str]
+    migrated: int
+    count: int
+    cause: str
+    effect: str
+    next: str
+    remedy: str | None
+
+
+class Cause(BaseModel):
+    """The status of an instance or host, and the reason for it."""
+
+    id: str
+    model: str | None
+    hosts: list[str]
+    status: str
+    cause: str
+    incidents: list[Incident]
+
+
 class Replay(BaseModel):
     """The state after replaying a log, with any query results. `story` is the event trace."""
 
@@ -33,6 +69,10 @@ class Replay(BaseModel):
     state: State
     findings: list[Finding]
     notes: JsonObject
+    incidents: list[Incident] = []
+    incidents_omitted: int = 0
+    hosts: dict[str, str] = {}
+    causes: list[Cause] | None = None
     compared: list[JsonObject] | None = None
     story: JsonObject | None = None
     why: list[Reason] | None = None
@@ -51,6 +91,9 @@ class Alignment(BaseModel):
     events: int
     state_hash: str
     notes: JsonObject
+    incidents: list[Incident] = []
+    incidents_omitted: int = 0
+    hosts: dict[str, str] = {}
 
 
 class Lanes(BaseModel):
@@ -63,6 +106,8 @@ class Lanes(BaseModel):
     left_out: int
     lanes: list[JsonObject]
     findings: list[Finding]
+    incidents: list[Incident] = []
+    incidents_omitted: int = 0
 
 
 class Trial(BaseModel):
@@ -72,6 +117,7 @@ class Trial(BaseModel):
     vanished: list[Finding]
     new: list[Finding]
     grave: bool
+    hosts: dict[str, str] = {}
 
 
 class Parting(BaseModel):
@@ -82,6 +128,7 @@ class Parting(BaseModel):
     there: Any
     at_end: list[JsonObject]
     torn_tail: Any
+    hosts: dict[str, str] = {}
 
 
 class Rerun(BaseModel):

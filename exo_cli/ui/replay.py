@@ -3,10 +3,10 @@
 import json
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, UNREPORTED
-from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Table
 from exo_cli.ui.views import Column, Item, Kind, field_formatter, format_cell
@@ -53,7 +53,7 @@ def _format_log_anomalies(log: Item) -> Iterator[str]:
         extent = f"up to record {previous.get('index')} of term {previous.get('term')}"
         yield f"{log['path']}: snapshot installed at record {log['base_index']}, replacing the previous log ({extent})"
     if log["missing"]:
-        yield f"{log['path']}: {log['missing']} records are missing"
+        yield f"{log['path']}: {format_count(log['missing'], 'record')} missing"
     if log["torn"]:
         yield f"{log['path']}: the last record is incomplete (torn write)"
 
@@ -69,7 +69,9 @@ def build_replay_summary(item: Item, *, checked: bool) -> Table:
     """Build the key-value table that summarizes a replayed log."""
     state: Item = item.get("state") or {}
     findings = item.get("findings") or ()
-    sizes = [f"{len(state[key])} {key}" for key in ("nodes", "instances", "runners", "tasks") if key in state]
+    sizes = [
+        format_count(len(state[key]), key[:-1]) for key in ("nodes", "instances", "runners", "tasks") if key in state
+    ]
     rows = [
         ("format", format_cell(item.get("format"))),
         (
@@ -82,6 +84,7 @@ def build_replay_summary(item: Item, *, checked: bool) -> Table:
         ("torn tail", format_cell(item.get("torn_tail"))),
         *([] if "compared" not in item else [("its own state", _format_state_differences(item["compared"]))]),
         ("findings", str(len(findings)) if checked or findings else "not checked (use --check)"),
+        ("incidents", str(len(item["incidents"]) + item["incidents_omitted"])),
     ]
     return Table(("", ""), tuple(rows), value_labels={0: {"its own state": "upstream state"}})
 
@@ -92,12 +95,14 @@ def format_suggestions(item: Item, logs: Sequence[str]) -> Iterator[str]:
         yield sanitize(f"{dominant['events']} of {item['events']} events are about {dominant['sort']} {dominant['id']}")
         yield sanitize(f"  trace:  exo replay {_quote_paths(logs)} --explain {shlex.quote(dominant['id'])}")
     reported_ids = {entry["id"] for entry in item["findings"]}
+    reported_ids.update(*(entry["instance_ids"] for entry in item["incidents"] if entry["status"] == "ongoing"))
     unready = [entry for entry in _find_unready_instances(item.get("state") or {}) if entry not in reported_ids]
     for instance_id in unready[:MAX_UNREADY_LISTED]:
         yield sanitize(f"instance {instance_id} is not ready")
         yield sanitize(f"  why:    exo replay {_quote_paths(logs)} --why {shlex.quote(instance_id)}")
     if len(unready) > MAX_UNREADY_LISTED:
-        yield f"and {len(unready) - MAX_UNREADY_LISTED} more are not ready"
+        n_more = len(unready) - MAX_UNREADY_LISTED
+        yield f"and {n_more} more {'is' if n_more == 1 else 'are'} not ready"
 
 
 def _find_unready_instances(state: Item) -> Iterator[str]:
@@ -117,7 +122,11 @@ def _format_state_differences(differences: Sequence[Item]) -> str:
         f"{diff['path']} is {format_cell(diff['theirs'])} upstream, {format_cell(diff['ours'])} in replay"
         for diff in differences
     ]
-    return "identical" if not differences else f"{len(differences)} differences: {'; '.join(descriptions[:5])}"
+    return (
+        "identical"
+        if not differences
+        else f"{format_count(len(differences), 'difference')}: {'; '.join(descriptions[:5])}"
+    )
 
 
 def format_findings(findings: Sequence[Item], logs: Sequence[str], history: str | None = None) -> Iterator[str]:
@@ -159,7 +168,7 @@ def format_remedy(finding: Item) -> Iterator[str]:
 def format_reducer_divergence(item: Item) -> Iterator[str]:
     """Describe where a custom reducer diverges from the built-in one, with state diffs there and at the end."""
     if item["parts_at"] is None:
-        yield f"{item['records']} records, no difference"
+        yield f"{format_count(item['records'], 'record')}, no difference"
         return
     yield "reducers diverge at:"
     yield format_event_row(item["parts_at"])
@@ -192,7 +201,7 @@ def format_event_trace(trace: Item) -> list[str]:
     if trace["left_out"]:
         lines += [f"          ... {trace['left_out']} events omitted", *_format_trace_events(after_gap)]
     lines += map(_format_journal_entry, trace["refused"])
-    lines += ["", sanitize(f"{trace['id']}: {trace['now']}")]
+    lines += ["", sanitize(f"{trace.get('name', trace['id'])}: {trace['now']}")]
     for entry in trace["findings"]:
         lines.append(sanitize(f"finding: {entry['kind']}, {_format_onset(entry)}: {entry['why']}"))
         lines += [sanitize(line) for line in format_remedy(entry)]
@@ -273,8 +282,11 @@ def _describe_next_action(rules: Sequence[Item]) -> str:
     return next(actions, None) or next(blockers, "nothing to do")
 
 
-def build_statistics_tables(statistics: Item) -> list[Table]:
-    """Build tables of event counts by type, node and hour, and of the objects with the most events."""
+def build_statistics_tables(statistics: Item, labels: Mapping[str, str]) -> list[Table]:
+    """Build tables of event counts by type, node and hour, and of the objects with the most events.
+
+    On a terminal, `labels` replace IDs.
+    """
     types = [
         (format_cell(entry["type"]), format_cell(entry["events"]), format_bytes(entry["bytes"]))
         for entry in statistics["types"]
@@ -293,7 +305,11 @@ def build_statistics_tables(statistics: Item) -> list[Table]:
     return [
         Table(("TYPE", "EVENTS", "BYTES"), tuple(types)),
         *(
-            Table((header, "EVENTS"), tuple((name, format_cell(count)) for name, count in counts.items()))
+            Table(
+                (header, "EVENTS"),
+                tuple((name, format_cell(count)) for name, count in counts.items()),
+                value_labels={0: labels},
+            )
             for header, counts in breakdowns
             if counts
         ),
@@ -301,6 +317,7 @@ def build_statistics_tables(statistics: Item) -> list[Table]:
             ("", "SORT", "ID", "TYPE", "EVENTS", "IN A MINUTE", "FIRST", "LAST"),
             tuple(busiest),
             labels=("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST"),
+            value_labels={2: labels},
         ),
     ]
 
@@ -318,7 +335,7 @@ def format_floods(statistics: Item, logs: Sequence[str]) -> Iterator[str]:
 def format_rerun(item: Item) -> Iterator[str]:
     """Report that a rerun matched its recording, or show the first input whose effects differ."""
     if (difference := item["difference"]) is None:
-        yield f"{item['inputs']} inputs, no difference"
+        yield f"{format_count(item['inputs'], 'input')}, no difference"
         return
     location = f"input {difference['input']} (line {difference['line']}) at {difference['at']}"
     yield f"{location} differs from the recording made by version {item['version']}: {difference['type']}"

@@ -1,6 +1,6 @@
 """Full-screen view for `exo replay --step`: the current record in context and the state after it."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.protocol.views import runner_items
@@ -14,16 +14,22 @@ KEY_HELP = "left/right: step   pgup/pgdn: 20   home/end   /: search   n/N: repea
 _BOLD, _REVERSED, _RED = "\x1b[1m", "\x1b[7m", "\x1b[31m"
 
 
-def render_stepper(frame: CursorView, title: str, columns: int, lines: int, prompt: str | None) -> list[str]:
-    """Render one screen: title, nearby records, findings, state, and the key help or search prompt."""
+def render_stepper(
+    frame: CursorView, title: str, columns: int, lines: int, prompt: str | None, display: Callable[[str], str] = str
+) -> list[str]:
+    """Render one screen: title, nearby records, findings, state, and the key help or search prompt.
+
+    `display` replaces the IDs in a line with names.
+    """
     output = [f"{_BOLD}{truncate(sanitize(title), columns)}"]
     for index, entry in enumerate(frame.rows):
         style = _REVERSED if index == frame.selected_row else ""
-        output.append(style + truncate(format_event_row(entry), columns))
-    output += [_RED + truncate(format_finding(entry.to_dict()), columns) for entry in frame.findings]
+        output.append(style + truncate(sanitize(display(format_event_row(entry))), columns))
+    output += [_RED + truncate(sanitize(display(format_finding(entry.to_dict()))), columns) for entry in frame.findings]
     output.append("")
     output += [
-        truncate(line, columns) for line in sorted(format_state(frame), key=lambda line: not line.startswith("*"))
+        truncate(line, columns)
+        for line in sorted(format_state(frame, display), key=lambda line: not line.startswith("*"))
     ]
     body_height = lines - 1
     if len(output) > body_height:
@@ -32,12 +38,12 @@ def render_stepper(frame: CursorView, title: str, columns: int, lines: int, prom
     return [*output, truncate(KEY_HELP if prompt is None else f"/{sanitize(prompt)}", columns)]
 
 
-def format_state(frame: CursorView) -> Iterator[str]:
+def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iterator[str]:
     """List nodes, instances, runners, and unfinished downloads and tasks, starring those the record affects."""
     state = frame.state
 
     def format_line(name: str, text: str) -> str:
-        return sanitize(f"{'*' if name in frame.related_ids else ' '} {text}")
+        return sanitize(f"{'*' if name in frame.related_ids else ' '} {text if name in state.nodes else display(text)}")
 
     for node_id, node in state.nodes.items():
         master = ", master" if node_id == state.master else ""

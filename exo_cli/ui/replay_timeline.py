@@ -12,6 +12,7 @@ from string import Template
 from typing import Final, NamedTuple, cast
 
 from exo_cli.engine.core.invariants.findings import get_exclusive_end
+from exo_cli.ui import replay_incidents
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.replay import format_finding, format_remedy
 from exo_cli.ui.table import fit_to_width
@@ -93,19 +94,36 @@ def _csp_hash(text: str) -> str:
 
 def _build_page_data(lanes: Item, findings: Sequence[Item]) -> dict[str, object]:
     in_range = select_visible_findings(lanes, findings)
+    incidents = lanes.get("incidents", ())
     finding_keys = ("kind", "id", "since_index", "until_index", "why", "remedy", "look")
     return {
         **{key: lanes[key] for key in ("first_index", "last_index", "first_at", "last_at", "left_out")},
         "lanes": [
             {
                 **{key: lane[key] for key in ("sort", "id", "of", "refused")},
+                "label": _get_lane_name(lane),
                 "stretches": [_segment_to_dict(entry) for entry in split_lane(lanes, lane)],
             }
             for lane in lanes["lanes"]
         ],
         "findings": [{key: entry.get(key) for key in finding_keys} for entry in in_range],
+        "headline": replay_incidents.format_incident_count(incidents, lanes.get("incidents_omitted", 0)),
+        "incidents": [
+            {
+                **incident,
+                "start": replay_incidents.format_start(incident),
+                "title": replay_incidents.format_title(incident),
+                "outcome": replay_incidents.format_outcome(incident),
+            }
+            for incident in incidents
+        ],
         "elsewhere": len(findings) - len(in_range),
     }
+
+
+def _get_lane_name(lane: Item) -> str | None:
+    """Return the model of an instance's lane, or the host of any other, if known."""
+    return lane.get("model" if lane["sort"] == "instance" else "host")
 
 
 def _segment_to_dict(segment: SpanSegment) -> dict[str, object]:
@@ -161,7 +179,7 @@ _OTHER_GLYPH, _STALE_GLYPH, _REJECTED_GLYPH = Glyph("?", "0"), Glyph(STALE, "7;3
 
 
 def render_text_timeline(lanes: Item, findings: Sequence[Item], *, width: int, color: bool) -> Iterator[str]:
-    """Yield the terminal timeline: one row per lane, the axis, the legend, findings and omissions."""
+    """Yield the terminal timeline: one row per lane, the axis, the legend, incidents, findings and omissions."""
     names = [_format_lane_label(lane) for lane in lanes["lanes"]]
     label_width = min(max((len(label) for label in names), default=0), max(8, width // 3))
     columns = max(_MIN_COLUMNS, width - label_width - len(_GAP))
@@ -173,13 +191,16 @@ def render_text_timeline(lanes: Item, findings: Sequence[Item], *, width: int, c
     if rows:
         yield ""
         yield from _render_legend(rows, width, color=color)
+    if incidents := list(replay_incidents.format_incident_list(lanes.get("incidents", ()))):
+        yield from ("", *incidents[:-1])
     yield from _render_footer(lanes, findings)
 
 
 def _format_lane_label(lane: Item) -> str:
     indent = "  " if lane["sort"] == "runner" and lane["of"] else ""
-    prefix = "node " if lane["sort"] == "node" else ""
-    return indent + prefix + sanitize(str(lane["id"]))
+    name = _get_lane_name(lane)
+    words = ("node", name or lane["id"]) if lane["sort"] == "node" else (name, lane["id"])
+    return indent + sanitize(" ".join(filter(None, words)))
 
 
 def _rasterize_lane(lanes: Item, lane: Item, columns: int) -> list[Glyph | None]:

@@ -83,10 +83,11 @@ def replay(
 ) -> None:
     """Replay an event log to inspect and debug cluster state.
 
-    Start with --check to find stale or inconsistent state, with its cause and a suggested fix. Then use --explain ID
-    for the events that led to it, --why ID for what a stalled runner is waiting on, --stats for event floods, and
-    --timeline or --html for status over time. Without options, print a summary of the final state. The log is never
-    modified. Upstream exo logs (events.bin, events.bin.zst or the JSON from /events) are also supported.
+    Without options, list the incidents (lost nodes, crashes, failed downloads) with their cause, effect and time to
+    recovery. Use --why for the reason that a model is down, --explain for the events that led there, --check for stale
+    or inconsistent state, --stats for event floods, and --timeline or --html for status over time. Host names and short
+    model names work wherever an ID does. The log is never modified. Upstream exo logs (events.bin, events.bin.zst or
+    the JSON from /events) are also supported.
     """
     values = dict(locals())
     host = Host.of(values.pop("ctx"))

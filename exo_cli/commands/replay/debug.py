@@ -6,8 +6,10 @@ from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.commands.replay.report import warn_of_torn_tail
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.replay import experiments
 from exo_cli.engine.replay.experiments import compare_reducer, rerun_recording
+from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.source import SkipPolicy
 from exo_cli.ui import replay, views
 from exo_cli.ui.console import sanitize
@@ -19,7 +21,7 @@ def run_reducer_diff(args: ReplayArgs) -> int:
     result: Message = compare_reducer(args.path, args.reducer or "", SkipPolicy(args.skip_bad, args.skip_unknown))
     warn_of_torn_tail(args.host, result["item"])
     if args.output is ReplayFormat.TEXT:
-        for line in replay.format_reducer_divergence(result["item"]):
+        for line in replay.format_reducer_divergence(Names(result["item"]["hosts"]).substitute_prose(result["item"])):
             console.data(line)
     else:
         args.print_json(views.item_document("Parting", result["revision"], result["item"]))
@@ -46,7 +48,7 @@ def run_rerun(args: ReplayArgs) -> int:
 def run_shrink(args: ReplayArgs) -> int:
     """Print a test that reproduces a finding with a minimal set of events."""
     finding, events, test = experiments.shrink_log(args.path, args.shrink or "")
-    args.host.console.info(f"{finding.kind} of {finding.id}: reduced to {len(events)} events")
+    args.host.console.info(f"{finding.kind} of {finding.id}: reduced to {format_count(len(events), 'event')}")
     args.host.console.text(test)
     return 0
 
@@ -66,7 +68,7 @@ def run_edit(args: ReplayArgs) -> int:
     if args.output is ReplayFormat.TEXT:
         for name in ("vanished", "new", "findings"):
             console.data(f"{name}: {len(result[name])}")
-            for finding in result[name]:
+            for finding in Names(result["hosts"]).substitute_prose(result[name]):
                 console.data(replay.format_finding(finding))
     else:
         args.print_json(views.item_document("Trial", None, result))

@@ -2,6 +2,8 @@
 
 from exo_cli.commands.replay.options import ReplayArgs
 from exo_cli.commands.replay.report import warn_of_torn_tail
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.replay.export import export_log
 from exo_cli.engine.replay.source import SkipPolicy
 
@@ -10,7 +12,9 @@ def run_export(args: ReplayArgs) -> int:
     """Export the log and report the number of events written."""
     file = args.export or ""
     skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown)
-    item = export_log(args.path, file, redact=args.redact, first=args.first, last=args.last, skip_policy=skip_policy)
+    item: Message = export_log(
+        args.path, file, redact=args.redact, first=args.first, last=args.last, skip_policy=skip_policy
+    )
     warn_of_torn_tail(args.host, item)
-    args.host.console.info(f"{item['events']} events written to {'stdout' if file == '-' else file}")
+    args.host.console.info(f"{format_count(item['events'], 'event')} written to {'stdout' if file == '-' else file}")
     return 0

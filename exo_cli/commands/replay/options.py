@@ -34,18 +34,18 @@ At = Annotated[
 First = Annotated[int | None, typer.Option("--from", metavar="INDEX", help="First record to include.")]
 Last = Annotated[int | None, typer.Option("--to", metavar="INDEX", help="Last record to include.")]
 Show = Annotated[
-    str | None, typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.ID.facts).")
+    str | None, typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.HOST.facts).")
 ]
 Explain = Annotated[
     str | None,
-    typer.Option(metavar="ID", help="Show the history of a runner, instance, task, node or model."),
+    typer.Option(metavar="ID", help="Show the history of a host, model, instance, runner or task, by name or ID."),
 ]
 Why = Annotated[
     str | None,
     typer.Option(
         "--why",
         metavar="ID",
-        help="Show each planner rule's verdict for a stalled runner, instance or node.",
+        help="Show why a model, host, instance or runner is not serving, by name or ID.",
     ),
 ]
 Node = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Limit --why to runners on this node.")]

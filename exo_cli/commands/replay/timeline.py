@@ -5,12 +5,13 @@ import shlex
 from pathlib import Path
 
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
-from exo_cli.commands.replay.report import warn_of_torn_tail
+from exo_cli.commands.replay.report import fill_in_log_path, warn_of_torn_tail
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.replay.cursor import LogCursor
 from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.replay import experiments, replay
+from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.query import ReplayQuery, resolve_negative_indexes
 from exo_cli.engine.replay.source import STANDARD_INPUT, is_url
 from exo_cli.engine.system.files import check_new_file, open_atomic, quote_path, write_error
@@ -69,7 +70,7 @@ def run_stepper(args: ReplayArgs) -> int:
     index, _, _ = resolve_negative_indexes(args.path, args.stop_point, None, None)
     if isinstance(index, str):
         raise UsageError("--step requires --at to be an index, not a timestamp", "exo replay LOG --step --at 97")
-    log = experiments.load_log(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
+    log, names = experiments.load_log(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
     if not log.placed:
         raise BadDataError(f"{args.path} contains no records", "exo replay --help")
     cursor = LogCursor(log, log.check_invariants(log.placed).sorted_by_index())
@@ -81,17 +82,17 @@ def run_stepper(args: ReplayArgs) -> int:
         )
     args.host.console.end_progress()
     with Screen() as screen:
-        _run_stepper_loop(screen, cursor, position)
+        _run_stepper_loop(screen, cursor, position, names)
     return 0
 
 
-def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int) -> None:
+def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: Names) -> None:
     search_text, prompt, note = "", None, ""
     while True:
         columns, lines = screen.measure()
         view = cursor.view_at(position, min(CONTEXT_ROWS, max(1, lines // 6)))
         status_line = f"record {view.rows[view.selected_row]['index']} ({position + 1} of {len(cursor)}){note}"
-        screen.draw(render_stepper(view, status_line, columns, lines, prompt))
+        screen.draw(render_stepper(view, status_line, columns, lines, prompt, names.substitute))
         key, note, direction = screen.read_key(), "", None
         if key == "gone" or (key == "q" and prompt is None):
             return
@@ -105,7 +106,7 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int) -> None:
             )
             position = min(max(position, 0), len(cursor) - 1)
         if direction is not None:
-            match_position = cursor.search(search_text, position, direction)
+            match_position = cursor.search(search_text, position, direction, names.substitute)
             position, note = (
                 (position, f": no match for {search_text!a}") if match_position is None else (match_position, "")
             )
@@ -147,7 +148,13 @@ def run_timeline(args: ReplayArgs) -> int:
     )
     item: Message = result["item"]
     warn_of_torn_tail(args.host, item)
-    lanes: Message = item["lanes"]
+    fill_in_log_path(args, item, path)
+    lanes: Message = item["lanes"] | {
+        "incidents": [incident for incident in item["incidents"] if _is_in_range(incident, query)],
+        "incidents_omitted": item["incidents_omitted"],
+    }
+    names = Names(item["hosts"])
+    named_lanes, named_findings = names.substitute_prose(lanes), names.substitute_prose(item["findings"])
     end = item["last_index"] if query.last is None else query.last
     if query.first is not None and query.first > min(end, item["last_index"]):
         raise NotFoundError(
@@ -156,11 +163,20 @@ def run_timeline(args: ReplayArgs) -> int:
         )
     if args.html is not None:
         _output_html(
-            args, args.html, replay_timeline.render_html_timeline(_get_display_name(path), lanes, item["findings"])
+            args, args.html, replay_timeline.render_html_timeline(_get_display_name(path), named_lanes, named_findings)
         )
-    if args.timeline:
-        _print_timeline(args, result, lanes, item["findings"])
+    if args.timeline and args.output is ReplayFormat.TEXT:
+        _print_timeline(args, named_lanes, named_findings)
+    elif args.timeline:
+        args.print_json(views.item_document("Lanes", result["revision"], lanes | {"findings": item["findings"]}))
     return int(result["exit_code"])
+
+
+def _is_in_range(incident: Message, query: ReplayQuery) -> bool:
+    since, until = incident["since_index"], incident["until_index"]
+    if since is None:
+        return query.first is None and query.last is None
+    return (query.last is None or since <= query.last) and (until is None or until >= (query.first or 0))
 
 
 def _validate_output_options(args: ReplayArgs) -> None:
@@ -187,11 +203,8 @@ def _output_html(args: ReplayArgs, file: str, page: str) -> None:
     args.host.console.info(f"timeline written to {file}; open it in a browser")
 
 
-def _print_timeline(args: ReplayArgs, result: Message, lanes: Message, findings: list[Message]) -> None:
+def _print_timeline(args: ReplayArgs, lanes: Message, findings: list[Message]) -> None:
     console = args.host.console
-    if args.output is not ReplayFormat.TEXT:
-        args.print_json(views.item_document("Lanes", result["revision"], lanes | {"findings": findings}))
-        return
     lines = replay_timeline.render_text_timeline(
         lanes,
         findings,

@@ -15,6 +15,7 @@ from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
 from exo_cli.engine.core.state import load
+from exo_cli.engine.replay.abandoned import make_lookup_error
 from exo_cli.engine.replay.index import Sidecar, locate_checkpoint, open_or_build_sidecar
 from exo_cli.engine.replay.parallel import fold_in_parallel
 from exo_cli.engine.replay.query import ReplayQuery, make_no_timestamps_error, parse_timestamp
@@ -26,7 +27,6 @@ from exo_cli.engine.replay.source import (
     fold_native_log,
     fold_source,
 )
-from exo_cli.engine.system.files import quote_path
 
 
 def replay(
@@ -40,7 +40,7 @@ def replay(
     query: ReplayQuery | None = None,
     cache: Path | None = None,
 ) -> dict[str, object]:
-    """Replay a log and return its state, findings, query results and exit code.
+    """Replay a log and return its state, incidents, findings, query results and exit code.
 
     `at` stops the replay at a timestamp or index (negative counts from the end). `cache` is the directory for the
     sidecar indexes of large logs.
@@ -103,8 +103,8 @@ def _replay_from_sidecar(
     checkpoint = sidecar.find_checkpoint(record=stop_index, time=time)
     if checkpoint is None:
         raise NotFoundError(f"the log {path} has no record at {at}", f"exo replay {shlex.quote(path)}")
-    fold.resume(load(checkpoint.state), checkpoint.metadata)
-    query.load_history(sidecar)
+    fold.resume(load(checkpoint.state), checkpoint.metadata, checkpoint.incidents)
+    query.load_history(sidecar, fold)
     fold_native_log(fold, source, SkipPolicy(skip_bad=False, skip_unknown=False), locate_checkpoint(source, checkpoint))
     if stop_index is not None and fold.state.index != stop_index:
         raise _make_missing_record_error(path, fold, stop_index)
@@ -123,17 +123,11 @@ def _build_result(
 
 def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundError:
     if fold.first_index is None and fold.state.index > at:
-        return NotFoundError(
-            f"the log {path} begins at record {fold.state.index + 1}, after {at}", f"exo replay {quote_path(path)}"
-        )
+        return make_lookup_error(f"the log {path} begins at record {fold.state.index + 1}, after {at}", path)
     if fold.is_done:
         location = f"after record {fold.state.index}" if fold.state.index < at else f"before {fold.state.index + 1}"
-        return NotFoundError(
-            f"the log {path} has no record {at}: it has a gap {location}", f"exo replay {quote_path(path)} --check"
-        )
-    return NotFoundError(
-        f"the log {path} has no record {at}; the last record is {fold.state.index}", f"exo replay {quote_path(path)}"
-    )
+        return make_lookup_error(f"the log {path} has no record {at}: it has a gap {location}", path, "--check")
+    return make_lookup_error(f"the log {path} has no record {at}; the last record is {fold.state.index}", path)
 
 
 def _choose_exit_code(fold: LogFold, check: bool, strict: bool) -> ExitCode:

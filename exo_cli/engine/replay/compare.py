@@ -9,7 +9,6 @@ import os
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, UsageError
@@ -25,9 +24,10 @@ from exo_cli.engine.core.replay.log_diff import (
     align_by_index,
 )
 from exo_cli.engine.core.state import load
-from exo_cli.engine.log.reader import ScannedLine, TornTail, list_segments
+from exo_cli.engine.log.reader import ScannedLine, TornTail
 from exo_cli.engine.log.upstream import RawUpstreamEvent
 from exo_cli.engine.replay import replay
+from exo_cli.engine.replay.abandoned import list_abandoned_logs
 from exo_cli.engine.replay.journal import read_journal_entries, read_node_id
 from exo_cli.engine.replay.query import ReplayQuery, finding_mentions
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, is_pipe
@@ -56,7 +56,7 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         if len({source.is_upstream for source in sources}) > 1:
             raise UsageError("cannot compare native logs with upstream exo logs", "exo replay --help")
         current_logs = [LogSummary(path) for path in paths]
-        abandoned_dirs = [directory for source in sources for directory in _list_abandoned_logs(source)]
+        abandoned_dirs = [directory for source in sources for directory in list_abandoned_logs(source)]
         sources += [stack.enter_context(LogSource(str(directory))) for directory in abandoned_dirs]
         diff = LogDiff([*current_logs, *(LogSummary(str(directory), is_current=False) for directory in abandoned_dirs)])
         unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
@@ -73,7 +73,9 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
     history = cast("dict[str, Any]", result["item"])
     findings = [finding.to_dict() for finding in unreported.iter_findings(load(history["state"]))]
     item = diff.to_dict() | {"history": authoritative.path, "findings": [*findings, *history["findings"]]}
-    item |= {name: history[name] for name in ("events", "state_hash", "notes")}
+    item |= {
+        name: history[name] for name in ("events", "state_hash", "notes", "hosts", "incidents", "incidents_omitted")
+    }
     if result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}:
         code = result["exit_code"]
     elif diff.first_difference:
@@ -103,19 +105,11 @@ def explain_across_logs(
     history = cast("dict[str, Any]", result["item"])["story"]
     unreported = (finding for finding in comparison["findings"] if finding["kind"] == UNREPORTED)
     history["findings"] += [finding for finding in unreported if finding_mentions(finding, history["id"])]
-    return result
+    return result | {"path": authoritative_path}
 
 
 def _resolve_path(path: str) -> str:
     return os.path.realpath(path)
-
-
-def _list_abandoned_logs(source: LogSource) -> list[Path]:
-    """Return the directories under `abandoned/` that contain log segments."""
-    abandoned_dir = source.directory / "abandoned" if source.directory is not None else None
-    if abandoned_dir is None or not abandoned_dir.is_dir():
-        return []
-    return sorted(path for path in abandoned_dir.iterdir() if path.is_dir() and list_segments(path))
 
 
 def _iter_comparable_records(

@@ -18,6 +18,7 @@ from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.experiments import InMemoryLog, evaluate_edit, find_first_index, minimize_events
 from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.core.invariants.findings import Finding, get_finding_key
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
 from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.replay.recording import (
@@ -31,6 +32,7 @@ from exo_cli.engine.core.replay.reducer_diff import Reducer, ReducerDiff
 from exo_cli.engine.core.replay.upstream import UpstreamTranslator
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.sources import open_source, open_stream_source
+from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.source import STANDARD_INPUT, LogSource, SkipPolicy, create_fold, fold_source
 from exo_cli.engine.system.files import quote_path
 from exo_cli.engine.system.installation import upgrade_command
@@ -65,7 +67,7 @@ def compare_reducer(path: str, name: str, lenient: SkipPolicy) -> dict[str, obje
         fold = create_fold(source)
         fold.add_observer(observe)
         fold_source(fold, source, lenient)
-    item = comparison.to_dict(fold.state) | {"torn_tail": fold.torn_tail}
+    item = comparison.to_dict(fold.state) | {"torn_tail": fold.torn_tail, "hosts": fold.incidents.host_names}
     code = ExitCode.OK if comparison.event is None else ExitCode.DIFFERS
     return {"revision": fold.state.index, "item": item, "exit_code": int(code)}
 
@@ -148,7 +150,7 @@ def _replay_steps(
     """Replay up to the first difference or torn line, and return (difference, torn tail description)."""
     for line in lines:
         if not line.is_complete:
-            return None, f"line {line.number}, {len(line.bytes)} bytes"
+            return None, f"line {line.number}, {format_count(len(line.bytes), 'byte')}"
         try:
             difference = replayer.replay_step(*decode_step(line.bytes))
         except BadLineError as error:
@@ -226,14 +228,14 @@ def test_no_{name}():
 """
 
 
-def load_log(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> InMemoryLog:
-    """Load all events of a log into memory. Raises NotFoundError or BadDataError."""
+def load_log(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> tuple[InMemoryLog, Names]:
+    """Load all events of a log into memory, with its names. Raises NotFoundError or BadDataError."""
     with LogSource(path) as source:
         fold, log = create_fold(source), InMemoryLog()
         fold.add_observer(log.observe)
         fold_source(fold, source, SkipPolicy(skip_bad, skip_unknown))
         log.timed = fold.timed
-    return log
+    return log, Names.of_fold(fold)
 
 
 def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[int, str]]) -> dict[str, object]:
@@ -245,7 +247,7 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
         NotFoundError: An index or file does not exist.
         BadDataError: A file does not contain a valid event.
     """
-    log = load_log(path)
+    log, names = load_log(path)
     first = log.base.index + 1
     end = log.placed[-1].index + 1 if log.placed else first
     for index in (*without, *(index for index, _ in added)):
@@ -260,6 +262,7 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
         "findings": [finding.to_dict() for finding in result.findings.sorted_by_index()],
         "vanished": [finding.to_dict() for finding in result.vanished],
         "new": [finding.to_dict() for finding in result.new],
+        "hosts": names.hosts,
         "grave": result.findings.fails_check,
     }
 
@@ -300,11 +303,11 @@ def shrink_log(path: str, query: str) -> tuple[Finding, list[IndexedEvent], str]
         NotFoundError: No finding matches.
         UsageError: Several findings match.
     """
-    log = load_log(path)
+    log, names = load_log(path)
     matches = [
         candidate
         for candidate in log.check_invariants(log.placed).sorted_by_index()
-        if _matches_finding(candidate, query)
+        if _matches_finding(candidate, query, names)
     ]
     if not matches:
         raise NotFoundError(f"no finding matches {query!a}", f"exo replay {quote_path(path)} --check")
@@ -323,9 +326,9 @@ def parse_timestamp(text: str | None) -> datetime | None:
     return None if text is None else datetime.fromisoformat(text)
 
 
-def _matches_finding(finding: Finding, query: str) -> bool:
+def _matches_finding(finding: Finding, query: str, names: Names) -> bool:
     kind, name = get_finding_key(finding)
-    return query in {f"{kind}:{name}", kind, name}
+    return query in {kind, name} or names.matches_id(query.removeprefix(f"{kind}:"), name)
 
 
 def _render_test(finding: Finding, log: InMemoryLog, indexed_events: Sequence[IndexedEvent]) -> str:
@@ -352,14 +355,14 @@ def bisect_log(path: str, query: str) -> int:
         NotFoundError: The query never matches.
         UsageError: The query is malformed.
     """
-    log = load_log(path)
-    if (predicate := _parse_predicate(query)) is not None:
+    log, names = load_log(path)
+    if (predicate := _parse_predicate(query, names)) is not None:
         index = find_first_index(log, predicate)
     else:
         matches = [
             candidate
             for candidate in log.check_invariants(log.placed).sorted_by_index()
-            if _matches_finding(candidate, query)
+            if _matches_finding(candidate, query, names)
         ]
         index = min((candidate.since_index for candidate in matches), default=None)
     if index is None:
@@ -367,7 +370,7 @@ def bisect_log(path: str, query: str) -> int:
     return index
 
 
-def _parse_predicate(text: str) -> Callable[[State], bool] | None:
+def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
     """Parse `PATH op VALUE` into a predicate on the state. Return None for a single word."""
     parts = text.split(maxsplit=2)
     if len(parts) == 1:
@@ -378,10 +381,13 @@ def _parse_predicate(text: str) -> Callable[[State], bool] | None:
             "exo replay LOG --bisect 'runners.ID.status.type == RunnerFailed'",
         )
     path, compare, value = parts[0], _OPERATORS[parts[1]], _parse_literal(parts[2])
+    is_id_field = path.endswith(("master", "successor", "node_id", "model_id"))
 
     def predicate(state: State) -> bool:
+        actual = _resolve_path(state, names.resolve_path(path, state.downloads))
+        is_name = is_id_field and isinstance(actual, str) and names.matches_id(parts[2].strip('"'), actual)
         try:
-            return bool(compare(_resolve_path(state, path), value))
+            return bool(compare(actual, actual if is_name else value))
         except TypeError:
             return False  # the value is missing or not comparable
 

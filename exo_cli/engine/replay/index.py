@@ -25,12 +25,13 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.history import EntityKey, IndexedEvent, build_event_row, iter_related_entities
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.incidents import IncidentTracker
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import ScannedLine, ScanPosition
 from exo_cli.engine.replay.source import LogSource, SkipPolicy
 
 # Increment whenever the stored content changes: fold metadata, rendered text or invariant rules.
-VERSION = 6
+VERSION = 7
 BLOCK_ROWS = 256
 MAX_SIDECARS = 8
 _RECORD_MAX = (1 << 63) - 1  # SQLite's largest integer
@@ -38,19 +39,20 @@ _STALE_TEMP_SECONDS = 3600.0  # older temporary files are considered abandoned
 _SCHEMA = """
 CREATE TABLE fact (name TEXT PRIMARY KEY, value TEXT);
 CREATE TABLE checkpoint (record INTEGER PRIMARY KEY, latest TEXT, path BLOB, start INTEGER, line INTEGER, mark TEXT,
-    state BLOB);
+    state BLOB, incidents BLOB);
 CREATE TABLE block (first_record INTEGER PRIMARY KEY, rows BLOB);
 CREATE TABLE posting (sort TEXT, name TEXT, records BLOB);
 """
 
 
 class Checkpoint(NamedTuple):
-    """A resumable replay position: file offset, latest timestamp, fold metadata and state."""
+    """A resumable replay position: file offset, latest timestamp, fold metadata, state and incidents."""
 
     start: ScanPosition
     latest_time: str
     metadata: dict[str, Any]
     state: dict[str, Any]
+    incidents: IncidentTracker
 
 
 def fingerprint_files(files: Iterable[Path]) -> str:
@@ -114,8 +116,9 @@ class Sidecar:
             start.number,
             json.dumps(checkpoint.metadata),
             state,
+            self._compressor.compress(checkpoint.incidents.dump()),
         )
-        self._db.execute("INSERT INTO checkpoint VALUES (?, ?, ?, ?, ?, ?, ?)", values)
+        self._db.execute("INSERT INTO checkpoint VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def add_block(self, first_record: int, rows: list[dict[str, object]]) -> None:
         """Store the event rows of up to BLOCK_ROWS consecutive records."""
@@ -127,13 +130,14 @@ class Sidecar:
         self._db.executemany("INSERT INTO posting VALUES (?, ?, ?)", rows)
 
     def finish(self) -> None:
-        """Index the postings by entity ID and commit."""
+        """Index the postings by entity ID and type, and commit."""
         self._db.execute("CREATE INDEX of_name ON posting (name)")
+        self._db.execute("CREATE INDEX of_sort ON posting (sort)")
         self._db.execute("COMMIT")
 
     def find_checkpoint(self, *, record: int | None = None, time: str | None = None) -> Checkpoint | None:
         """Return the last checkpoint at or before `record` or `time`, or the last overall if neither is given."""
-        query = "SELECT record, latest, path, start, line, mark, state FROM checkpoint"
+        query = "SELECT record, latest, path, start, line, mark, state, incidents FROM checkpoint"
         order = " ORDER BY record DESC LIMIT 1"
         if record is not None:
             db_row = self._db.execute(f"{query} WHERE record <= ?{order}", (min(record, _RECORD_MAX),)).fetchone()
@@ -144,7 +148,13 @@ class Sidecar:
         if db_row is None:
             return None
         start = ScanPosition(os.fsdecode(db_row[2]), db_row[3], db_row[4], db_row[0])
-        return Checkpoint(start, db_row[1], json.loads(db_row[5]), self._decompress_json(db_row[6]))
+        incidents = IncidentTracker.load(self._decompressor.decompress(db_row[7]))
+        return Checkpoint(start, db_row[1], json.loads(db_row[5]), self._decompress_json(db_row[6]), incidents)
+
+    def list_entities(self, entity_type: str) -> list[EntityKey]:
+        """Return all entities of one type, in order of first appearance."""
+        rows = self._db.execute("SELECT sort, name FROM posting WHERE sort = ? ORDER BY rowid", (entity_type,))
+        return list(dict.fromkeys(rows))
 
     def find_postings(self, id_prefix: str) -> dict[EntityKey, "array[int]"]:
         """Return the posting lists of entities whose ID starts with a prefix, in order of first appearance."""
@@ -240,7 +250,9 @@ class _Indexer:
         self.last_checkpoint_index = fold.state.index
         path = str(Path(entry.path).resolve())
         start = ScanPosition(path, entry.offset + entry.size, entry.number, fold.state.index)
-        self.sidecar.add_checkpoint(Checkpoint(start, self.latest_time, fold.checkpoint(), fold.state.dump()))
+        self.sidecar.add_checkpoint(
+            Checkpoint(start, self.latest_time, fold.checkpoint(), fold.state.dump(), fold.incidents)
+        )
 
 
 def open_or_build_sidecar(source: LogSource, cache: Path) -> Sidecar | None:

@@ -26,10 +26,10 @@ Row = dict[str, object]
 
 def read_journal_entries(path: str, *kinds: str) -> Iterator[Row]:
     """Yield entries of the given kinds from the journal next to a log, oldest first, skipping malformed lines."""
-    home = find_node_home(path)
+    home, may_match = find_node_home(path), re.compile("|".join(map(re.escape, kinds))).search
     for file in (home / "state" / "journal" / filename for filename in _JOURNAL_FILES) if home else ():
         with suppress(OSError), file.open(errors="replace") as lines:
-            for line in lines:
+            for line in filter(may_match, lines):
                 with suppress(ValueError, RecursionError):
                     entry = json.loads(line)
                     if isinstance(entry, dict) and cast("Row", entry).get("kind") in kinds:

@@ -1,7 +1,8 @@
 """Replay a large log in parallel, each worker starting from the snapshot in its first segment's header.
 
 The result is valid only if each partition ends at the index and state hash where the next begins. Otherwise the caller
-falls back to a sequential replay, which reports the problem.
+falls back to a sequential replay, which reports the problem. Incidents can span partitions, so workers spool their
+signals and the parent correlates them in order.
 """
 
 import json
@@ -11,13 +12,16 @@ import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from datetime import datetime
 from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.incidents import IncidentTracker
+from exo_cli.engine.core.replay.signals import Signal, SignalSink
 from exo_cli.engine.core.state import load
 from exo_cli.engine.log.reader import ScannedLine, TornTail, scan_log
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
@@ -47,8 +51,9 @@ def fold_in_parallel(source: LogSource) -> LogFold | None:
     ]
     # Each partition also gets the next segment, whose header it must match.
     partitions = [list(map(str, files[start : end + 1])) for start, end in pairwise(boundaries)]
-    results = _run_workers(partitions)
-    return None if results is None else _merge_results(results)
+    incidents = IncidentTracker()
+    results = _run_workers(partitions, incidents.observe)
+    return None if results is None else _merge_results(results, incidents)
 
 
 def _estimate_uncompressed_bytes(path: Path) -> int:
@@ -56,7 +61,7 @@ def _estimate_uncompressed_bytes(path: Path) -> int:
     return path.stat().st_size * (10 if path.suffix == ZSTD_SUFFIX else 1)
 
 
-def _run_workers(partitions: Sequence[Sequence[str]]) -> list[dict[str, Any]] | None:
+def _run_workers(partitions: Sequence[Sequence[str]], on_signal: SignalSink) -> list[dict[str, Any]] | None:
     """Run one worker per partition and return their results, or None if any fails or cannot start."""
     with ExitStack() as stack:
         outputs = [stack.enter_context(tempfile.TemporaryFile()) for _ in partitions]
@@ -65,7 +70,7 @@ def _run_workers(partitions: Sequence[Sequence[str]]) -> list[dict[str, Any]] | 
         processes: list[subprocess.Popen[bytes]] = []
         try:
             for number, (partition, output) in enumerate(zip(partitions, outputs, strict=True)):
-                argv = [str(progress_write_fd), "--last" if number == len(partitions) - 1 else "--not-last", *partition]
+                argv = [str(progress_write_fd), str(number), str(len(partitions)), *partition]
                 command = [sys.executable, "-P", "-m", "exo_cli.engine.replay.parallel", *argv]
                 process = subprocess.Popen(
                     command, stdout=output, stderr=subprocess.DEVNULL, pass_fds=[progress_write_fd]
@@ -80,9 +85,21 @@ def _run_workers(partitions: Sequence[Sequence[str]]) -> list[dict[str, Any]] | 
         _relay_progress(progress_read_fd)
         if any(process.wait() for process in processes):
             return None
-        for output in outputs:
-            output.seek(0)
-        return [json.load(output) for output in outputs]
+        return [_read_worker_output(output, on_signal) for output in outputs]
+
+
+def _read_worker_output(output: IO[bytes], on_signal: SignalSink) -> dict[str, Any]:
+    """Pass on a worker's signals, one JSON array per line, and return the object that follows them."""
+    output.seek(0)
+    while isinstance(value := json.loads(output.readline()), list):
+        index, at, *fields = value
+        signal = Signal._make(tuple(field) if type(field) is list else field for field in fields)
+        on_signal(signal, index, at and datetime.fromisoformat(at))
+    return dict(value)
+
+
+def _write_signal(signal: Signal, index: int, at: datetime | None) -> None:
+    sys.stdout.write(json.dumps([index, at and at.isoformat(), *signal]) + "\n")
 
 
 def _relay_progress(progress_read_fd: int) -> None:
@@ -94,7 +111,7 @@ def _relay_progress(progress_read_fd: int) -> None:
             LogSource.on_progress(n_ticks * _TICK_RECORDS, None)
 
 
-def _merge_results(results: Sequence[dict[str, Any]]) -> LogFold:
+def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker) -> LogFold:
     """Restore the last partition's fold, with counters combined from all partitions."""
     fold, merged = LogFold(), results[-1]["mark"]
     all_metadata = [result["mark"] for result in results]
@@ -103,18 +120,22 @@ def _merge_results(results: Sequence[dict[str, Any]]) -> LogFold:
         "first_index": next((metadata["first_index"] for metadata in all_metadata if metadata["events"]), None),
         "last_at": next((metadata["last_at"] for metadata in reversed(all_metadata) if metadata["last_at"]), None),
     }
-    fold.resume(load(results[-1]["state"]), merged)
+    fold.resume(load(results[-1]["state"]), merged, incidents)
     if (torn := results[-1]["torn_tail"]) is not None:
         fold.record_torn_tail(torn["path"], torn["offset"], torn["bytes"])
     return fold
 
 
-def fold_partition(files: Sequence[Path], *, is_last: bool, tick: Callable[[], object]) -> dict[str, Any] | None:
+def fold_partition(
+    files: Sequence[Path], on_signal: SignalSink, *, is_first: bool, is_last: bool, tick: Callable[[], object]
+) -> dict[str, Any] | None:
     """Replay one partition. Return None on a finding, a hash mismatch or a torn record in mid-log.
 
     Unless `is_last`, the final file belongs to the next partition and only its header is read.
     """
     fold = LogFold()
+    # The previous partition covers the first header, so its signals are not repeated.
+    fold.on_signal = on_signal if is_first else lambda _signal, _index, _at: None
     for number, path in enumerate(files):
         is_next_partition = not is_last and number == len(files) - 1
         for entry in scan_log(path):
@@ -124,6 +145,7 @@ def fold_partition(files: Sequence[Path], *, is_last: bool, tick: Callable[[], o
                 fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
             elif isinstance(entry, ScannedLine):
                 fold.feed(entry.line, entry.size)
+                fold.on_signal = on_signal
                 if not entry.number % _TICK_RECORDS:
                     tick()
                 if is_next_partition and isinstance(entry.line, SegmentHeader):
@@ -135,11 +157,15 @@ def fold_partition(files: Sequence[Path], *, is_last: bool, tick: Callable[[], o
 
 
 def main(argv: Sequence[str]) -> int:
-    """Replay a partition and print the result as JSON. Arguments: PROGRESS_FD --last|--not-last FILE..."""
-    progress_fd, last_flag, *files = argv
+    """Replay a partition and print its signals and result. Arguments: PROGRESS_FD NUMBER N_PARTITIONS FILE..."""
+    progress_fd, number, n_partitions, *files = argv
     try:
         result = fold_partition(
-            [Path(file) for file in files], is_last=last_flag == "--last", tick=lambda: os.write(int(progress_fd), b".")
+            [Path(file) for file in files],
+            _write_signal,
+            is_first=number == "0",
+            is_last=int(number) + 1 == int(n_partitions),
+            tick=lambda: os.write(int(progress_fd), b"."),
         )
     except (ExoError, BadLineError, OSError):
         return 1

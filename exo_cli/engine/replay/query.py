@@ -18,10 +18,13 @@ from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
 from exo_cli.engine.core.replay.statistics import LogStatistics
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
-from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import State
+from exo_cli.engine.replay.abandoned import make_lookup_error
+from exo_cli.engine.replay.causes import explain_causes
+from exo_cli.engine.replay.incident_report import describe_incidents, incident_mentions
 from exo_cli.engine.replay.index import Sidecar
 from exo_cli.engine.replay.journal import Row, iter_unlogged_entries, read_journal_entries, tail_runner_log
+from exo_cli.engine.replay.names import NAMED_TYPES, Names, shorten_model_name
 from exo_cli.engine.replay.source import is_pipe, read_last_index
 from exo_cli.engine.system.files import quote_path
 
@@ -34,7 +37,7 @@ class ReplayQuery:
 
     `first` and `last` bound the reported records (negative counts from the end). Replay stops at `last`, except for a
     timeline, whose findings may depend on later records. `peer_logs` are other nodes' logs whose journals are also
-    searched.
+    searched. `names` holds the host names seen so far.
     """
 
     explain: str | None = None
@@ -47,6 +50,7 @@ class ReplayQuery:
     last: int | None = None
     on_event: Callable[[Row], None] | None = None
     peer_logs: tuple[str, ...] = ()
+    names: Names = field(default_factory=lambda: Names({}), init=False)
     _history: EntityHistory | None = field(default=None, init=False)
     _last_match_before_range: int | None = field(default=None, init=False)
     _statistics: LogStatistics | None = field(default=None, init=False)
@@ -66,6 +70,7 @@ class ReplayQuery:
     def attach(self, fold: LogFold, at: int | str | None) -> int | None:
         """Register observers and a stop point on a fold. Return the index it must reach, if any."""
         stop_index = self._set_stop_point(fold, at)
+        self.names = Names.of_fold(fold)
         if self.explain is not None:
             self._history = EntityHistory(self.explain)
             fold.add_observer(self._collect_history)
@@ -102,11 +107,15 @@ class ReplayQuery:
     def _collect_history(self, state: State, entry: IndexedEvent, _size: int) -> None:
         if self._history is None:
             return
-        if self._is_in_range(entry.index):
-            self._history.observe(state, entry)
-        elif any(
-            entity_id.startswith(self._history.id_prefix) for _, entity_id in iter_related_entities(state, entry.event)
-        ):
+        query = self._history.id_prefix
+        matches = [
+            entity
+            for entity in iter_related_entities(state, entry.event)
+            if entity[1].startswith(query) or (entity[0] in NAMED_TYPES and self.names.matches(query, entity))
+        ]
+        if matches and self._is_in_range(entry.index):
+            self._history.add_row(matches, build_event_row(state, entry))
+        elif matches:
             self._last_match_before_range = entry.index  # cannot be after the range: replay stops at `last`
 
     def _collect_statistics(self, state: State, entry: IndexedEvent, size: int) -> None:
@@ -129,8 +138,9 @@ class ReplayQuery:
             "term": str(entry.term),
         }
         for key, values in self._filter_values.items():
-            if key == "id":
-                if values.isdisjoint(entity_id for _, entity_id in iter_related_entities(state, entry.event)):
+            if key in {"id", "node"}:
+                entities = iter_related_entities(state, entry.event) if key == "id" else [("node", attributes[key])]
+                if not any(self.names.matches(value, entity) for entity in entities for value in values):
                     return False
             elif attributes[key] not in values:
                 return False
@@ -149,12 +159,17 @@ class ReplayQuery:
     def _needs_every_event(self) -> bool:
         return self.stats or self.timeline or self.on_event is not None or self.last is not None
 
-    def load_history(self, sidecar: Sidecar) -> None:
+    def load_history(self, sidecar: Sidecar, fold: LogFold) -> None:
         """Load the entity history from a sidecar instead of observing every event."""
         if self._history is None:
             return
+        query, names = self._history.id_prefix, Names.of_fold(fold)
+        postings = sidecar.find_postings(query)
+        for entity in (entity for entity_type in NAMED_TYPES for entity in sidecar.list_entities(entity_type)):
+            if names.matches(query, entity):
+                postings[entity] = sidecar.find_postings(entity[1])[entity]
         entities_by_index: dict[int, list[EntityKey]] = {}
-        for entity, records in sidecar.find_postings(self._history.id_prefix).items():
+        for entity, records in postings.items():
             for record in records:
                 if self._is_in_range(record):
                     entities_by_index.setdefault(record, []).append(entity)
@@ -166,7 +181,8 @@ class ReplayQuery:
 
     def collect_results(self, fold: LogFold, item: Row, path: str) -> Row:
         """Return the query results to merge into the replay output."""
-        results: Row = {}
+        names, incidents = Names.of_fold(fold), describe_incidents(fold, path)
+        results: Row = {"incidents": incidents, "incidents_omitted": fold.incidents.n_omitted, "hosts": names.hosts}
         if self._history is not None:
             if not self._history.entities and self._last_match_before_range is not None:
                 raise NotFoundError(
@@ -175,15 +191,23 @@ class ReplayQuery:
                     f"exo replay {quote_path(path)} --explain {quote_path(self._history.id_prefix)}",
                 )
             results["story"] = _build_history_report(
-                self._history, fold, item, (path, *self.peer_logs), self.first or 0
+                self._history, fold, item | results, (path, *self.peer_logs), self.first or 0
             )
         if self.why is not None:
-            results["why"] = _explain_planner_decisions(fold, self.why, self.node, fold.last_at)
+            results["causes"], results["why"] = explain_causes(fold, self.why, self.node or "", incidents)
+            if not results["causes"]:
+                location = f" on node {self.node!a}" if self.node else ""
+                message = f"no placed or recently deleted instance matches {self.why!a}{location}"
+                raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", self.why))
         if self._statistics is not None:
             results["statistics"] = self._statistics.to_dict()
         if self.timeline:
             findings = cast("list[Row]", item["findings"])
-            results["lanes"] = self._timeline.to_dict(findings, read_journal_entries(path, "refused"), fold.state)
+            timeline = self._timeline.to_dict(findings, read_journal_entries(path, "refused"), fold.state)
+            for lane in cast("list[dict[str, str | None]]", timeline["lanes"]):
+                lane["host"] = lane["node_id"] and names.format_host(lane["node_id"])
+                lane["model"] = lane["model_id"] and shorten_model_name(lane["model_id"])
+            results["lanes"] = timeline
         return results
 
 
@@ -229,21 +253,18 @@ def _parse_filter(text: str) -> tuple[str, str]:
     return key, value
 
 
-def _explain_planner_decisions(fold: LogFold, entity_id: str, node: str | None, at: datetime | None) -> list[Row]:
-    rows = explain_matching_runners(fold.state, entity_id, at, node=node or "", upstream=not fold.timed)
-    if not rows:
-        raise NotFoundError(
-            f"no placed instance or runner matches {entity_id!a}, so no planner rule applies",
-            f"exo replay LOG --explain {entity_id}",
-        )
-    return rows
-
-
 def _build_history_report(history: EntityHistory, fold: LogFold, item: Row, paths: Sequence[str], first: int) -> Row:
-    entities = history.best_matches
+    query, names = history.id_prefix, Names.of_fold(fold)
+    named = [entity for entity in history.entities if names.matches(query, entity)]
+    entities = [entity for entity in named if entity[1] == query] or named or list(history.entities)
     entity_ids = dict.fromkeys(entity_id for _, entity_id in entities)
     if not entity_ids:
-        raise NotFoundError(f"no ID in the log matches {history.id_prefix!a}", "exo replay LOG --stats")
+        raise make_lookup_error(
+            f"no ID in the log matches {query!a}, nor any host or model name",
+            paths[0],
+            "--stats",
+            query=("--explain", query),
+        )
     if len(entity_ids) > 1:
         lines = "".join(f"\n  {entity_id}" for entity_id in list(entity_ids)[:20])
         raise UsageError(f"{history.id_prefix!a} is ambiguous{lines}", "exo replay LOG --explain ID", code="ambiguous")
@@ -253,6 +274,7 @@ def _build_history_report(history: EntityHistory, fold: LogFold, item: Row, path
     complete_from_index = max(first, history.resume_index or 0)
     return {
         "id": entity_id,
+        "name": names.substitute(entity_id),
         "sorts": [entity_type for entity_type, _ in entities],
         "moments": event_rows,
         "left_out": history.n_omitted,
@@ -263,6 +285,7 @@ def _build_history_report(history: EntityHistory, fold: LogFold, item: Row, path
             had_shutdown=any(_is_shutdown_row(event_row, entity_id) for event_row in event_rows),
         ),
         "findings": findings,
+        "incidents": [entry for entry in cast("list[Row]", item["incidents"]) if incident_mentions(entry, entity_id)],
         "refused": [
             entry
             for path in paths

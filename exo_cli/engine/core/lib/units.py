@@ -25,6 +25,14 @@ def format_duration(seconds: int) -> str:
     return f"{seconds // _SECONDS_PER_UNIT[unit]}{unit}"
 
 
+def format_elapsed(seconds: float) -> str:
+    """Format a measured duration, e.g. `4.2 s`, `3 min 5 s` or `2 h 10 min`."""
+    minutes, rest = divmod(round(seconds), 60)
+    if not minutes:
+        return f"{seconds:.1f} s"
+    return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
+
+
 def format_bytes(value: object) -> str:
     """Format a byte count in binary units, e.g. `3.2 GiB`. Return `-` for a non-numeric value."""
     if not isinstance(value, int | float):

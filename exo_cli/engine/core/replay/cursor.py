@@ -3,7 +3,7 @@
 The state is checkpointed every CHECKPOINT_INTERVAL records, so a step costs the same in either direction.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from exo_cli.engine.core.experiments import InMemoryLog
@@ -67,11 +67,15 @@ class LogCursor:
         """Return the position of the first record at or after a log index, or None past the end."""
         return next((position for position, entry in enumerate(self.log.placed) if entry.index >= index), None)
 
-    def search(self, text: str, position: int, direction: int) -> int | None:
-        """Find the next (direction 1) or previous (-1) position whose event contains `text`, wrapping around."""
+    def search(self, text: str, position: int, direction: int, display: Callable[[str], str] = str) -> int | None:
+        """Find the next (direction 1) or previous (-1) position whose event contains `text`, wrapping around.
+
+        An event's description is searched both as it is and as `display` shows it.
+        """
         state, matches = self.log.base.copy(), list[int]()
         for candidate, entry in enumerate(self.log.placed):
-            if text in entry.event.model_dump_json() or text in str(build_event_row(state, entry)["what"]):
+            description = str(build_event_row(state, entry)["what"])
+            if text in entry.event.model_dump_json() or text in description or text in display(description):
                 matches.append(candidate)
             state = self.log.apply_event(state, entry)
         before, after = (

@@ -15,6 +15,8 @@ from exo_cli.engine.core.invariants.safety import check_record_order, make_gap_f
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.reducer import apply, fold_event
+from exo_cli.engine.core.replay.incidents import IncidentTracker
+from exo_cli.engine.core.replay.signals import SIGNAL_EXTRACTORS, SignalSink, iter_snapshot_signals
 from exo_cli.engine.core.replay.upstream import Fields, UpstreamTranslator
 from exo_cli.engine.core.runners import RunnerShutdown
 from exo_cli.engine.core.state import State, load
@@ -29,7 +31,7 @@ MAX_STOPPED_RUNNERS = 10_000
 
 
 class LogFold:
-    """Applies log lines in order and collects findings.
+    """Applies log lines in order and collects findings and incidents.
 
     The first header supplies the initial state. Hashes in later headers and closing lines are verified against the
     computed state. After a gap, verification pauses until a header supplies a complete state.
@@ -41,6 +43,8 @@ class LogFold:
         """Start from an empty state. `check` enables invariant checking."""
         self.state = State()
         self.findings = Findings()
+        self.incidents = IncidentTracker()
+        self.on_signal: SignalSink = self.incidents.observe
         self.events = 0
         self.first_index: int | None = None
         self.is_done = False
@@ -102,8 +106,9 @@ class LogFold:
         self.torn_tail = {"path": path, "offset": offset, "bytes": n_bytes}
 
     def checkpoint(self) -> dict[str, object]:
-        """Return the progress that `resume` needs in addition to the state. Checker state is not included."""
+        """Return the progress that `resume` needs in addition to the state. It excludes the checker and incidents."""
         return {
+            "format": self.format,
             "events": self.events,
             "first_index": self.first_index,
             "diverged": self.diverged,
@@ -114,8 +119,9 @@ class LogFold:
             "left_out": self.findings.n_omitted,
         }
 
-    def resume(self, state: State, checkpoint: Mapping[str, Any]) -> None:
-        """Continue from a saved state and its checkpoint."""
+    def resume(self, state: State, checkpoint: Mapping[str, Any], incidents: IncidentTracker) -> None:
+        """Continue from a saved state, its checkpoint and the incidents up to it."""
+        self.format, self.incidents, self.on_signal = checkpoint["format"], incidents, incidents.observe
         self.state, self._has_header, self.is_done = state, True, state.index >= self._stop_index
         self.events, self.first_index = checkpoint["events"], checkpoint["first_index"]
         self.diverged, self._is_complete, self.timed = (
@@ -177,6 +183,8 @@ class LogFold:
             self.is_done = index == self._stop_index
             return
         self.last_at = record.at
+        if (extract := SIGNAL_EXTRACTORS.get(type(record.event))) and (signal := extract(state, record.event)):
+            self.on_signal(signal, index, record.at)
         if self._observers:
             indexed_event = IndexedEvent(index, record.event, record.at, record.term, record.by, record.cause)
             self._notify_observers(indexed_event, self._line_bytes)
@@ -193,6 +201,8 @@ class LogFold:
 
     def _apply_untimed_event(self, event: Event, index: int, size: int) -> None:
         """Apply an event that has no timestamp or author."""
+        if (extract := SIGNAL_EXTRACTORS.get(type(event))) and (signal := extract(self.state, event)):
+            self.on_signal(signal, index, None)
         if self._observers:
             self._notify_observers(IndexedEvent(index, event), size)
         if not self._check:
@@ -237,7 +247,7 @@ class LogFold:
             self._restore_from_header(header)
         else:
             self._verify_state_hash(header.state_hash, header.base_index, header.version)
-        self._has_header = True
+        self._has_header, self.format = True, f"exo-log/{header.format}"
         self.is_done = self.state.index >= self._stop_index
 
     def _restore_from_header(self, header: SegmentHeader) -> None:
@@ -250,6 +260,8 @@ class LogFold:
         if state.index != header.base_index:
             raise BadLineError(f"header state is at index {state.index}, expected {header.base_index}")
         self.state, self._is_complete = state, True
+        for signal in iter_snapshot_signals(state):
+            self.on_signal(signal, state.index, None)
         self._verify_state_hash(header.state_hash, header.base_index, header.version)
         if self._checker is not None:
             self._checker.install_snapshot(state)

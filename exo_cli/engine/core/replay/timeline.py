@@ -76,6 +76,7 @@ class TimelineBuilder:
     last_at: datetime | None = None
     _lanes: dict[Key, list[Span]] = field(default_factory=dict[Key, list[Span]])
     _instance_by_runner: dict[str, str] = field(default_factory=dict[str, str])
+    _instances: dict[str, Instance] = field(default_factory=dict[str, Instance])
     _n_closed: int = 0
     _last_state: State | None = None
 
@@ -171,6 +172,7 @@ class TimelineBuilder:
             yield ("runner", name), Span(status, runner.since_index, runner.since, error=error, attempt=runner.attempt)
 
     def _register_runners(self, instance: Instance) -> None:
+        self._instances[instance.instance_id] = instance
         self._instance_by_runner.update((runner_id, instance.instance_id) for runner_id in instance.runner_ids)
 
     def _on_runner_status(self, state: State, entry: IndexedEvent, event: RunnerStatusUpdated) -> None:
@@ -235,6 +237,7 @@ class TimelineBuilder:
             for name, instance_id in self._instance_by_runner.items()
             if ("instance", instance_id) in self._lanes
         }
+        self._instances = {name: item for name, item in self._instances.items() if ("instance", name) in self._lanes}
         self._n_closed -= len(evicted_ids)
         self.n_omitted += len(evicted_ids)
 
@@ -268,10 +271,14 @@ class TimelineBuilder:
         entity_type, entity_id = key
         lane_findings = [finding for finding in findings if finding["id"] == entity_id]
         is_runner = entity_type == "runner"
+        instance = self._instances.get(self._instance_by_runner.get(entity_id, entity_id))
+        shard = instance and instance.shard_for_runner(entity_id)
         return {
             "sort": entity_type,
             "id": entity_id,
             "of": self._instance_by_runner.get(entity_id) if is_runner else None,
+            "node_id": entity_id if entity_type == "node" else shard and shard.node_id,
+            "model_id": instance and instance.model_card.model_id,
             "spans": [span.to_dict(lane_findings) for span in self._lanes[key]],
             "refused": rejections_by_runner[entity_id][:MAX_CLOSED_SPANS] if is_runner else [],
         }

@@ -1,0 +1,34 @@
+"""Find the logs under `abandoned/`, which hold the records that a node dropped to follow another master."""
+
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from exo_cli.engine.core.errors import NotFoundError
+from exo_cli.engine.log.reader import list_segments
+from exo_cli.engine.replay.source import LogSource, is_pipe, read_last_index
+from exo_cli.engine.system.files import quote_path
+
+MAX_SUGGESTED_LOGS = 3
+
+
+def list_abandoned_logs(source: LogSource) -> list[Path]:
+    """Return the directories under `abandoned/` that contain log segments."""
+    abandoned_dir = source.directory / "abandoned" if source.directory is not None else None
+    if abandoned_dir is None or not abandoned_dir.is_dir():
+        return []
+    return sorted(path for path in abandoned_dir.iterdir() if path.is_dir() and list_segments(path))
+
+
+def make_lookup_error(message: str, path: str, *hint_options: str, query: Sequence[str] = ()) -> NotFoundError:
+    """Build the error for something that a log lacks. Suggest repeating `query` on its abandoned logs, if any."""
+    logs: list[Path] = []
+    if not is_pipe(path) and Path(path).is_dir():
+        with LogSource(path) as source:
+            # A node abandons an empty log when it first joins a cluster.
+            logs = [log for log in list_abandoned_logs(source) if read_last_index(str(log)) not in {None, -1}]
+    commands = [(path, hint_options), *((str(log), query) for log in reversed(logs[-MAX_SUGGESTED_LOGS:]))]
+    hints = (f"exo replay {quote_path(log)} {shlex.join(options)}".rstrip() for log, options in commands)
+    return NotFoundError(
+        f"{message} (the dropped records in abandoned/ were not searched)" if logs else message, *hints
+    )

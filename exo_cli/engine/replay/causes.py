@@ -1,0 +1,147 @@
+"""Answer `exo replay --why`: the reason that an instance is not serving, or was deleted."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from exo_cli.engine.core.desired_state import describe_pending, placement_instances
+from exo_cli.engine.core.events import DeleteReason, DownloadKind
+from exo_cli.engine.core.protocol.views import format_rfc3339
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.incidents import InstanceInfo
+from exo_cli.engine.core.replay.signals import is_serving, summarize_error
+from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.scheduler.explain import explain_matching_runners
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.replay.incident_report import Item, incident_mentions
+from exo_cli.engine.replay.names import Names, shorten_model_name
+
+MAX_DELETED_LISTED = 3
+_DELETE_REASONS: Final[Mapping[str, str]] = {
+    DeleteReason.REQUESTED: "a user deleted it",
+    DeleteReason.NODE_LOST: "one of its nodes was lost",
+    DeleteReason.IDLE: "it was idle for longer than its keep-alive time",
+    DeleteReason.EVICTED: "it was evicted",
+    DeleteReason.MOVED: "it was moved to other nodes",
+    DeleteReason.UNKNOWN: "the log records no reason",
+}
+
+
+def explain_causes(fold: LogFold, query: str, node: str, incidents: Sequence[Item]) -> tuple[list[Item], list[Item]]:
+    """Return a cause for each instance that matches `query`, and the planner's verdicts for its runners on `node`.
+
+    A deleted instance is included if no placed one matches, or if its outage is ongoing. A host without any instance
+    gets a cause of its own.
+    """
+    names, tracker = Names.of_fold(fold), fold.incidents
+    matches = _match_runners(fold, names, query, node)
+    causes: list[Item] = []
+    verdicts: list[Item] = []
+    for instance_id, instance in fold.state.instances.items():
+        if instance_id in matches:
+            rows = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
+            rows = [row for row in rows if row["runner_id"] in instance.runner_ids]
+            verdicts += [row for row in rows if row["runner_id"] in matches[instance_id]]
+            problem = next(_iter_problems(fold, instance, rows), None)
+            status, cause = ("ready", "every runner is serving") if problem is None else ("not ready", problem)
+            causes.append(_make_cause(instance_id, tracker.instances[instance_id], status, cause, names, incidents))
+    outages = (outage for incident in tracker.incidents for outage in incident.outages)
+    unplaced_ids = {outage.instance_ids[-1] for outage in outages if outage.status in {"pending", "unplaced"}}
+    deleted_ids = [key for key in tracker.deleted_instances if key in matches and (key in unplaced_ids or not causes)]
+    for instance_id in reversed(deleted_ids[-MAX_DELETED_LISTED:]):
+        info = tracker.deleted_instances[instance_id]
+        status, cause = "deleted", _describe_deletion(instance_id, info, incidents)
+        pending = fold.state.pending_placements.get(info.placement_id)
+        if pending is not None and pending.instance.instance_id == instance_id:
+            status, cause = "pending", describe_pending(fold.state, pending)
+        elif replacements := placement_instances(fold.state, info.placement_id):
+            cause += f"; replaced by {replacements[0].instance_id} on {', '.join(replacements[0].node_ids)}"
+        causes.append(_make_cause(instance_id, info, status, cause, names, incidents))
+    if not causes and not node:
+        node_ids = [node_id for node_id in names.hosts if names.matches(query, ("node", node_id))]
+        causes = [_make_host_cause(node_id, fold, names, incidents) for node_id in node_ids]
+    return causes, verdicts
+
+
+def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[str, list[str]]:
+    """Return the matching runner IDs by instance. Full IDs and names take precedence over prefixes."""
+    exact: dict[str, list[str]] = {}
+    by_prefix: dict[str, list[str]] = {}
+    for instance_id, info in (fold.incidents.deleted_instances | fold.incidents.instances).items():
+        for runner_id, node_id in zip(info.runner_ids, info.node_ids, strict=True):
+            if not (node_id.startswith(node) or names.matches(node, ("node", node_id))):
+                continue
+            entities = [
+                ("instance", instance_id),
+                ("runner", runner_id),
+                ("node", node_id),
+                ("model", info.model_id),
+            ]
+            spellings = (*(key for _, key in entities), names.format_host(node_id), shorten_model_name(info.model_id))
+            if any(names.matches(query, entity) for entity in entities):
+                exact.setdefault(instance_id, []).append(runner_id)
+            elif any(spelling.startswith(query) for spelling in spellings):
+                by_prefix.setdefault(instance_id, []).append(runner_id)
+    is_host = any(names.matches(query, ("node", node_id)) for node_id in names.hosts)
+    return exact if exact or is_host else by_prefix
+
+
+def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Item]) -> Iterator[str]:
+    """Yield the reasons that an instance is not serving, root causes first."""
+    state, model_id = fold.state, instance.model_card.model_id
+    yield from (f"node {node_id} was lost" for node_id in instance.node_ids if node_id not in state.nodes)
+    if is_serving(state, instance):
+        return
+    downloads = [item for node_id in instance.node_ids if (item := state.downloads.get(node_id, {}).get(model_id))]
+    for progress in downloads:
+        if progress.kind is DownloadKind.FAILED:
+            yield f"the download on {progress.node_id} failed: {summarize_error(progress.error_message)}"
+    for incident in reversed(fold.incidents.incidents):
+        if incident.runner_id in instance.runner_ids and incident.end is None:
+            times = f" {incident.count} times" if incident.count > 1 else ""
+            yield f"its runner on {incident.node_id} failed{times}: {incident.cause}"
+    for progress in downloads:
+        if progress.kind is DownloadKind.ONGOING:
+            fraction = progress.downloaded_bytes * 100 // max(1, progress.total_bytes)
+            yield f"{progress.node_id} is still downloading the model ({fraction}%)"
+    statuses = " and ".join(
+        f"its runner on {row['node_id']} is {(row['status'] or 'not started').removeprefix('Runner')}"
+        for row in verdicts
+        if row["status"] not in SERVING
+    )
+    yield f"deadlock: {statuses}" if any(row["stuck"] for row in verdicts) else statuses
+
+
+def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence[Item]) -> str:
+    assert info.deleted is not None
+    reason = _DELETE_REASONS.get(info.delete_reason, info.delete_reason)
+    if info.delete_reason == DeleteReason.NODE_LOST:
+        for incident in incidents:
+            if incident["kind"] in {"node_lost", "node_left"} and instance_id in incident["instance_ids"]:
+                reason = f"node {incident['node_id']} {'left' if incident['kind'] == 'node_left' else 'was lost'}"
+    time = "" if info.deleted.at is None else f"{format_rfc3339(info.deleted.at)}, "
+    return f"{reason} ({time}record {info.deleted.index})"
+
+
+def _make_cause(
+    instance_id: str, info: InstanceInfo, status: str, cause: str, names: Names, incidents: Sequence[Item]
+) -> Item:
+    return {
+        "id": instance_id,
+        "model": shorten_model_name(info.model_id),
+        "hosts": [names.format_host(node_id) for node_id in info.node_ids],
+        "status": status,
+        "cause": names.substitute(cause),
+        "incidents": [incident for incident in incidents if incident_mentions(incident, instance_id)],
+    }
+
+
+def _make_host_cause(node_id: str, fold: LogFold, names: Names, incidents: Sequence[Item]) -> Item:
+    is_member = node_id in fold.state.nodes
+    return {
+        "id": node_id,
+        "model": None,
+        "hosts": [names.hosts[node_id]],
+        "status": "idle" if is_member else "absent",
+        "cause": "no model is placed on it" if is_member else "it is no longer a cluster member",
+        "incidents": [incident for incident in incidents if incident_mentions(incident, node_id)],
+    }

@@ -1,0 +1,170 @@
+"""Describe a log's incidents for output: cause, effect, time to recovery and the commands to run next."""
+
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+from exo_cli.engine.core.desired_state import describe_pending_reason
+from exo_cli.engine.core.lib.units import format_count, format_elapsed
+from exo_cli.engine.core.protocol.views import format_rfc3339
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.incidents import MAX_REQUESTS, RUNNER_KINDS, Incident, Outage, Position
+from exo_cli.engine.core.replay.signals import summarize_error
+from exo_cli.engine.replay.journal import read_journal_entries
+from exo_cli.engine.replay.names import Names, shorten_model_name
+
+CRASH_LOOP_FAILURES = 3
+MAX_REJECTIONS = 20
+REPLAY_COMMAND = "exo replay LOG"
+"""The start of a suggested replay command. The CLI substitutes the path that it was given."""
+
+Item = dict[str, Any]
+
+
+def describe_incidents(fold: LogFold, path: str) -> list[Item]:
+    """Return the incidents of a replayed log, and the rejected placements in its journal, oldest first."""
+    names = Names.of_fold(fold)
+    incidents = sorted(fold.incidents.incidents, key=lambda incident: incident.start.index)
+    items = [_describe_incident(incident, fold, names) for incident in incidents]
+    for rejection in _describe_rejections(fold, path, names):
+        later = (number for number, item in enumerate(items) if (item["at"] or "") > rejection["at"])
+        items.insert(next(later, len(items)), rejection)
+    return items
+
+
+def incident_mentions(incident: Item, entity_id: str) -> bool:
+    """Return whether an incident involves a node, model, instance, runner or request."""
+    lists = (incident[key] for key in ("model_ids", "instance_ids", "task_ids"))
+    return entity_id in (incident["node_id"], incident["runner_id"]) or any(entity_id in ids for ids in lists)
+
+
+def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> Item:
+    start, end, outages = incident.start, incident.end, incident.outages
+    model_ids = list(dict.fromkeys(filter(None, [incident.model_id, *(outage.model_id for outage in outages)])))
+    has_recovered = end not in {None, start} and not (outages and all(item.status == "deleted" for item in outages))
+    is_loop = incident.kind == "runner_crashed" and incident.count >= CRASH_LOOP_FAILURES
+    return {
+        "kind": "crash_loop" if is_loop else incident.kind,
+        "status": "ongoing" if end is None else "recovered" if has_recovered else "ended",
+        "at": format_rfc3339(start.at),
+        "since_index": start.index,
+        "until_index": None if end is None else end.index,
+        "until_at": None if end is None else format_rfc3339(end.at),
+        "recovery_seconds": end.seconds_since(start) if end is not None and has_recovered else None,
+        "host": names.format_host(incident.node_id) or None,
+        "node_id": incident.node_id or None,
+        "models": [shorten_model_name(model_id) for model_id in model_ids],
+        "model_ids": model_ids,
+        "instance_ids": [instance_id for outage in outages for instance_id in outage.instance_ids],
+        "runner_id": incident.runner_id or None,
+        "task_ids": incident.task_ids,
+        "migrated": incident.n_migrated,
+        "count": incident.count,
+        "cause": names.substitute(incident.cause),
+        "effect": names.substitute("; ".join(_iter_effects(incident, fold))) or "no model was affected",
+        "next": f"{REPLAY_COMMAND} {shlex.join(_suggest_query(incident, fold, names))}",
+        "remedy": _suggest_remedy(incident, fold) if fold.timed else None,
+    }
+
+
+def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
+    if incident.note:
+        yield incident.note
+    yield from dict.fromkeys(_describe_outage(outage, fold) for outage in incident.outages)
+    if n_requests := len(incident.task_ids):
+        requests = f"{'at least ' if n_requests == MAX_REQUESTS else ''}{format_count(n_requests, 'request')}"
+        migrated = f", {incident.n_migrated} migrated after {format_elapsed(incident.pause_seconds)}"
+        yield f"{requests} interrupted{migrated if incident.n_migrated else ''}"
+    if incident.kind == "node_lost":
+        if incident.cleared is None:
+            yield f"{incident.node_id} has not rejoined"
+        else:
+            yield f"{incident.node_id} rejoined {_format_delay(incident.start, incident.cleared)}"
+    if incident.kind == "download_failed" and not incident.outages:
+        yield "the model's files are incomplete" if incident.cleared is None else "a later attempt succeeded"
+
+
+def _format_delay(start: Position, end: Position) -> str:
+    seconds = end.seconds_since(start)
+    return f"at record {end.index}" if seconds is None else f"after {format_elapsed(seconds)}"
+
+
+def _describe_outage(outage: Outage, fold: LogFold) -> str:
+    model, nodes, is_replaced = outage.model_id, ", ".join(outage.node_ids), len(outage.instance_ids) > 1
+    condition = f"pending ({outage.blocker})" if outage.blocker else "down"
+    match outage.status:
+        case "recovered":
+            return f"{model} was {condition} until it {f'was placed again on {nodes}' if is_replaced else 'loaded'}"
+        case "deleted":
+            return f"{model} was {condition} until it was deleted"
+        case "pending" if pending := fold.state.pending_placements.get(outage.placement_id):
+            return f"{model} is pending ({describe_pending_reason(pending.reason, pending.missing_bytes)})"
+        case "unplaced":
+            return f"{model} was deleted and not placed again"
+        case "down" if _has_given_up(outage, fold):
+            return f"{model} is down and is no longer retried"
+        case _:
+            return f"{model} was placed again on {nodes} but is not ready" if is_replaced else f"{model} is down"
+
+
+def _has_given_up(outage: Outage, fold: LogFold) -> bool:
+    failures = fold.state.failures.get(outage.instance_ids[-1])
+    downloads = (fold.state.downloads.get(node_id, {}).get(outage.model_id) for node_id in outage.node_ids)
+    is_terminal = fold.timed and failures is not None and failures.terminal
+    return is_terminal or any(progress is not None and progress.permanent for progress in downloads)
+
+
+def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]:
+    """Return replay options that show more about an incident. They need no running cluster."""
+    tracker = fold.incidents
+    for outage in incident.outages:
+        instance_id = outage.instance_ids[-1]
+        if outage.end is None and (instance_id in tracker.instances or instance_id in tracker.deleted_instances):
+            return ["--why", instance_id, *(["--at", str(fold.state.index)] if fold.is_done else [])]
+    first = ["--from", str(max(0, incident.start.index - 5))]
+    is_from_snapshot = incident.start.index < (fold.first_index or 0) or (fold.timed and incident.start.at is None)
+    if is_from_snapshot or incident.kind in {"master_changed", "request_migrated"} or not incident.node_id:
+        return ["--events", *first, "--to", str(incident.start.index + 10)]
+    subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
+    return ["--explain", subject, *first]
+
+
+def _suggest_remedy(incident: Incident, fold: LogFold) -> str | None:
+    """Return the command that ends an outage, if the cluster will not end it by itself."""
+    for outage in incident.outages:
+        if outage.status == "down" and _has_given_up(outage, fold):
+            return shlex.join(["exo", "runners", "restart", outage.instance_ids[-1]])
+        if outage.status == "unplaced" and (instance := fold.incidents.deleted_instances.get(outage.instance_ids[-1])):
+            return shlex.join(["exo", "place", instance.path or shorten_model_name(outage.model_id)])
+    return None
+
+
+def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[Item]:
+    """Describe the latest placements that did not fit. They changed no state, so they have no record."""
+    items: dict[str, Item] = {}
+    until = (format_rfc3339(fold.last_at) or "") if fold.is_done else None
+    for entry in read_journal_entries(path, "refused"):
+        at = entry.get("at")
+        if entry.get("code") not in ("infeasible", "cordoned") or not isinstance(at, str):
+            continue
+        if until is not None and at > until:
+            continue
+        cause = names.substitute(summarize_error(str(entry.get("reason")).partition("\n")[0]))
+        previous = items.pop(cause, {"count": 0})
+        items[cause] = {
+            "kind": "placement_rejected",
+            "status": "ended",
+            "at": at,
+            **dict.fromkeys(("since_index", "until_index", "until_at", "recovery_seconds", "host", "node_id")),
+            **{key: [] for key in ("models", "model_ids", "instance_ids", "task_ids")},
+            "runner_id": None,
+            "migrated": 0,
+            "count": previous["count"] + 1,
+            "cause": cause,
+            "effect": "the model was not placed",
+            "next": f"{REPLAY_COMMAND} --show nodes",
+            "remedy": None,
+        }
+        if len(items) > MAX_REJECTIONS:
+            del items[next(iter(items))]
+    return list(items.values())

@@ -1,0 +1,113 @@
+"""Translate between the IDs in a log and the names that users know: host names and short model names."""
+
+import re
+from collections.abc import Collection, Mapping
+from functools import lru_cache
+from typing import Any, TypeVar, cast
+
+from exo_cli.engine.core.history import EntityKey
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.store.catalogue import resolve_short_name, short_names
+
+NAMED_TYPES = ("node", "model", "download")
+_WORD = re.compile(r"[\w./@-]*\w")
+# Output fields that are prose. Others, such as suggested commands, must keep their IDs.
+_PROSE_KEYS = frozenset({"what", "why", "now", "by", "reason"})
+_T = TypeVar("_T")
+
+
+@lru_cache(maxsize=1024)
+def shorten_model_name(model_id: str) -> str:
+    """Return a model's name in the catalog, or its ID if it has none."""
+    repository, at, revision = model_id.partition("@")
+    names = short_names(repository) if "/" in repository else []
+    return f"{names[0]}{at}{revision}" if names else model_id
+
+
+@lru_cache(maxsize=1024)
+def is_model_name(name: str, model_id: str) -> bool:
+    """Return whether `name` is a model's catalog name or repository, with or without the owner, in any case."""
+    repository = model_id.lower().partition("@")[0]
+    spellings = {model_id.lower(), repository, repository.rpartition("/")[2]}
+    return name.lower() in spellings or resolve_short_name(name).lower() in spellings
+
+
+class Names:
+    """The host and model names of a log. `hosts` maps node IDs to host names, which need not be unique."""
+
+    def __init__(self, hosts: Mapping[str, str]) -> None:
+        """Use `hosts` without copying it, so that later additions are seen."""
+        self.hosts = hosts
+
+    @classmethod
+    def of_fold(cls, fold: LogFold) -> "Names":
+        """Return a live view of the names that a fold has seen, including those of lost nodes."""
+        return cls(fold.incidents.host_names)
+
+    def matches(self, name: str, entity: EntityKey) -> bool:
+        """Return whether `name` is an entity's ID or name. A download is named `HOST/MODEL`."""
+        entity_type, entity_id = entity
+        if name == entity_id:
+            return True
+        if entity_type == "download":
+            (host, _, model), (node_id, _, model_id) = name.partition("/"), entity_id.partition("/")
+            return self.matches(host, ("node", node_id)) and is_model_name(model, model_id)
+        if entity_type == "node":
+            return entity_id in self.hosts and self.hosts[entity_id].lower() == name.lower()
+        return entity_type == "model" and is_model_name(name, entity_id)
+
+    def matches_id(self, name: str, entity_id: str) -> bool:
+        """Like `matches`, for an ID of unknown type."""
+        return any(self.matches(name, (entity_type, entity_id)) for entity_type in NAMED_TYPES)
+
+    def format_host(self, node_id: str) -> str:
+        """Return a node's host name, followed by its ID if another node has the same name."""
+        name = self.hosts.get(node_id) or node_id
+        return f"{name} ({node_id})" if list(self.hosts.values()).count(name) > 1 else name
+
+    def select_host_argument(self, node_id: str) -> str:
+        """Return the command-line argument that selects a node: its name if that is plain and unique, else its ID."""
+        name = self.hosts.get(node_id, "")
+        is_unique = sum(self.matches(name, ("node", other)) for other in self.hosts) == 1
+        return name if is_unique and name.isprintable() and name[:1].isalnum() else node_id
+
+    def substitute(self, text: str) -> str:
+        """Replace the node and model IDs in a text with their names."""
+        return _WORD.sub(self._substitute_word, text)
+
+    def _substitute_word(self, match: re.Match[str]) -> str:
+        node_id, slash, model_id = match[0].partition("/")
+        if node_id in self.hosts:
+            return f"{self.format_host(node_id)}{slash}{shorten_model_name(model_id)}"
+        return shorten_model_name(match[0]) if slash else match[0]
+
+    def substitute_prose(self, value: _T) -> _T:
+        """Return a copy of a JSON value with names in its prose fields, for display."""
+        if isinstance(value, list):
+            return cast("_T", [self.substitute_prose(child) for child in value])
+        if not isinstance(value, dict):
+            return value
+        fields: dict[str, Any] = {}
+        for key, child in value.items():
+            is_prose = key in _PROSE_KEYS and isinstance(child, str)
+            fields[key] = self.substitute(child) if is_prose else self.substitute_prose(child)
+        return cast("_T", fields)
+
+    def resolve_path(self, path: str, downloads: Mapping[str, Collection[str]]) -> str:
+        """Replace the names in a state path, such as `nodes.HOST.facts` or `downloads.HOST.MODEL`, with IDs."""
+        section, _, rest = path.removeprefix(".").partition(".")
+        if section not in {"nodes", "downloads", "cordons"}:
+            return path
+        node_id, rest = self._split_key(rest, "node", self.hosts)
+        model_ids = downloads.get(node_id, ()) if section == "downloads" else ()
+        return ".".join(filter(None, (section, node_id, *self._split_key(rest, "model", model_ids))))
+
+    def _split_key(self, path: str, entity_type: str, entity_ids: Collection[str]) -> tuple[str, str]:
+        """Return the one ID that a path's leading components name, if any, and the rest. Names may contain dots."""
+        parts = path.split(".")
+        for end in range(len(parts), 0, -1):
+            name = ".".join(parts[:end])
+            matches = [entity_id for entity_id in entity_ids if self.matches(name, (entity_type, entity_id))]
+            if len(matches) == 1:
+                return matches[0], ".".join(parts[end:])
+        return "", path

@@ -1,0 +1,76 @@
+"""Format the incidents and causes that `exo replay` reports."""
+
+import re
+from collections.abc import Iterator, Sequence
+
+from exo_cli.engine.core.lib.units import format_count, format_elapsed
+from exo_cli.ui.console import sanitize
+from exo_cli.ui.views import Item
+
+MAX_LISTED = 20
+MAX_RELATED_LISTED = 3
+
+
+def format_incident_list(incidents: Sequence[Item], n_omitted: int = 0, limit: int = MAX_LISTED) -> Iterator[str]:
+    """List up to `limit` incidents under a heading, preferring ongoing and recent ones. Ends with a blank line."""
+    if not incidents:
+        return
+    ranked = sorted(range(len(incidents)), key=lambda number: incidents[number]["status"] == "ongoing")
+    heading = format_incident_count(incidents, n_omitted)
+    yield heading + (f" ({limit} shown; -o json lists {len(incidents)})" if len(incidents) > limit else "")
+    yield ""
+    for number in sorted(ranked[-limit:]):
+        yield from map(sanitize, _format_incident(incidents[number]))
+        yield ""
+
+
+def format_incident_count(incidents: Sequence[Item], n_omitted: int = 0) -> str:
+    """Summarize incidents, e.g. `3 incidents, 1 ongoing`."""
+    n_ongoing = sum(incident["status"] == "ongoing" for incident in incidents)
+    return f"{format_count(len(incidents) + n_omitted, 'incident')}, {n_ongoing or 'none'} ongoing"
+
+
+def _format_incident(incident: Item) -> Iterator[str]:
+    yield "  ".join(filter(None, (format_start(incident), format_title(incident), format_outcome(incident, "[{}]"))))
+    for key in ("cause", "effect", "next", "remedy"):
+        if incident[key]:
+            yield f"  {f'{key}:':<8}{incident[key]}"
+
+
+def format_start(incident: Item) -> str:
+    """Format an incident's start time to the second, or its record if the time is unknown."""
+    return re.sub(r"\.\d+", "", incident["at"]) if incident["at"] else f"record {incident['since_index']}"
+
+
+def format_title(incident: Item) -> str:
+    """Format an incident's kind, host and models, e.g. `node lost: studio (qwen3-4b)`."""
+    times = f", {incident['count']} times" if incident["count"] > 1 else ""
+    host, models = incident["host"], ", ".join(incident["models"])
+    subject = f"{host} ({models})" if host and models else host or models
+    return f"{incident['kind'].replace('_', ' ')}{times}{f': {subject}' if subject else ''}"
+
+
+def format_outcome(incident: Item, template: str = "{}") -> str:
+    """Format `ongoing` or the time to recovery. Return an empty string if the incident has neither."""
+    seconds = incident["recovery_seconds"]
+    delay = f"at record {incident['until_index']}" if seconds is None else f"after {format_elapsed(seconds)}"
+    outcome = {"ongoing": "ongoing", "recovered": f"recovered {delay}"}.get(incident["status"])
+    return template.format(outcome) if outcome else ""
+
+
+def format_causes(causes: Sequence[Item]) -> Iterator[str]:
+    """State each cause in one line, followed by the latest related incidents."""
+    incidents: list[Item] = []
+    for cause in causes:
+        hosts = ", ".join(cause["hosts"])
+        subject = " on ".join(filter(None, (cause["model"], hosts)))
+        verb = "was" if cause["status"] == "deleted" else "is"
+        yield sanitize(f"{subject} ({cause['id']}) {verb} {cause['status']}: {cause['cause']}")
+        incidents += [incident for incident in cause["incidents"] if incident not in incidents]
+    yield ""
+    yield from format_related_incidents(incidents)
+
+
+def format_related_incidents(incidents: Sequence[Item]) -> Iterator[str]:
+    """List the latest incidents of a queried entity, without suggesting the query again."""
+    return format_incident_list([{**incident, "next": None} for incident in incidents], limit=MAX_RELATED_LISTED)
