@@ -9,6 +9,7 @@ from typing import Annotated, Literal, cast
 
 from pydantic import Field, ValidationError
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Frame
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.ids import Identifier, ModelName
@@ -270,8 +271,37 @@ class PollResponse(FrozenModel):
     unknown: tuple[str, ...] = ()
 
 
+class GetModelCard(FrozenModel):
+    """A request for the card of a model that a peer stores under this name."""
+
+    type: Literal["GetModelCard"] = "GetModelCard"
+    model_id: ModelName
+
+
+class ModelCardResponse(FrozenModel):
+    """A card, if the peer has the model. While it computes the digest, `hashing` describes the progress instead."""
+
+    type: Literal["ModelCardResponse"] = "ModelCardResponse"
+    card: ModelCard | None = None
+    hashing: str | None = Field(default=None, max_length=500)
+
+
+class GetChecksums(FrozenModel):
+    """A request for the checksums of the files that a peer's rank of an instance uses."""
+
+    type: Literal["GetChecksums"] = "GetChecksums"
+    instance_id: Identifier
+
+
+class Checksums(FrozenModel):
+    """The SHA-256 of model files, by name."""
+
+    type: Literal["Checksums"] = "Checksums"
+    files: dict[str, str]
+
+
 class GetModelInventory(FrozenModel):
-    """A request for the files that a peer has of a model commit.
+    """A request for the files that a peer has of a model commit, or of a local model with that digest.
 
     `waits` means that the sender could download them from the hub itself.
     """
@@ -285,7 +315,8 @@ class GetModelInventory(FrozenModel):
 class ModelInventory(FrozenModel):
     """A peer's manifest for a model commit, with the bytes available per file (`here`) and its status (`doing`).
 
-    `layers` is the half-open range that the peer is downloading, or None for all layers.
+    `layers` is the half-open range that the peer is downloading, or None for all layers. `hashed_bytes` is its
+    progress in computing the checksums that it needs for a manifest.
     """
 
     type: Literal["ModelParts"] = "ModelParts"
@@ -293,6 +324,7 @@ class ModelInventory(FrozenModel):
     layers: tuple[int, int] | None = None
     manifest: dict[str, object] = Field(default_factory=dict)
     here: dict[str, int] = Field(default_factory=dict)
+    hashed_bytes: int | None = None
 
 
 class GetFileChunk(FrozenModel):
@@ -322,6 +354,8 @@ class Ack(FrozenModel):
     type: Literal["Fine"] = "Fine"
 
 
+ModelRequest = GetModelCard | GetChecksums | GetModelInventory | GetFileChunk
+
 Message = Annotated[
     Hello
     | Welcome
@@ -344,6 +378,10 @@ Message = Annotated[
     | CancelGeneration
     | PollRequest
     | PollResponse
+    | GetModelCard
+    | ModelCardResponse
+    | GetChecksums
+    | Checksums
     | GetModelInventory
     | ModelInventory
     | GetFileChunk

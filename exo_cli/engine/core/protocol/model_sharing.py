@@ -23,12 +23,14 @@ _MAX_ATTEMPTS = 2
 class PeerInventory:
     """A peer's download status for a model, and the bytes it has of each file.
 
-    `needed_files` is None if unknown, in which case the peer may need any file.
+    `needed_files` is None if unknown, in which case the peer may need any file. `progress_bytes` grows while the
+    peer downloads or hashes files that it cannot offer yet.
     """
 
     status: FetchStatus
     available_bytes: Mapping[str, int]
     needed_files: frozenset[str] | None = None
+    progress_bytes: int = 0
 
 
 class DownloadCoordinator:
