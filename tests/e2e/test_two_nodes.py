@@ -145,13 +145,18 @@ def test_killed_follower_times_out_and_rejoins(pair):
     assert result.code in {5, 7}, result
     assert result.out.startswith("w0 w1 ")
     wait_until(lambda: len(first.nodes()) == 1, "the follower to time out", NODE_LOSS_TIMEOUT_SECONDS)
-    wait_until(lambda: {runner["instance_id"] for runner in first.runners()} == {local_id}, "instance deletion", 2)
+    wait_until(
+        lambda: {runner["instance_id"] for runner in first.runners() if runner["status"]} == {local_id},
+        "instance deletion",
+        2,
+    )
     deletions = [
         record["event"] for record in first.records() if record["event"]["type"] == "InstanceDeleted"
         and record["event"]["instance_id"] == sharded_id
     ]  # fmt: skip
     assert [event["reason"] for event in deletions] == ["node_lost"]
     wait_until(lambda: len(first.runner_processes()) == 1, "the sharded runner to exit", 5)
+    first.delete(sharded_id)
     first.exo("chat", "-m", "wide", "--no-place", "hi").failed(3)
     # The request forwarded by the dead node is cancelled.
     first.wait_idle(NODE_LOSS_TIMEOUT_SECONDS)

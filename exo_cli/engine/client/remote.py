@@ -149,7 +149,11 @@ class RemoteConnection:
 
 
 def _encode_request(body: messages.Message) -> bytes:
-    return messages.encode_envelope(messages.Envelope(source=f"command-{os.getpid()}", version=__version__, body=body))
+    return messages.encode_envelope(
+        messages.Envelope(
+            v=messages.CLIENT_PROTOCOL_VERSION, source=f"command-{os.getpid()}", version=__version__, body=body
+        )
+    )
 
 
 def _find_base_address(address: str, secret: Secret | None) -> str | None:

@@ -39,7 +39,7 @@ from exo_cli.engine.core.protocol.messages import (
     LogTail,
     Message,
     Vote,
-    decode_envelope,
+    decode_peer_envelope,
     encode_envelope,
 )
 from exo_cli.engine.core.runners import copy_with
@@ -311,7 +311,7 @@ class EventLoop:
             InvalidMessageError: the response is malformed or uses another protocol.
         """
         payload = encode_envelope(self.replica.build_envelope(message))
-        return decode_envelope(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
+        return decode_peer_envelope(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
 
     def _complete_response(self, reply: SendResponse) -> Message:
         """Fill a `LogTail` response with log records; return any other response unchanged."""
@@ -344,7 +344,7 @@ class EventLoop:
         while True:
             for _topic, payload in await self.transport.receive():
                 try:
-                    envelope = decode_envelope(payload)
+                    envelope = decode_peer_envelope(payload)
                 except InvalidMessageError as error:
                     self.diagnostics.count_dropped(error.reason)
                 else:

@@ -183,13 +183,15 @@ class Node:
             self.requests = RequestManager(
                 self.node_id, self.event_loop.enqueue, self._request_data, lambda: self.state, nursery
             )
+            downloads = DownloadManager(self.store, self.node_id, self.event_loop.enqueue)
+            nursery.start_soon(downloads.report_spare_copies, lambda: self.state, nursery)
             self.executor = ActionExecutor(
                 nursery=nursery,
                 enqueue=self.event_loop.enqueue,
                 state=lambda: self.state,
                 local_runner=self._local_runner,
                 host=ProcessHost(self.runner_log_dir, environment=environment, command=command),
-                downloads=DownloadManager(self.store, self.node_id, self.event_loop.enqueue),
+                downloads=downloads,
                 requests=self.requests,
                 node_id=self.node_id,
                 ring_host=split_address(self.transport.address)[0],

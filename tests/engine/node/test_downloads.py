@@ -15,7 +15,7 @@ from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.metadata import fetch_manifest
 from exo_cli.engine.store.hub.retry import RetryPolicy
-from tests.support.builders import make_instance
+from tests.support.builders import make_instance, make_state
 from tests.support.fake_hub import (
     CARD,
     REQUIRED_FILES,
@@ -272,3 +272,15 @@ async def test_partial_model_resolves_offline_and_keeps_its_layers(hub, tmp_path
     last = offline.progress[-1]
     assert (last.kind, "is missing model-1.safetensors" in last.error_message) == (DownloadKind.FAILED, True)
     assert last.has_layers(range(2, 4))
+
+
+async def test_spare_node_reports_when_it_gains_or_loses_a_placed_model(nursery, autojump_clock, monkeypatch):
+    state, store = make_state(instances=[make_instance()]), FailingStore(None, None)
+    send, receive = trio.open_memory_channel(0)
+    nursery.start_soon(DownloadManager(store, "b", send.send).report_spare_copies, lambda: state, nursery)
+    for path, kind in ((Path("/m"), DownloadKind.COMPLETED), (None, DownloadKind.PENDING)):
+        monkeypatch.setattr(store, "find", lambda card, layers, path=path: path)
+        while (progress := (await receive.receive()).progress) == state.downloads.get("b", {}).get("tiny"):
+            pass  # repeated before the state had it
+        assert progress.kind == kind
+        state.downloads["b"] = {progress.model_id: progress}

@@ -19,7 +19,9 @@ from exo_cli.engine.core.runners import FrozenModel, copy_with
 from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration
 from exo_cli.engine.core.topology import NodeFacts
 
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
+CLIENT_PROTOCOL_VERSION = 1
+"""The version that remote RPC clients send. Their messages are unchanged, so nodes of both versions serve them."""
 MAX_HINT_CHARS = 8000  # fits a command with a path or a hundred node names
 MAX_REPORTED_BUSY = MAX_REPORTED_UNREACHABLE = 1024
 MAX_THROTTLE_SECONDS = 5.0  # the longest delay that a sender may request between file chunks
@@ -432,16 +434,26 @@ def decode_envelope(payload: bytes) -> Envelope:
         raise _classify_decode_error(json_bytes, error) from None
     except (ValueError, RecursionError) as error:
         raise InvalidMessageError("malformed", str(error)[:200]) from None
-    if envelope.v != PROTOCOL_VERSION:
+    if envelope.v not in (CLIENT_PROTOCOL_VERSION, PROTOCOL_VERSION):
         raise _protocol_mismatch_error(envelope.v)
     if isinstance(envelope.body, FileChunk) != bool(separator):
         raise InvalidMessageError("malformed", "unexpected or missing binary payload")
     return copy_with(envelope, {"body": copy_with(envelope.body, {"content": content})}) if separator else envelope
 
 
+def decode_peer_envelope(payload: bytes) -> Envelope:
+    """Like `decode_envelope`, for a message from another node, which must use the current protocol."""
+    envelope = decode_envelope(payload)
+    if envelope.v != PROTOCOL_VERSION:
+        raise _protocol_mismatch_error(envelope.v)
+    return envelope
+
+
 def _protocol_mismatch_error(peer_version: object) -> InvalidMessageError:
+    is_older = isinstance(peer_version, int) and peer_version < PROTOCOL_VERSION
+    remedy = f"upgrade exo on {'the peer' if is_older else 'this machine'} and restart its node"
     return InvalidMessageError(
-        "protocol", f"peer uses protocol {peer_version!a:.40}, this node uses {PROTOCOL_VERSION}"
+        "protocol", f"peer uses protocol {peer_version!a:.40}, this node uses {PROTOCOL_VERSION}; {remedy}"
     )
 
 

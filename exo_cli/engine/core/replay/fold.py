@@ -123,6 +123,7 @@ class LogFold:
         """Continue from a saved state, its checkpoint and the incidents up to it."""
         self.format, self.incidents, self.on_signal = checkpoint["format"], incidents, incidents.observe
         self.state, self._has_header, self.is_done = state, True, state.index >= self._stop_index
+        self.format = checkpoint.get("format", self.format)
         self.events, self.first_index = checkpoint["events"], checkpoint["first_index"]
         self.diverged, self._is_complete, self.timed = (
             checkpoint["diverged"],
@@ -236,6 +237,7 @@ class LogFold:
         self._is_complete = self._is_complete and record.index == self.state.index + 1
 
     def _handle_header(self, header: SegmentHeader) -> None:
+        self.format = f"{header.kind}/{header.format}"
         if not self._has_header and self.first_index is None:
             self._restore_from_header(header)
         elif header.base_index != self.state.index:
