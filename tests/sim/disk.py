@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 from exo_cli.engine.core.consensus.effects import Appended, AppendFailed, Input
 from exo_cli.engine.core.events import Record, TermStarted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, decode_line, encode_header, encode_record
-from exo_cli.engine.core.protocol.messages import GetLogTail, LogTail, Vote
+from exo_cli.engine.core.protocol.messages import GetLogTail, LogRepair, LogTail, Vote
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
+from exo_cli.engine.log.repair import verify_repair
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -26,6 +27,7 @@ class Disk:
         self.base_index, self.base_term = -1, 0
         self.lines: list[bytes] = []
         self.terms: list[int] = []
+        self._pending_repair: LogRepair | None = None
         self.is_failing = False
         self.slow_probability = 0.0
         self._pending_write: tuple[SegmentHeader | None, list[Record]] | None = None
@@ -34,12 +36,31 @@ class Disk:
     def last_index(self) -> int:
         return self.base_index + len(self.lines)
 
+    @property
+    def first_index(self) -> int:
+        return self.base_index + 1
+
+    def term_at(self, index: int) -> int | None:
+        if not self.base_index <= index <= self.last_index:
+            return None
+        return self.base_term if index == self.base_index else self.terms[index - self.first_index]
+
+    def read(self, first_index: int, *, limit_bytes: int) -> list[Record]:
+        """Return all records from `first_index`. Simulated logs are far smaller than any limit."""
+        return [
+            line for line in map(decode_line, self.lines[first_index - self.first_index :]) if isinstance(line, Record)
+        ]
+
     def write(
-        self, header: SegmentHeader | None, records: list[Record], on_done: Callable[[Input | None], None]
+        self,
+        header: SegmentHeader | None,
+        repair: LogRepair | None,
+        records: list[Record],
+        on_done: Callable[[Input | None], None],
     ) -> None:
-        """Reset the log to `header` if given, append `records`, and call `on_done` after a random delay."""
+        """Reset or repair the log if `header` is given, append `records`, and call `on_done` after a random delay."""
         world, incarnation = self.world, self.node.incarnation
-        self._pending_write = (header, records)
+        self._pending_write, self._pending_repair = (header, records), repair
         delay = world.rng.uniform(0.2, 1.0) if world.chance(self.slow_probability) else world.rng.uniform(0.0002, 0.01)
         world.call_later(delay, lambda: self._complete_write(incarnation, on_done))
 
@@ -57,6 +78,17 @@ class Disk:
         on_done(Appended(self.last_index) if records else None)
 
     def _reset_to_snapshot(self, header: SegmentHeader) -> None:
+        """Adopt a snapshot. A repaired log keeps its old header, so that a restart replays the spliced history."""
+        repair = self._pending_repair
+        if repair is not None and (records := verify_repair(self, repair, header)) is not None:
+            n_kept = repair.index - self.base_index
+            del self.lines[n_kept:], self.terms[n_kept:]
+            for record in records:
+                self._append_record(record)
+            if self.last_index == header.base_index:
+                if self.replay_log().hash() != header.state_hash:
+                    self.world.fail(f"the repaired log of {self.node.name} does not lead to the snapshot")
+                return
         self.header = encode_header(header)
         self.base_index, self.base_term = header.base_index, header.base_term
         self.lines, self.terms = [], []
@@ -110,11 +142,7 @@ class Disk:
 
     def read_tail(self, request: GetLogTail, tail: LogTail) -> LogTail:
         """Fill `tail` with the requested records, or set `snapshot_needed` if the logs do not match."""
-        previous_index = request.first_index - 1
-        if previous_index < self.base_index or previous_index > self.last_index:
-            return tail.model_copy(update={"snapshot_needed": True})
-        term = self.base_term if previous_index == self.base_index else self.terms[previous_index - self.base_index - 1]
-        if term != request.previous_term:
+        if self.term_at(request.first_index - 1) != request.previous_term:
             return tail.model_copy(update={"snapshot_needed": True})
         lines: list[str] = []
         size = 0

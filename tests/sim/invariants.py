@@ -146,6 +146,8 @@ def check_no_stale_state(world: World) -> None:
     state = _get_master_state(world)
     if set(state.nodes) != set(world.nodes):
         world.fail(f"unexpected cluster members: {sorted(state.nodes)}")
+    if stale := [name for name, node in world.nodes.items() if state.nodes[name].facts.addresses != (node.address,)]:
+        world.fail(f"members with stale addresses: {stale}")
     if state.tasks:
         world.fail(f"leftover tasks: {sorted(state.tasks)}")
     for runner_id, runner in state.runners.items():

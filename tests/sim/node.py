@@ -3,17 +3,19 @@
 import re
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import (
+    AddressChanged,
     CommandSubmitted,
     Effects,
     EndTask,
     Input,
     MessageReceived,
     Now,
+    PeersDiscovered,
     Publish,
     RequestReceived,
     ResponseReceived,
@@ -28,8 +30,17 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import CommandResult, GetLogTail, LogTail, Message, decode_envelope
+from exo_cli.engine.core.protocol.messages import (
+    CommandResult,
+    GetLogTail,
+    GetSnapshot,
+    LogTail,
+    Message,
+    Snapshot,
+    decode_envelope,
+)
 from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
+from exo_cli.engine.log.repair import attach_repair, build_snapshot_request
 from tests.sim.disk import Disk
 from tests.sim.executor import SimExecutor
 from tests.support.builders import MIB, make_node_facts, wall_time
@@ -66,6 +77,7 @@ class SimNode:
         self.files: set[str] = set()
         self.deleted_placements: set[str] = set()
         self.incarnation, self.is_alive, self.is_frozen = 0, False, False
+        self.has_moved = False
         self.disk = Disk(self)
         self.data_queues: dict[str, list[tuple[int, Input]]] = {}
         self._skew = self.resumed_at = self.clock_offset_seconds = 0.0
@@ -92,6 +104,7 @@ class SimNode:
         self._pending_effects.append(self.stepper.start(self.now()))
         self._process_queues()
         self._tick(self.incarnation)
+        self.discover_moved_peers()
 
     def kill(self) -> None:
         """Stop the node without cleanup, like SIGKILL."""
@@ -113,6 +126,19 @@ class SimNode:
                 self._process_queues()
 
         self.world.call_later(seconds, thaw)
+
+    def change_address(self, address: str) -> None:
+        """Move to another address, whether the node is running or not."""
+        self.world.log_trace(self.name, "moves to", address)
+        self.address, self.facts = address, self.facts.model_copy(update={"addresses": (address,)})
+        self.has_moved = True
+        self.deliver(AddressChanged(address))
+
+    def discover_moved_peers(self) -> None:
+        """Receive the beacons of all peers, once the seed addresses may be stale."""
+        nodes = self.world.nodes.values()
+        if any(node.has_moved for node in nodes):
+            self.deliver(PeersDiscovered(tuple(node.address for node in nodes if node is not self)))
 
     def now(self) -> Now:
         return Now(self.world.now + self._skew, wall_time(self.world.now + self.clock_offset_seconds))
@@ -174,7 +200,12 @@ class SimNode:
                 self.world.deleted_instances.add(record.event.instance_id)
         self._is_busy = True
         if effects.reset_log is not None or effects.records:
-            self.disk.write(effects.reset_log, effects.records, lambda result: self._on_write_complete(effects, result))
+            self.disk.write(
+                effects.reset_log,
+                effects.log_repair,
+                effects.records,
+                lambda result: self._on_write_complete(effects, result),
+            )
         else:
             self._dispatch_effects(effects)
 
@@ -208,6 +239,8 @@ class SimNode:
                 self.world.publish(self, send)
             case SendRequest():
                 self._inflight_requests.add(send.request_id)
+                if isinstance(send.message, GetSnapshot):
+                    send = replace(send, message=build_snapshot_request(self.disk))
                 self.world.send_request(self, send)
             case Subscribe():
                 subscribers = self.world.subscribers.setdefault((send.address, send.topic), set())
@@ -218,6 +251,9 @@ class SimNode:
                 if isinstance(message, LogTail):
                     assert isinstance(reply_target.body, GetLogTail)
                     message = self.disk.read_tail(reply_target.body, message)
+                if isinstance(message, Snapshot):
+                    assert isinstance(reply_target.body, GetSnapshot)
+                    message = attach_repair(self.disk, reply_target.body, message)
                 reply_target.respond(message)
 
     # Inbound calls

@@ -1,6 +1,7 @@
 """Seeded client workload and fault injection."""
 
 from dataclasses import dataclass, field
+from random import Random
 
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.events import By
@@ -169,12 +170,17 @@ class FaultInjector:
         for node in world.nodes.values():
             node.disk.slow_probability = rng.choice([0.0, 0.0, 0.1])
         self.kinds = rng.sample([*FAULT_KINDS], k=rng.randint(1, len(FAULT_KINDS)))
+        self._changes_addresses = world.admin_operations and Random(f"roaming {world.seed}").random() < 1 / 3
+        if self._changes_addresses:  # nodes with no log and a stale seed would found a second cluster
+            self.kinds = ["nothing" if kind == "wipe" else kind for kind in self.kinds]
 
     def inject_random_fault(self) -> None:
         world, rng = self.world, self.world.rng
         node = rng.choice(list(world.nodes.values()))
         kind = rng.choice(self.kinds)
-        if kind == "kill" and node.is_alive:
+        if self._changes_addresses and world.chance(0.2):
+            self._change_address(node)
+        elif kind == "kill" and node.is_alive:
             node.kill()
             world.call_later(rng.choice([0.05, 1.0, 4.0, 15.0, 15.0]), lambda: self._restart(node))
         elif kind == "cut" and len(world.nodes) > 1:
@@ -198,6 +204,16 @@ class FaultInjector:
             process = rng.choice(list(node.executor.processes.values()))
             world.log_trace(node.name, f"runner {process.runner_id} is killed")
             node.executor.crash(process)
+
+    def _change_address(self, node: SimNode) -> None:
+        """Give the node a free address from a small pool, so that addresses pass from one node to another."""
+        world = self.world
+        if not all(peer.disk.lines for peer in world.nodes.values()):
+            return
+        pool = [f"n{number}:7101" for number in range(len(world.nodes) + 2)]
+        node.change_address(world.rng.choice([address for address in pool if world.find_node(address) is None]))
+        for peer in world.nodes.values():
+            world.call_later(world.rng.uniform(0.5, 3.0), peer.discover_moved_peers)
 
     def _partition(self, node: SimNode) -> None:
         world = self.world

@@ -106,7 +106,7 @@ class World:
         return self.rng.uniform(0.0005, self.delay_seconds)
 
     def find_node(self, address: str) -> "SimNode | None":
-        return self.nodes.get(address.partition(":")[0])
+        return next((node for node in self.nodes.values() if node.address == address), None)
 
     def publish(self, source: "SimNode", publish: Publish) -> None:
         """Send a message to every subscriber, with independent loss, delay and duplication."""

@@ -51,7 +51,8 @@ class MulticastDiscovery:
         )
         self.has_secret = False
         self._key = b""
-        self._boot_id = random_id("b")
+        self._interval_seconds = MIN_BEACON_SECONDS
+        self._boot_id = self._former_boot_id = random_id("b")
         self._peers: dict[str, tuple[str, float]] = {}
         self._peers_changed, self._reply_due = trio.Event(), trio.Event()
 
@@ -88,6 +89,12 @@ class MulticastDiscovery:
         """Derive the key for outgoing and incoming beacons from `secret`."""
         self._key = derive_beacon_key(secret)
 
+    def restart(self) -> None:
+        """Announce promptly and under a new boot ID, which makes the peers reply."""
+        self._former_boot_id, self._boot_id = self._boot_id, random_id("b")
+        self._interval_seconds = MIN_BEACON_SECONDS
+        self._reply_due.set()
+
     def _load_secret(self) -> Secret | None:
         try:
             secret = read_secret(self._paths.secret)
@@ -101,7 +108,6 @@ class MulticastDiscovery:
         return None if self.disabled_reason else secret
 
     async def _announce(self, beacon: Beacon) -> None:
-        interval = MIN_BEACON_SECONDS
         while True:
             address = self._event_loop.replica.address
             available = await trio.to_thread.run_sync(list_interfaces, self._options.interfaces)
@@ -114,11 +120,11 @@ class MulticastDiscovery:
                 self.active_interfaces,
             )
             self.interface_errors = beacon.send_errors
-            with trio.move_on_after(interval * uniform(0.8, 1.2)):
+            with trio.move_on_after(self._interval_seconds * uniform(0.8, 1.2)):
                 await self._reply_due.wait()
                 await trio.sleep(uniform(0.0, MIN_BEACON_SECONDS))  # jitter, since other nodes reply too
             self._reply_due = trio.Event()
-            interval = min(MAX_BEACON_SECONDS, 2 * interval)
+            self._interval_seconds = min(MAX_BEACON_SECONDS, 2 * self._interval_seconds)
 
     def handle_datagram(self, datagram: bytes) -> None:
         """Authenticate an untrusted datagram and record the address it announces."""
@@ -132,7 +138,7 @@ class MulticastDiscovery:
                 error.reason if isinstance(error, InvalidMessageError) else "beacon_malformed"
             )
             return
-        if boot_id == self._boot_id or is_loopback_address(address) != is_loopback_address(
+        if boot_id in {self._boot_id, self._former_boot_id} or is_loopback_address(address) != is_loopback_address(
             self._event_loop.replica.address
         ):
             return
@@ -195,6 +201,16 @@ class KnownPeerTracker:
     async def lost_peers(self) -> dict[str, str]:
         """Return the names of lost peers that may rejoin, by node ID."""
         await self._refresh()
+        return self.lost_names
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses of all known peers, including lost ones."""
+        return tuple(self._peers.addresses.values())
+
+    @property
+    def lost_names(self) -> dict[str, str]:
+        """Like `lost_peers`, but may include peers that left permanently in the last few seconds."""
         return {node_id: self._peers.names.get(node_id, node_id) for node_id in self._lost_ids()}
 
     def forget_lost(self) -> None:
@@ -256,7 +272,6 @@ def exclude_peers(peers: KnownPeers, node_ids: set[str]) -> KnownPeers:
 
 ISOLATION_GRACE_SECONDS, ISOLATION_CHECK_SECONDS = 10.0, 60.0
 MAX_PROBED_ADDRESSES = 16
-RESTART_HINT = "exo node stop && exo node start --detach"
 REJOIN_HINT = "if the cluster secret was rotated, rejoin: exo cluster leave, then exo cluster join"
 NETWORK_HINT = "diagnose with exo doctor network, or add a peer with exo node start --peer HOST:7101"
 
@@ -285,6 +300,28 @@ class Discovery:
         """Switch multicast discovery to a new secret."""
         self._multicast.rekey(secret)
 
+    def restart_beacons(self) -> None:
+        """Announce this node again after a network change."""
+        self._multicast.restart()
+
+    @property
+    def peer_addresses(self) -> tuple[str, ...]:
+        """The known, configured and discovered peer addresses."""
+        return (*self.known_peers.addresses, *self._options.peers, *self._multicast.peer_addresses)
+
+    def isolation_problem(self) -> str:
+        """Return why this node appears to be cut off from its cluster, or "" if it does not.
+
+        A node that is cut off becomes its own master, so its state looks healthy. It cannot tell whether the others
+        are down or continue without it, and assumes the latter if they are the majority.
+        """
+        lost = sorted(self.known_peers.lost_names.values())
+        if lost and (warning := self._address_warning):
+            return f"is offline: {warning}"
+        if len(lost) > len(self._replica.state.nodes):
+            return f"is cut off from most of its cluster: cannot reach {', '.join(lost)}"
+        return ""
+
     async def _monitor_isolation(self) -> None:
         """Refresh the isolation report while the node expects peers but has none, and log it once."""
         has_warned = False
@@ -293,7 +330,7 @@ class Discovery:
             if self._is_isolated and (self._options.peers or self._multicast.has_secret):
                 probes = await self._probe_addresses()
                 hint = REJOIN_HINT if any(probe.endswith(SECRET_MISMATCH) for probe in probes) else NETWORK_HINT
-                report = self._address_change_warning or "; ".join(
+                report = self._address_warning or "; ".join(
                     ["no peers found", *probes, self._format_beacon_status(), hint]
                 )
                 if not has_warned:
@@ -307,12 +344,16 @@ class Discovery:
         return not any(replica.membership.is_alive(node_id, now) for node_id in replica.state.nodes)
 
     @property
-    def _address_change_warning(self) -> str:
-        """A warning if the machine lost the node's address, e.g. by changing networks; otherwise empty."""
-        host, options = split_address(self._replica.address)[0], self._options
-        if options.listen or options.advertise or is_local_ip(host):
+    def _address_warning(self) -> str:
+        """A warning if the node's address is gone or its interface is down; otherwise empty."""
+        host = split_address(self._replica.address)[0]
+        if self._options.advertise or is_loopback_address(self._replica.address):
             return ""
-        return f"this machine no longer has the address {host}; to use the new one, run {RESTART_HINT}"
+        if not is_local_ip(host):
+            is_pinned = (self._options.listen or "").startswith((host, f"[{host}]"))
+            remedy = "; restart the node without --listen to follow address changes" if is_pinned else ""
+            return f"this machine no longer has the address {host}{remedy}"
+        return f"the network interface of {host} is down" if list_interfaces() and not list_interfaces([host]) else ""
 
     async def _probe_addresses(self) -> list[str]:
         """Probe the known peer addresses and return one diagnostic line for each."""
@@ -360,6 +401,6 @@ class Discovery:
             "off": multicast.disabled_reason,
         }
         return {
-            "alone": (self._address_change_warning or self._isolation_report) if self._is_isolated else None,
+            "alone": (self._address_warning or self._isolation_report) if self._is_isolated else None,
             "beacon": beacon,
         }

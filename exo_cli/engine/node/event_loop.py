@@ -3,6 +3,8 @@
 import logging
 from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from time import time_ns
@@ -35,9 +37,12 @@ from exo_cli.engine.core.protocol.messages import (
     Envelope,
     ErrorResponse,
     GetLogTail,
+    GetSnapshot,
     InvalidMessageError,
+    LogRepair,
     LogTail,
     Message,
+    Snapshot,
     Vote,
     decode_peer_envelope,
     encode_envelope,
@@ -45,6 +50,7 @@ from exo_cli.engine.core.protocol.messages import (
 from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.log.journal import Journal
+from exo_cli.engine.log.repair import attach_repair, build_snapshot_request, verify_repair
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.ports import EventLog, Transport
 
@@ -52,6 +58,7 @@ from exo_cli.engine.ports import EventLog, Transport
 WARNINGS = {
     "peer failed": "peer {address}: {why} (retrying)",
     "hello refused": "rejected the node at {address}: {why}",
+    "address changed": "this node's address is now {address} ({why})",
     "not strict": "the cluster continues without a quorum: {why}",
     "took over": "this node is now the master: {why}",
     "undone": "the cluster continued without this node; rolled back the changes it {why}",
@@ -153,6 +160,7 @@ class EventLoop:
         self.replica, self.log, self.diagnostics, self.transport = replica, log, diagnostics, transport
         self.write_error = ""
         self._pending_reset: SegmentHeader | None = None
+        self._pending_repair: LogRepair | None = None
         self._next_rotation = float("-inf")
         self._nursery, self._execute, self._on_stop, self._writes_to_disk = nursery, execute, on_stop, writes_to_disk
         self._persist_vote = persist_vote
@@ -206,6 +214,8 @@ class EventLoop:
                 self.diagnostics.record(entry)
             vote_is_durable = effects.vote is None or await self._try_write(partial(self._persist_vote, effects.vote))
             if effects.reset_log is not None:
+                # After a failed reset, the log on disk may still be another cluster's.
+                self._pending_repair = effects.log_repair if self._pending_reset is None else None
                 self._pending_reset = effects.reset_log
                 await self._try_write(self._apply_pending_reset)
             if effects.records:
@@ -249,9 +259,17 @@ class EventLoop:
 
     def _apply_pending_reset(self) -> None:
         """Reset the log if a reset is pending, including one that failed earlier, e.g. on a full disk."""
-        if self._pending_reset is not None:
-            self.log.restart(self._pending_reset)
-            self._pending_reset = None
+        header, repair, records = self._pending_reset, self._pending_repair, None
+        if header is None:
+            return
+        self._pending_repair = None  # a retry restarts the log, which needs less space and works from any state
+        with suppress(BadDataError):
+            records = None if repair is None else verify_repair(self.log, repair, header)
+        if repair is None or records is None:
+            self.log.restart(header)
+        else:
+            self.log.repair(repair.index, records, header)
+        self._pending_reset = None
 
     async def _try_write(self, operation: Callable[[], None]) -> bool:
         """Run a disk write and return whether it succeeded. After a failure, the node is read-only until one does."""
@@ -287,7 +305,7 @@ class EventLoop:
             case Publish():
                 self.transport.publish(message.topic, encode_envelope(self.replica.build_envelope(message.message)))
             case SendRequest():
-                self._nursery.start_soon(self._send_request, message)
+                self._nursery.start_soon(self._send_request, self._complete_request(message))
             case SendResponse():
                 assert isinstance(message.reply_to, ResponseFuture), "reply_to must be a future"
                 message.reply_to.set_result(self._complete_response(message))
@@ -313,10 +331,20 @@ class EventLoop:
         payload = encode_envelope(self.replica.build_envelope(message))
         return decode_peer_envelope(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
 
+    def _complete_request(self, request: SendRequest) -> SendRequest:
+        """Describe the local log in a `GetSnapshot` request; return any other request unchanged."""
+        if isinstance(request.message, GetSnapshot) and self.replica.cluster_id == self.replica.state.cluster_id:
+            with suppress(BadDataError, OSError):
+                return replace(request, message=build_snapshot_request(self.log))
+        return request
+
     def _complete_response(self, reply: SendResponse) -> Message:
-        """Fill a `LogTail` response with log records; return any other response unchanged."""
+        """Fill a `LogTail` or `Snapshot` response with log records; return any other response unchanged."""
         assert isinstance(reply.reply_to, ResponseFuture), "reply_to must be a future"
         request = reply.reply_to.envelope.body if reply.reply_to.envelope else None
+        if isinstance(reply.message, Snapshot) and isinstance(request, GetSnapshot) and request.term_ends:
+            with suppress(BadDataError, OSError):
+                return attach_repair(self.log, request, reply.message)
         if not isinstance(reply.message, LogTail) or not isinstance(request, GetLogTail):
             return reply.message
         try:
@@ -327,13 +355,7 @@ class EventLoop:
 
     def _read_tail(self, request: GetLogTail, tail: LogTail) -> LogTail:
         first_index = request.first_index
-        is_retained = self.log.first_index <= first_index <= self.log.last_index + 1
-        previous = (
-            self.log.read(first_index - 1, limit_bytes=1)[:1]
-            if is_retained and first_index > self.log.first_index
-            else []
-        )
-        if not is_retained or (previous and previous[0].term != request.previous_term):
+        if self.log.term_at(first_index - 1) != request.previous_term:
             return copy_with(tail, {"snapshot_needed": True})
         records = self.log.read(first_index, limit_bytes=MAX_TAIL_BYTES) if first_index <= self.log.last_index else []
         lines = tuple(encode_record(record).decode().rstrip("\n") for record in records)

@@ -41,6 +41,7 @@ from exo_cli.engine.runner.protocol import (
     Step,
     Warmup,
 )
+from exo_cli.engine.system.power import prevent_idle_sleep
 
 
 @dataclass(slots=True, eq=False)
@@ -91,7 +92,7 @@ class ActionExecutor:
         downloads: DownloadManager,
         requests: RequestManager,
         node_id: str,
-        ring_host: str,
+        ring_host: Callable[[], str],
         ring_ports: range,
         threads: Callable[[], int],
     ) -> None:
@@ -99,7 +100,6 @@ class ActionExecutor:
         self._nursery, self._enqueue, self._state, self._local_runner = nursery, enqueue, state, local_runner
         self._host, self._downloads, self._requests, self._node_id = host, downloads, requests, node_id
         self._ring_host, self._ring_ports, self._threads = ring_host, deque(ring_ports), threads
-        self._ring_bind_host = choose_bind_host(ring_host)
         self._processes: dict[str, _RunnerProcess] = {}
 
     @property
@@ -165,7 +165,8 @@ class ActionExecutor:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(process.send_commands)
-                await self._host.run(assign, on_start, on_report)
+                with prevent_idle_sleep():  # a runner exists from the start of its download
+                    await self._host.run(assign, on_start, on_report)
                 nursery.cancel_scope.cancel()
         finally:
             process.started.set()
@@ -192,12 +193,12 @@ class ActionExecutor:
         local = process.local
         if isinstance(status, RunnerIdle) and local.shard.world_size > 1:
             self._ring_ports.rotate(-1)  # a stale rank of an earlier group may still dial the last port
-            process.ring_socket = reserve_port(self._ring_bind_host, self._ring_ports)
+            process.ring_socket = reserve_port(choose_bind_host(self._ring_host()), self._ring_ports)
             if process.ring_socket is None:
                 process.error = f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}"
                 self._nursery.start_soon(self.shut_down, local.runner_id)
                 return
-            status = RunnerIdle(ring_endpoint=f"{self._ring_host}:{process.ring_socket.getsockname()[1]}")
+            status = RunnerIdle(ring_endpoint=f"{self._ring_host()}:{process.ring_socket.getsockname()[1]}")
         if isinstance(status, RunnerShutdown) and process.error is not None:
             status = RunnerFailed(error_message=process.error, phase="RunnerIdle")
         if isinstance(status, RunnerFailed | RunnerShutdown):
@@ -235,7 +236,7 @@ class ActionExecutor:
             return
         # Peers dial the advertised host, but this rank must bind to a local one.
         rank = process.local.shard.rank
-        ring[rank] = f"{self._ring_bind_host}:{ring[rank].rpartition(':')[2]}"
+        ring[rank] = f"{choose_bind_host(self._ring_host())}:{ring[rank].rpartition(':')[2]}"
         process.enqueue(Connect(ring=tuple(ring)))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:

@@ -41,6 +41,7 @@ from exo_cli.engine.net.addresses import split_address
 from exo_cli.engine.node.bootstrap import (
     build_log_footer,
     create_replica,
+    has_dynamic_address,
     open_log,
     open_transport,
     parse_address_option,
@@ -53,6 +54,7 @@ from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.node.event_loop import Diagnostics, EventLoop, ResponseFuture
 from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.node.model_sharing import SharingStore
+from exo_cli.engine.node.network_monitor import NetworkMonitor
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.ports import EventLog, Transport
@@ -143,7 +145,12 @@ class Node:
         self.transport = await open_transport(self.options, self.secret)
         try:
             self.replica = create_replica(
-                self.node_id, self.transport.address, await self._probe_facts(), state, self.options.peers, self.paths
+                self.node_id,
+                self.transport.address,
+                await self._probe_facts(self.transport.address),
+                state,
+                self.options.peers,
+                self.paths,
             )
             recorder = None
             if (file := self.options.record) is not None:
@@ -156,8 +163,8 @@ class Node:
     def _close_log(self, log: DiskLog | MemoryLog) -> None:
         log.close(build_log_footer(self.replica.state, log) if hasattr(self, "replica") else None)
 
-    async def _probe_facts(self, *runner_pids: int) -> NodeFacts:
-        log_dir, addresses = None if self.options.solo else str(self.paths.log), (self.transport.address,)
+    async def _probe_facts(self, address: str, *runner_pids: int) -> NodeFacts:
+        log_dir, addresses = None if self.options.solo else str(self.paths.log), (address,)
         base_probe = partial(probe_node, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
         probe = partial(base_probe, runner_pids=runner_pids, options=self.options)
         return await trio.to_thread.run_sync(probe)
@@ -194,7 +201,7 @@ class Node:
                 downloads=downloads,
                 requests=self.requests,
                 node_id=self.node_id,
-                ring_host=split_address(self.transport.address)[0],
+                ring_host=lambda: split_address(self.address)[0],
                 ring_ports=RING_PORTS,
                 threads=self._threads_per_runner,
             )
@@ -212,6 +219,9 @@ class Node:
             await nursery.start(self.control.serve)
             if self.options.solo:
                 nursery.start_soon(self._stop_when_unused)
+            else:
+                follows_address = has_dynamic_address(self.options, self.secret)
+                nursery.start_soon(NetworkMonitor(self.event_loop, self.discovery, follows_address=follows_address).run)
             if self._on_ready is not None:
                 self._on_ready(local_node_item(self))
             await self._stopping.wait()
@@ -269,7 +279,9 @@ class Node:
         while True:
             await trio.sleep(FACTS_REFRESH_SECONDS)
             with suppress(OSError):  # e.g. too many open files; keep the previous facts
-                await self.event_loop.enqueue(FactsChanged(await self._probe_facts(*self.executor.pids.values())))
+                await self.event_loop.enqueue(
+                    FactsChanged(await self._probe_facts(self.address, *self.executor.pids.values()))
+                )
 
     # Actions and commands
 
@@ -337,7 +349,7 @@ class Node:
     @property
     def address(self) -> str:
         """The address that peers connect to."""
-        return self.transport.address
+        return self.replica.address
 
     @property
     def node_log_path(self) -> Path:
@@ -378,6 +390,10 @@ class Node:
     def discovery_status(self) -> Item:
         """Return the peer discovery fields of `exo node show`."""
         return self.discovery.status_item()
+
+    def isolation_problem(self) -> str:
+        """Return why this node appears to be cut off from its cluster, or "" if it does not."""
+        return self.discovery.isolation_problem()
 
     async def lost_peers(self) -> dict[str, str]:
         """Return the names of lost peers that may rejoin, by node ID."""

@@ -174,6 +174,10 @@ class NodeInfo(ClusterView, Protocol):
         """Counts of dropped messages and rejected connections, by reason."""
         ...
 
+    def isolation_problem(self) -> str:
+        """Return why this node appears to be cut off from its cluster, or "" if it does not."""
+        ...
+
     def discovery_status(self) -> "Item":
         """Return the peer discovery fields of `exo node show`."""
         ...

@@ -164,13 +164,19 @@ def _active_download_items(node: ClusterView) -> list[Item]:
     ]
 
 
-def _node_problems(node: ClusterView, link: Item, nodes: list[Item]) -> Iterator[Item]:
+def _node_problems(node: NodeInfo, link: Item, nodes: list[Item]) -> Iterator[Item]:
     if node.log_write_error:
         yield _problem_item(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
     if (quorum_error := no_quorum_error(node)) is not None:
         yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif link["phase"] not in {"master", "following"}:
         yield _problem_item(node.node_id, f"has no master ({link['phase']})")
+    elif not node.replica.is_member:
+        yield _problem_item(node.node_id, "is not a member of the cluster (joining)")
+    elif not node.replica.is_master and not node.replica.follower.hears_master(trio.current_time()):
+        yield _problem_item(node.node_id, "has lost contact with the master")
+    if isolation := node.isolation_problem():
+        yield _problem_item(node.node_id, isolation)
     for member in nodes:
         if member["state"] == "suspect":
             yield _problem_item(str(member["node_id"]), f"({member['name']}) is not responding")

@@ -44,6 +44,7 @@ class ReplicaContext:
         """Start from the state recovered from the log. See `Replica` for the arguments."""
         self.node_id, self.incarnation, self.version = node_id, incarnation, version
         self.address, self.facts = address, facts
+        self.former_addresses: set[str] = set()
         self.state = state
         self.tentative = state.copy()
         self.log = ReplicaLog(node_id, state.term, state.index)

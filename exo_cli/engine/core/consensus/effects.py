@@ -12,7 +12,7 @@ from typing import Literal
 from exo_cli.engine.core.events import DownloadProgress, Record
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
-from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message, Vote
+from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, LogRepair, Message, Vote
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.tasks import GenerationTask
@@ -103,6 +103,13 @@ class FactsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class AddressChanged:
+    """This node is now reachable at another address."""
+
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
 class TaskAdmitted:
     """A task was admitted for a local runner. `is_owner` is true on rank 0's node, which reports it to the log."""
 
@@ -152,6 +159,7 @@ Input = (
     | RunnerChanged
     | DownloadChanged
     | FactsChanged
+    | AddressChanged
     | TaskAdmitted
     | TaskCancelled
     | TaskEnded
@@ -232,12 +240,14 @@ class StopNode:
 class Effects:
     """The I/O requested by one step. If the vote cannot be persisted, effects that depend on it are skipped.
 
+    `log_repair` accompanies `reset_log` if a prefix of the log can be kept.
     `stop` is executed last: the node ends its streams and runners, then exits.
     """
 
     journal: list[JournalEntry] = field(default_factory=list[JournalEntry])
     vote: Vote | None = None
     reset_log: SegmentHeader | None = None
+    log_repair: LogRepair | None = None
     records: list[Record] = field(default_factory=list[Record])
     messages: list[Publish | SendRequest | SendResponse | Subscribe] = field(
         default_factory=list[Publish | SendRequest | SendResponse | Subscribe]

@@ -13,6 +13,7 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import BadLineError, decode_line
 from exo_cli.engine.core.protocol.messages import (
+    AddressUpdate,
     Envelope,
     ErrorResponse,
     GetLogTail,
@@ -89,9 +90,13 @@ class Follower:
         self._hello_attempts = 0
         self._submitting = False
 
+    def hears_master(self, now: float) -> bool:
+        """Return whether the master was heard from recently."""
+        return now - self.link.master_seen_at <= MASTER_TIMEOUT_SECONDS
+
     def tick(self, now: Now, effects: Effects) -> None:
         """Look for a master if none is reachable, and retry unacknowledged commands."""
-        master_timed_out = now.seconds - self.link.master_seen_at > MASTER_TIMEOUT_SECONDS
+        master_timed_out = not self.hears_master(now.seconds)
         if (self.link.phase == "seeking" or master_timed_out) and now.seconds >= self._next_hello_at:
             known_addresses = [*self.link.seeds, *self.link.peers, self.link.master_address]
             self._send_next_hello([*known_addresses, *self.lost_addresses, *self.discovered_addresses], now, effects)
@@ -119,6 +124,12 @@ class Follower:
             self._hello_attempts, self._next_hello_at = 0, float("-inf")
         self.discovered_addresses = addresses
 
+    def change_address(self, address: str) -> None:
+        """Advertise a new address, and probe all known peers again without backoff."""
+        self.address = address
+        self.link.contacted.clear()
+        self._hello_attempts, self._next_hello_at = 0, float("-inf")
+
     def _send_next_hello(self, candidates: list[str], now: Now, effects: Effects) -> None:
         addresses = [candidate for candidate in dict.fromkeys(candidates) if candidate and candidate != self.address]
         if not addresses or self._has_inflight(Hello):
@@ -139,10 +150,13 @@ class Follower:
     def contact_master(self, address: str, effects: Effects) -> None:
         """Send `Hello` to a presumed master unless one is in flight, and remember the address for retries."""
         self.add_peer(address)
-        if address and all(
-            request.address != address for request in self._inflight.values() if isinstance(request.message, Hello)
-        ):
-            self.send_request(address, self._build_hello(), effects)
+        if address:
+            self.send_once(address, self._build_hello(), effects)
+
+    def send_once(self, address: str, message: Message, effects: Effects) -> None:
+        """Send a request unless one of the same type is in flight to that address."""
+        if not any(sent.address == address and sent.message.type == message.type for sent in self._inflight.values()):
+            self.send_request(address, message, effects)
 
     def step_down(self, peers: Iterable[str], next_index: int) -> None:
         """Reset the link to seek a new master after this node steps down."""
@@ -172,7 +186,7 @@ class Follower:
         body = envelope.body if envelope else None
         if isinstance(request_body, SubmitRequest) and request_body.term != self.link.term:
             return None  # the previous master's log may be lost, so these commands are resubmitted
-        if isinstance(request_body, VoteRequest):
+        if isinstance(request_body, VoteRequest | AddressUpdate):  # their failure does not affect the master link
             return body if isinstance(body, VoteResponse) else None
         if request and isinstance(request_body, Hello) and not isinstance(body, Welcome):
             self.link.last_rejection = body.reason if isinstance(body, ErrorResponse) else ""

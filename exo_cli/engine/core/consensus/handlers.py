@@ -15,12 +15,15 @@ from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.proposals import PendingProposals
+from exo_cli.engine.core.consensus.roaming import handle_address_update
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.desired_state import desired_instances, placement_id_of
 from exo_cli.engine.core.events import By, DeleteReason, NodeJoined, Record
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.protocol.commands import ReportNode, Submission
 from exo_cli.engine.core.protocol.messages import (
+    Ack,
+    AddressUpdate,
     Envelope,
     ErrorResponse,
     GetLogTail,
@@ -235,6 +238,7 @@ class PeerMessageHandler:
                 JournalEntry("undone", {"why": f"acknowledged while partitioned ({', '.join(rolled_back)[:1000]})"})
             )
         self._restore_state(state, snapshot.term, effects)
+        effects.log_repair = snapshot.repair if local.cluster_id == state.cluster_id else None
         self._context.follower.link.log_matches = True
         self._resubmit_if_new_term(self._context.fully_replicated_index, now, effects)
         self._context.follower.request_tail(snapshot.term, effects)
@@ -333,6 +337,9 @@ class PeerRequestHandler:
             context.reply(request.reply_to, self._handle_hello(request, body, now, effects), effects)
         elif isinstance(body, VoteRequest) and request.envelope.cluster == context.state.cluster_id:
             context.reply(request.reply_to, self._election.handle_vote_request(request, body, now, effects), effects)
+        elif isinstance(body, AddressUpdate) and request.envelope.cluster == context.cluster_id:
+            handle_address_update(context, request.envelope, body.address, effects)
+            context.reply(request.reply_to, Ack(), effects)
         elif (rejection := self._validate_master_request(request)) is not None:
             effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
             context.reply(request.reply_to, rejection, effects)

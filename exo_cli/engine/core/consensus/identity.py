@@ -62,6 +62,8 @@ class IdentityGuard:
     ) -> None:
         """Handle a `duplicate_id` rejection: stop if this node is a recently started copy, else only journal it."""
         context, duplicate_address = self._context, str(rejection.details.get("address"))
+        if duplicate_address in context.former_addresses:
+            return  # the peer has not noticed this node's address change yet
         if duplicate_address == context.address:
             context.follower.link.contacted.add(address)
             context.follower.record_peer_error(address, "this is the node's own address", effects)

@@ -268,7 +268,7 @@ class MasterRole:
         for node_id in members.timed_out_peers(now.seconds):
             if members.is_indirectly_reachable(node_id, context.state, now.seconds):
                 continue  # only its link to the master is down
-            if address := members.peers[node_id].address:
+            if (address := members.peers[node_id].address) and not self._is_address_reused(address, now):
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
                 context.follower.mark_lost(address)
             members.remove(node_id)
@@ -294,6 +294,14 @@ class MasterRole:
             # The term keeps the instance IDs of rival masters distinct.
             command_id = f"reconcile-{command.placement_id}-{state.term}-{state.index}"
             self._decide_internal_command(command, command_id, now, effects)
+
+    def _is_address_reused(self, address: str, now: Now) -> bool:
+        """Return whether a live peer now has a lost node's address, e.g. from DHCP. Protocol 1 did not check this."""
+        members = self._context.membership
+        return self._context.facts.protocol is not None and any(
+            peer.address == address and members.is_alive(peer_id, now.seconds)
+            for peer_id, peer in members.peers.items()
+        )
 
     def _unload_idle_instances(self, now: Now, effects: Effects) -> None:
         """Unload the instances whose keep-alive has expired."""

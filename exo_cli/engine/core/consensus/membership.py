@@ -88,6 +88,10 @@ class FailureDetector:
         peer = self.peers.get(node_id)
         return peer is not None and peer.address != "" and now - peer.seen_at <= SUSPECT_SECONDS
 
+    def is_heard_by(self, peer_id: str, node_id: str, now: float) -> bool:
+        """Return whether a peer is alive and does not report `node_id` as unreachable."""
+        return self.is_alive(peer_id, now) and node_id not in (self.peers[peer_id].unreachable_peers or ())
+
     def unreachable_peers(self, state: State, node_id: str, now: float) -> list[str]:
         """Return the members other than `node_id` that are not alive or do not follow the current master."""
         others = (peer_id for peer_id in state.nodes if peer_id != node_id)

@@ -9,6 +9,7 @@ from typing import assert_never
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import (
+    AddressChanged,
     Appended,
     AppendFailed,
     CommandSubmitted,
@@ -39,6 +40,7 @@ from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals
 from exo_cli.engine.core.consensus.reconciler import Reconciler
+from exo_cli.engine.core.consensus.roaming import AddressAnnouncer
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
@@ -74,6 +76,7 @@ class Replica:
         self.master_role = MasterRole(context, self.proposals, self.progress)
         self.transitions = RoleTransitions(context, self.master_role, self.proposals, self.progress)
         self.identity = IdentityGuard(context)
+        self.announcer = AddressAnnouncer(context, self.master_role)
         self.merger = ClusterMerger(context, self.transitions, seeds)
         self.election = Election(context, self.identity, self.transitions, self.progress, last_vote or Vote())
         self.request_handler = PeerRequestHandler(context, self.election, self.identity, self.merger, self.master_role)
@@ -178,9 +181,11 @@ class Replica:
                     self.reconciler.downloads.handle_progress(event.progress, now.seconds), now, effects
                 )
             case FactsChanged():
-                self.context.facts = self.follower.facts = event.facts
-                if self.is_member and is_significant_change(self.master_role.reported_facts, event.facts):
+                self.context.facts = self.follower.facts = self.announcer.with_current_address(event.facts)
+                if self.is_member and is_significant_change(self.master_role.reported_facts, self.facts):
                     self.master_role.report_node(now, effects)
+            case AddressChanged():
+                self.announcer.change_address(event.address, now, effects)
             case TaskAdmitted():
                 self.reconciler.admit_task(event.task, event.is_owner, now.seconds)
             case TaskCancelled():
@@ -211,6 +216,7 @@ class Replica:
         self.follower.term, self.follower.follower_count = self.election.term, self.progress.follower_count(now.seconds)
         self.election.tick(now, slept_seconds, effects)
         self.merger.tick(now, effects)
+        self.announcer.tick(now, effects)
         self.master_role.submit_reports(self.reconciler.tick(now.seconds), now, effects)
         if self.is_master:
             self._retry_failed_appends(now, effects)

@@ -24,6 +24,7 @@ CLIENT_PROTOCOL_VERSION = 1
 """The version that remote RPC clients send. Their messages are unchanged, so nodes of both versions serve them."""
 MAX_HINT_CHARS = 8000  # fits a command with a path or a hundred node names
 MAX_REPORTED_BUSY = MAX_REPORTED_UNREACHABLE = 1024
+MAX_TERM_ENDS = 64
 MAX_THROTTLE_SECONDS = 5.0  # the longest delay that a sender may request between file chunks
 _PAYLOAD_SEPARATOR = b"\0"  # separates JSON from a binary payload; NUL never occurs in JSON
 
@@ -55,6 +56,13 @@ class Welcome(FrozenModel):
     stays: bool | None = None  # tells another cluster's master that this cluster will not merge into it
 
 
+class AddressUpdate(FrozenModel):
+    """A notification that the sender, without restarting, is now reachable at `address`."""
+
+    type: Literal["AddressUpdate"] = "AddressUpdate"
+    address: str = Field(max_length=256)
+
+
 class ErrorResponse(FrozenModel):
     """A rejection sent to a peer: a stable code, a one-line reason and a hint."""
 
@@ -67,9 +75,21 @@ class ErrorResponse(FrozenModel):
 
 
 class GetSnapshot(FrozenModel):
-    """A request for the state at the head of the log."""
+    """A request for the state at the head of the log. `term_ends` lists the sender's (term, last index) pairs."""
 
     type: Literal["GetSnapshot"] = "GetSnapshot"
+    term_ends: tuple[tuple[int, int], ...] | None = Field(default=None, max_length=MAX_TERM_ENDS)
+
+
+class LogRepair(FrozenModel):
+    """The last position that a follower's log shares with the master's, and the log lines from there to a snapshot.
+
+    `lines` is empty if the master no longer has them all, or if they are too large to send.
+    """
+
+    index: int
+    term: int
+    lines: tuple[str, ...] = ()
 
 
 class Snapshot(FrozenModel):
@@ -80,6 +100,7 @@ class Snapshot(FrozenModel):
     term: int
     state: dict[str, object]
     state_hash: str
+    repair: LogRepair | None = None
 
 
 class GetLogTail(FrozenModel):
@@ -361,6 +382,7 @@ ModelRequest = GetModelCard | GetChecksums | GetModelInventory | GetFileChunk
 Message = Annotated[
     Hello
     | Welcome
+    | AddressUpdate
     | ErrorResponse
     | GetSnapshot
     | Snapshot

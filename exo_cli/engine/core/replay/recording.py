@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from exo_cli.engine.core.consensus.effects import (
+    AddressChanged,
     Appended,
     AppendFailed,
     ClientResponse,
@@ -98,6 +99,7 @@ ENCODINGS: dict[type, Encoding] = {
     RunnerChanged: Encoding("RunnerChanged", {"runner_id": "runner_id", "attempt": "attempt", "status": "status"}),
     DownloadChanged: Encoding("DownloadChanged", {"progress": "progress"}),
     FactsChanged: Encoding("FactsChanged", {"facts": "facts"}),
+    AddressChanged: Encoding("AddressChanged", {"address": "address"}),
     TaskAdmitted: Encoding("ChatAdmitted", {"task": "task", "is_owner": "is_mine"}),
     TaskCancelled: Encoding("ChatCancelled", {"task_id": "task_id"}),
     TaskEnded: Encoding("ChatEnded", {"task": "task"}),
@@ -119,6 +121,7 @@ EFFECT_KEYS = {
     "journal": "note",
     "vote": "vote",
     "reset_log": "restart",
+    "log_repair": "repair",
     "records": "append",
     "messages": "send",
     "actions": "act",

@@ -317,6 +317,7 @@ def test_released_tags_and_keys_are_unchanged():
         "RunnerChanged": "runner_id attempt status",
         "DownloadChanged": "progress",
         "FactsChanged": "facts",
+        "AddressChanged": "address",
         "ChatAdmitted": "task is_mine",
         "ChatCancelled": "task_id",
         "ChatEnded": "task",
@@ -331,7 +332,17 @@ def test_released_tags_and_keys_are_unchanged():
         "Note": "kind fields",
         "Leave": "reason hint",
     }
-    assert list(EFFECT_KEYS.values()) == ["note", "vote", "restart", "append", "send", "act", "answer", "leave"]
+    assert list(EFFECT_KEYS.values()) == [
+        "note",
+        "vote",
+        "restart",
+        "repair",
+        "append",
+        "send",
+        "act",
+        "answer",
+        "leave",
+    ]
 
 
 def test_diff_json_reports_changed_paths():

@@ -1,0 +1,97 @@
+"""Address changes of a running node.
+
+Peers hear a node only by dialing its address, so a node that moves must tell them the new one. Its ID and incarnation
+stay the same, and so do its instances if the peers hear it again within the failure timeout.
+"""
+
+from exo_cli.engine.core.consensus.context import ReplicaContext
+from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Subscribe
+from exo_cli.engine.core.consensus.master import MasterRole
+from exo_cli.engine.core.protocol.commands import ReportNode
+from exo_cli.engine.core.protocol.messages import AddressUpdate, Envelope
+from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.tasks import Shutdown
+from exo_cli.engine.core.topology import NodeFacts
+
+ANNOUNCE_INTERVAL_SECONDS = 1.0
+
+
+class AddressAnnouncer:
+    """Switches this node to a new address, and from then on announces it to every member that does not hear it."""
+
+    def __init__(self, context: ReplicaContext, master_role: MasterRole) -> None:
+        """Stay idle until the first address change."""
+        self._context, self._master_role = context, master_role
+        self._next_announce_at = float("inf")
+
+    def change_address(self, address: str, now: Now, effects: Effects) -> None:
+        """Advertise `address` from now on."""
+        context = self._context
+        effects.journal.append(JournalEntry("address changed", {"address": address, "why": f"was {context.address}"}))
+        context.former_addresses = (context.former_addresses | {context.address}) - {address}
+        context.address = address
+        context.follower.change_address(address)
+        context.facts = context.follower.facts = self.with_current_address(context.facts)
+        # A peer may have had this address before.
+        effects.messages += [Subscribe(address, topic, enabled=False) for topic in ("events", "gossip")]
+        self._restart_rings(effects)
+        self._announce(now, effects, to_all=True)
+
+    def with_current_address(self, facts: NodeFacts) -> NodeFacts:
+        """Correct facts that were probed before the last address change."""
+        context = self._context
+        return facts.model_copy(update={"addresses": (context.address,)}) if context.former_addresses else facts
+
+    def tick(self, now: Now, effects: Effects) -> None:
+        """Repeat the announcement where it is still needed."""
+        if now.seconds >= self._next_announce_at:
+            self._announce(now, effects, to_all=False)
+
+    def _restart_rings(self, effects: Effects) -> None:
+        """Stop the runners of split models, whose ring sockets use the old address. The planner restarts them."""
+        for runner in self._context.reconciler.local.runners.values():
+            is_exiting = runner.pending_command == "Shutdown" or isinstance(runner.status, RunnerFailed)
+            if runner.shard.world_size > 1 and not is_exiting:
+                runner.pending_command = "Shutdown"
+                effects.actions.append(Shutdown(instance_id=runner.instance.instance_id, runner_id=runner.runner_id))
+
+    def _announce(self, now: Now, effects: Effects, *, to_all: bool) -> None:
+        context, follower = self._context, self._context.follower
+        self._next_announce_at = now.seconds + ANNOUNCE_INTERVAL_SECONDS
+        members = context.membership.peer_addresses(context.state, context.node_id)
+        targets = [
+            address
+            for peer_id, address in members.items()
+            if to_all or not context.membership.is_heard_by(peer_id, context.node_id, now.seconds)
+        ]
+        if targets:  # those peers may have moved too
+            targets += [address for address in follower.discovered_addresses if address not in members.values()]
+        for address in targets:
+            if address != context.address:
+                follower.send_once(address, AddressUpdate(address=context.address), effects)
+        if self._needs_report:
+            self._master_role.report_node(now, effects)
+
+    @property
+    def _needs_report(self) -> bool:
+        """Whether the log has a stale address for this node, and no report is on its way."""
+        context = self._context
+        is_queued = any(
+            isinstance(submission.command, ReportNode)
+            for submission in (*context.follower.outbox, *context.reports.postponed)
+        )
+        return (
+            context.is_member
+            and not is_queued
+            and context.state.nodes[context.node_id].facts.addresses != context.facts.addresses
+        )
+
+
+def handle_address_update(context: ReplicaContext, envelope: Envelope, address: str, effects: Effects) -> None:
+    """Listen to a peer at its new address. The failure detector learns the address from the next heartbeat."""
+    if envelope.source == context.node_id or address == context.address:
+        return
+    effects.messages.append(Subscribe(address, "gossip"))
+    link = context.follower.link
+    if not context.is_master and envelope.source == link.master and address != link.master_address:
+        context.follower.contact_master(address, effects)

@@ -1,0 +1,80 @@
+"""Log repair: the history that accompanies a snapshot, so that a follower drops only its divergent suffix.
+
+Two logs that share a record's index and term are identical up to that record (Raft, section 5.3). The follower sends
+the last index of each of its terms. The master returns the last shared position and its own records from there to the
+snapshot. The state always comes from the snapshot; the records only keep the history complete.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import islice
+from typing import Protocol
+
+from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.protocol.log_format import SegmentHeader, decode_lines, encode_record
+from exo_cli.engine.core.protocol.messages import MAX_TERM_ENDS, GetSnapshot, LogRepair, Snapshot
+
+MAX_REPAIR_BYTES = 2 << 20
+"""Larger repairs are omitted, leaving a gap, because the snapshot must arrive within the request timeout."""
+
+
+class ReadableLog(Protocol):
+    """The read side of `ports.EventLog`."""
+
+    @property
+    def first_index(self) -> int:
+        """Index of the oldest readable record."""
+        ...
+
+    @property
+    def last_index(self) -> int:
+        """Index of the last record."""
+        ...
+
+    def term_at(self, index: int) -> int | None:
+        """Return the term at `index`, or None outside [first_index - 1, last_index]."""
+        ...
+
+    def read(self, first_index: int, *, limit_bytes: int) -> list[Record]:
+        """Return about `limit_bytes` of records starting at `first_index`."""
+        ...
+
+
+def build_snapshot_request(log: ReadableLog) -> GetSnapshot:
+    """Build a snapshot request that describes the follower's log."""
+    return GetSnapshot(term_ends=tuple(islice(_iter_term_ends(log), MAX_TERM_ENDS)) or None)
+
+
+def attach_repair(log: ReadableLog, request: GetSnapshot, snapshot: Snapshot) -> Snapshot:
+    """Add a repair from the master's log to `snapshot`, if the two logs share a position."""
+    follower_ends = dict(request.term_ends or ())
+    shared = next((end for end in islice(_iter_term_ends(log), MAX_TERM_ENDS) if end[0] in follower_ends), None)
+    if shared is None:
+        return snapshot
+    term, index = shared[0], min(shared[1], follower_ends[shared[0]], snapshot.index)
+    count = snapshot.index - index
+    records = log.read(index + 1, limit_bytes=MAX_REPAIR_BYTES)[:count] if index + 1 >= log.first_index else []
+    lines = tuple(encode_record(record).decode() for record in records) if len(records) == count else ()
+    return snapshot.model_copy(update={"repair": LogRepair(index=index, term=term, lines=lines)})
+
+
+def verify_repair(log: ReadableLog, repair: LogRepair, header: SegmentHeader) -> list[Record] | None:
+    """Return the records to append after the shared position, or None if the follower's log lacks that position.
+
+    The list is empty unless the records are intact and lead exactly to the snapshot in `header`.
+    """
+    if repair.index > header.base_index or log.term_at(repair.index) != repair.term:
+        return None
+    records = [line for line in decode_lines([line.encode() for line in repair.lines]) if isinstance(line, Record)]
+    is_complete = len(records) == header.base_index - repair.index and all(
+        record.index == index for index, record in enumerate(records, repair.index + 1)
+    )
+    return records if is_complete else []
+
+
+def _iter_term_ends(log: ReadableLog) -> Iterator[tuple[int, int]]:
+    """Yield (term, last index), newest first. Terms never decrease, so each boundary takes a binary search."""
+    first, index = max(0, log.first_index - 1), log.last_index
+    while index >= first and (term := log.term_at(index)) is not None:
+        yield term, index
+        index = bisect_left(range(index), term, lo=first, key=lambda probe: log.term_at(probe) or 0) - 1

@@ -1,0 +1,87 @@
+"""Detection of IP address changes and of waking from sleep."""
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+
+import trio
+
+from exo_cli.engine.core.consensus.effects import AddressChanged, Now
+from exo_cli.engine.core.consensus.membership import LOST_SECONDS
+from exo_cli.engine.net.addresses import (
+    default_route_ip,
+    is_local_ip,
+    is_loopback,
+    join_address,
+    source_ip,
+    split_address,
+)
+from exo_cli.engine.node.discovery import Discovery
+from exo_cli.engine.node.event_loop import EventLoop
+
+POLL_SECONDS = 0.5
+ISOLATED_POLLS = 6
+"""How many polls in a row no peer must hear the node before it gives up an address that it still has."""
+_LOG = logging.getLogger(__name__)
+
+
+def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: bool) -> str:
+    """Return the IP address that a node listening on all interfaces should advertise.
+
+    A working address is kept, because a change restarts split models. Otherwise, the route to a known peer takes
+    precedence over the default route, which may lead into a VPN.
+    """
+    if not is_isolated and not is_loopback(current) and is_local_ip(current):
+        return current
+
+    def is_usable(ip: str) -> bool:
+        return bool(ip) and not is_loopback(ip) and (":" in current or ":" not in ip)
+
+    routes = [ip for address in peer_addresses if is_usable(ip := source_ip(address.rpartition(":")[0].strip("[]")))]
+    candidates = routes or list(filter(is_usable, [default_route_ip()]))
+    return current if current in candidates or not candidates else candidates[0]
+
+
+def has_slept(before: Now, after: Now) -> bool:
+    """Return whether peers may have timed this node out between two polls. Monotonic clocks stop during sleep."""
+    return max(after.seconds - before.seconds, (after.at - before.at).total_seconds()) > LOST_SECONDS
+
+
+class NetworkMonitor:
+    """Keeps the advertised address current, and reconnects after it changes or the machine wakes."""
+
+    def __init__(self, event_loop: EventLoop, discovery: Discovery, *, follows_address: bool) -> None:
+        """The address is fixed unless `follows_address` is set."""
+        self._event_loop, self._discovery, self._follows_address = event_loop, discovery, follows_address
+        self._address = event_loop.replica.address
+        self._isolated_polls = 0
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        while True:
+            before = self._event_loop.now()
+            await trio.sleep(POLL_SECONDS)
+            if has_slept(before, self._event_loop.now()):
+                _LOG.info("reconnecting after a suspend")
+                self._reconnect()
+            if self._follows_address:
+                with suppress(OSError):  # e.g. too many open files
+                    await self._check_address()
+
+    async def _check_address(self) -> None:
+        replica, now = self._event_loop.replica, trio.current_time()
+        is_heard = replica.is_member and any(
+            replica.membership.is_heard_by(peer_id, replica.node_id, now) for peer_id in replica.state.nodes
+        )
+        self._isolated_polls = 0 if is_heard else self._isolated_polls + 1
+        is_isolated = self._isolated_polls == ISOLATED_POLLS
+        self._isolated_polls %= ISOLATED_POLLS
+        current, port = split_address(self._address)
+        if (host := choose_host(current, self._discovery.peer_addresses, is_isolated=is_isolated)) != current:
+            self._address = join_address(host, port)
+            self._reconnect()
+            await self._event_loop.enqueue(AddressChanged(self._address))
+
+    def _reconnect(self) -> None:
+        self._event_loop.transport.reconnect()
+        self._discovery.restart_beacons()

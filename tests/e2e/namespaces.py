@@ -1,0 +1,105 @@
+"""A LAN of network namespaces. The switch is a namespace too, so the host's network is never changed or reachable."""
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster import Home
+
+_IDS = count()
+
+
+def run_ip(*argv: str) -> str:
+    """Run `ip` and return its stdout. Raises CalledProcessError on failure."""
+    return subprocess.run(("ip", *argv), check=True, capture_output=True, text=True, timeout=10).stdout
+
+
+class Machine(Home):
+    """A home whose commands run in a network namespace. `name` is also its port on the switch."""
+
+    name = namespace = switch = ip = ""
+
+    def _spawn(self, argv, stdin, environment):
+        return super()._spawn(("ip", "netns", "exec", self.namespace, *argv), stdin, environment)
+
+    def set_address(self, host_number: int | None) -> None:
+        """Replace the machine's IPv4 address, or only remove it."""
+        run_ip("-n", self.namespace, "-4", "address", "flush", "dev", "eth0")
+        self.ip = "" if host_number is None else f"10.77.0.{host_number}"
+        if self.ip:
+            run_ip("-n", self.namespace, "address", "add", f"{self.ip}/24", "dev", "eth0")
+
+    def set_connected(self, is_connected: bool) -> None:
+        """Make the switch forward or silently drop the machine's traffic. Its own link stays up."""
+        run_ip(
+            "-n", self.switch, "link", "set", "dev", self.name, *(("master", "br0") if is_connected else ("nomaster",))
+        )
+
+    def signal_all(self, signum: int) -> None:
+        """Signal every process on the machine."""
+        _signal_namespace(self.namespace, signum)
+
+
+def _signal_namespace(namespace: str, signum: int) -> None:
+    for pid in run_ip("netns", "pids", namespace).split():
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), signum)
+
+
+@contextmanager
+def _namespace() -> Iterator[str]:
+    name = f"exo-{os.getpid()}-{next(_IDS)}"
+    run_ip("netns", "add", name)
+    try:
+        yield name
+    finally:
+        _signal_namespace(name, signal.SIGKILL)
+        run_ip("netns", "delete", name)
+
+
+@contextmanager
+def create_lan(root: Path, *names: str, cache: Path | None = None) -> Iterator[list[Machine]]:
+    """Yield one machine per name, at 10.77.0.1 and up. Skips the test if namespaces are unavailable."""
+    if shutil.which("ip") is None:
+        pytest.skip("not run: needs ip (Debian package iproute2)")
+    with ExitStack() as stack:
+        machines = []
+        try:
+            switch = stack.enter_context(_namespace())
+            run_ip("-n", switch, "link", "add", "br0", "up", "type", "bridge")
+            for number, name in enumerate(names, 1):
+                namespace = stack.enter_context(_namespace())
+                machine = Machine(root / namespace, root / f"{namespace}-scratch", cache)
+                stack.callback(machine.close)
+                machine.name, machine.namespace, machine.switch = name, namespace, switch
+                run_ip(
+                    "-n",
+                    switch,
+                    "link",
+                    "add",
+                    "name",
+                    name,
+                    "up",
+                    "type",
+                    "veth",
+                    "peer",
+                    "name",
+                    "eth0",
+                    "netns",
+                    namespace,
+                )
+                for device in ("lo", "eth0"):
+                    run_ip("-n", namespace, "link", "set", device, "up")
+                machine.set_connected(True)
+                machine.set_address(number)
+                machines.append(machine)
+        except subprocess.CalledProcessError as error:
+            pytest.skip(f"not run: needs network namespaces ({error.stderr.strip()})")
+        yield machines

@@ -1,0 +1,63 @@
+"""Address changes and log repair in a simulated cluster without random faults."""
+
+import pytest
+
+from tests.sim.invariants import check_all
+from tests.sim.scenario import make_world
+from tests.sim.workload import Clients
+from tests.support.builders import make_card, make_place_command
+
+
+def start_cluster(n_nodes):
+    """Start a cluster, with n0 as master, that serves one model split over all nodes."""
+    world = make_world(1, n_nodes=n_nodes)
+    for node in world.nodes.values():
+        node.start()
+    world.run(6.0)
+    clients = Clients(world)
+    clients.send(make_place_command(make_card("good"), min_nodes=n_nodes))
+    world.run(20.0)
+    return world, clients
+
+
+@pytest.mark.parametrize(("n_nodes", "movers"), [(2, "n0"), (2, "n1"), (3, "n0"), (3, "n2"), (3, "n0 n1 n2")])
+def test_address_change_keeps_the_instance_and_restarts_its_ring(n_nodes, movers):
+    world, clients = start_cluster(n_nodes)
+    before = world.nodes["n0"].replica.state.copy()
+    for name in movers.split():
+        world.nodes[name].change_address(f"new-{name}:7101")
+    if len(movers.split()) == n_nodes:  # otherwise no multicast is needed
+        for node in world.nodes.values():
+            node.discover_moved_peers()
+    world.run(45.0)
+    check_all(world, clients)
+    after = world.nodes["n0"].replica.state
+    assert after.instances == before.instances
+    assert [after.runners[key].attempt > runner.attempt for key, runner in before.runners.items()] == [True] * n_nodes
+
+
+def test_node_that_takes_a_dead_nodes_address_stays_reachable():
+    world, _ = start_cluster(4)
+    master, dead, heir, _ = world.nodes.values()
+    dead.kill()
+    dead.change_address("unplugged:7101")
+    heir.kill()
+    heir.change_address("n1:7101")
+    heir.start()
+    world.run(45.0)
+    assert set(master.replica.state.nodes) == {"n0", "n2", "n3"}
+    assert master.replica.membership.is_alive("n2", master.now().seconds)
+
+
+def test_losing_side_of_a_partition_keeps_the_shared_history():
+    world, clients = start_cluster(3)
+    loser = world.nodes["n0"]
+    shared_lines = list(loser.disk.lines)
+    world.partitions = {pair for peer in ("n1", "n2") for pair in (("n0", peer), (peer, "n0"))}
+    world.run(40.0)
+    divergent_line = loser.disk.lines[-1]
+    world.partitions.clear()
+    world.run(80.0)
+    check_all(world, clients)
+    assert divergent_line not in loser.disk.lines
+    assert loser.disk.lines[: len(shared_lines)] == shared_lines
