@@ -54,6 +54,8 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
     import mlx.core as mx
     from mlx_lm.generate import generate_step
 
+    from exo_cli.engine.core.cards import card_from_config
+    from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
     from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
     from exo_cli.engine.inference import TextDelta
     from exo_cli.engine.inference.mlx import device
@@ -61,7 +63,7 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
     from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
     from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
     from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, Stage, StageSpec
-    from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK_TOKENS, Scheduler, SchedulerConfig
+    from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
     from exo_cli.engine.inference.text.tokenizer import load_tokenizer
     from tests.engine.inference.smollm import LAYERS, gguf_file
 
@@ -73,6 +75,7 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
     # Disable EOS so every request runs to max_tokens.
     tokenizer = load_tokenizer(folder.path, folder.config).without_eos()
     stage = Stage(model, all_layers)
+    budget = CacheBudget(RuntimeMemory(card_from_config("m", folder.config, 0), 1, on_cpu=True), [all_layers.layers])
     norm, head = stage._norm, model.model.embed_tokens.as_linear
     n_kv_heads, head_dim = model.args.num_key_value_heads, model.args.hidden_size // model.args.num_attention_heads
 
@@ -86,7 +89,7 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
         model_runner.fork = lambda cache_id, *_: model_runner.kv_caches.put(
             cache_id, make_filled_cache(stage.new_cache, n_kv_heads, head_dim, length)
         )
-        scheduler = Scheduler(model_runner, tokenizer, SchedulerConfig(10**6, CPU_CHUNK_TOKENS, 1, lambda: 0))
+        scheduler = Scheduler(model_runner, tokenizer, SchedulerConfig(10**6, MIN_CHUNK_TOKENS, budget, lambda: 0))
         scheduler.add_request("t", params, lambda: False)
         while scheduler.has_unfinished_requests:
             yield from (output for _, output in scheduler.step() if isinstance(output, TextDelta) and output.tokens)

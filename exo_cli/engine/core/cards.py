@@ -5,10 +5,13 @@ A card is built from `config.json` and the weight file sizes, or from a GGUF hea
 
 import math
 from collections.abc import Mapping
+from typing import Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.models.config_layout import layout_from_config, nemotron_pattern
+from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.runners import FrozenModel
@@ -49,6 +52,14 @@ class ModelCard(FrozenModel):
         default=None, max_length=MAX_TENSOR_RANKS, exclude_if=lambda value: value is None
     )
     """The node counts that tensor parallelism can use, if the architecture supports it."""
+    layout: ModelLayout | None = Field(default=None, exclude_if=lambda value: value is None)
+    """Each layer's weights and cache in the MLX engine. Without it, all layers are equal and have full attention."""
+
+    @model_validator(mode="after")
+    def _check_layout(self) -> Self:
+        if self.layout is not None and len(self.layout.pattern) != self.n_layers:
+            raise ValueError(f"the layout must have {self.n_layers} layers")
+        return self
 
     @property
     def layer_bytes(self) -> int:
@@ -88,9 +99,9 @@ def card_from_config(
     vocab = _require_positive_int(fields, "vocab_size")
     bits = bits if isinstance(bits, int) else None
     n_embeddings = 1 if fields.get("tie_word_embeddings", True) else 2
-    return ModelCard(
+    card = ModelCard(
         model_id=model_id,
-        n_layers=_require_positive_int(fields, "num_hidden_layers"),
+        n_layers=len(nemotron_pattern(fields)) or _require_positive_int(fields, "num_hidden_layers"),
         hidden_size=hidden,
         n_heads=heads,
         n_kv_heads=_require_positive_int(fields, "num_key_value_heads", heads),
@@ -110,6 +121,7 @@ def card_from_config(
         splittable=is_splittable(config),
         tensor_sizes=tensor_parallel_sizes(config),
     )
+    return card.model_copy(update={"layout": layout_from_config(card, fields)})
 
 
 _CONFIG_ALIASES = {

@@ -29,7 +29,7 @@ from exo_cli.engine.runner.protocol import (
 TIMEOUT_SECONDS = 60
 
 
-def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline"):
+def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline", **fields):
     layer_ranges = load_strategy(strategy).split(layers, [1] * ranks, [layers] * ranks)
     layer_ranges = [range(*bounds) for bounds in pairwise(borders)] if borders else layer_ranges
     card = ModelCard(
@@ -45,7 +45,7 @@ def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strat
     )  # fmt: skip
     return Instance(
         instance_id="i-1", model_card=card, engine=engine, strategy=strategy, context_tokens=context, shards=shards
-    )
+    ).model_copy(update=fields)
 
 
 def make_chat_params(text="hello", *, stop=(), **sampling):

@@ -5,11 +5,13 @@ Placement and the converter both use these rules, so the memory reserved for wei
 
 import math
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.gguf import EMBEDDING_PREFIXES, GROUP_SIZE, Header, Tensor
+from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention, mlp_activation_size
 
 ROPE_FREQS = "rope_freqs.weight"
 PRE_TOKENIZERS = ("gpt-2", "smollm", "llama-bpe")
@@ -95,7 +97,18 @@ def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         for tensor in header.tensors
     }
     embedding_bytes = sum(size for name, size in sizes.items() if name.startswith(EMBEDDING_PREFIXES))
-    return card.model_copy(update={"storage_bytes": sum(sizes.values()), "embedding_bytes": embedding_bytes})
+    layer_bytes = Counter[str]()
+    for name, size in sizes.items():
+        layer_bytes[name.rsplit(".", 2)[0]] += size
+    attention = grouped_query_attention(card.n_heads, card.n_kv_heads, card.head_dim)
+    activation_size = mlp_activation_size(card.hidden_size, card.inner_size or 4 * card.hidden_size)
+    activation_size += (card.n_heads + card.n_kv_heads) * attention.kv_size
+    layers = [
+        LayerSpec(weight_bytes=layer_bytes[f"blk.{index}"], activation_size=activation_size, attention=attention)
+        for index in range(card.n_layers)
+    ]
+    totals = {"storage_bytes": sum(sizes.values()), "embedding_bytes": embedding_bytes}
+    return card.model_copy(update={**totals, "layout": ModelLayout.from_layers(layers)})
 
 
 def unsupported_feature(headers: Sequence[Header]) -> str | None:

@@ -273,7 +273,15 @@ class PlacementProblem:
     ) -> MemoryCost:
         """Estimate the memory cost per rank when the model is sharded across `n_nodes`."""
         parts, engine = self.rules.tensor_parallel_size(n_nodes), self.command.engine
-        return estimate_memory(self.card, engine, context_tokens, tp_size=parts, on_cpu=on_cpu, precision=precision)
+        return estimate_memory(
+            self.card,
+            engine,
+            context_tokens,
+            tp_size=parts,
+            on_cpu=on_cpu,
+            precision=precision,
+            kv_bits=self.command.kv_bits,
+        )
 
     def on_cpu(self, node_id: str) -> bool:
         """Return whether the engine runs on the node's CPU."""

@@ -4,12 +4,16 @@ An instance reserves its full cost, including an empty KV cache, from placement 
 loaded or not. Nodes therefore report the budget for all their runners, not just currently free memory.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import accumulate
+from operator import sub
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.placement.engines import engine_profile, runs_on_cpu
+from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance, Precision, Shard
 from exo_cli.engine.core.state import State
@@ -18,27 +22,39 @@ from exo_cli.engine.core.topology import NodeFacts
 
 # Each node keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
 HEADROOM_DIVISOR, MAX_HEADROOM_BYTES = 32, 1 << 30
-# Prefill buffers and KV cache growth do not shrink with the context, so working memory is reserved for at least this
-# many tokens.
-_MIN_STEP_TOKENS = 4096
+_EXTRA_RUNNER_BYTES = 64 << 20
+"""The MLX profile allows 167 MiB for a CPU runner, which measures 210 MiB with its shared libraries and JIT kernels."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryCost:
-    """The memory cost of a rank: fixed overhead, embeddings (rank 0 only), and weights plus KV cache per layer."""
+    """The memory cost of a rank: fixed overhead, embeddings (rank 0 only), and weights plus KV cache per layer.
+
+    If layers differ, `layer_bytes` is the largest and `cumulative_bytes[n]` is the cost of the first n.
+    """
 
     runner_bytes: int
     embedding_bytes: int
     layer_bytes: int
+    cumulative_bytes: tuple[int, ...] = ()
 
-    def total_bytes(self, n_layers: int, *, is_first: bool) -> int:
-        """Return the memory needed by a rank with `n_layers`. `is_first` means rank 0."""
-        return self.runner_bytes + is_first * self.embedding_bytes + n_layers * self.layer_bytes
+    def total_bytes(self, n_layers: int, *, is_first: bool, start: int = 0) -> int:
+        """Return the memory needed by a rank with `n_layers` from layer `start`. `is_first` means rank 0."""
+        sums = self.cumulative_bytes
+        layers_bytes = sums[start + n_layers] - sums[start] if sums else n_layers * self.layer_bytes
+        return self.runner_bytes + is_first * self.embedding_bytes + layers_bytes
 
     def max_layers(self, capacity_bytes: int, *, is_first: bool) -> int:
-        """Return how many layers fit in `capacity_bytes`. `is_first` means rank 0."""
-        spare_bytes = capacity_bytes - self.runner_bytes - is_first * self.embedding_bytes
-        return max(0, spare_bytes // max(1, self.layer_bytes))
+        """Return how many consecutive layers fit in `capacity_bytes`: from layer 0 on rank 0, else from any layer.
+
+        Assuming the most expensive range makes a node's capacity independent of the other nodes.
+        """
+        spare_bytes, sums = capacity_bytes - self.runner_bytes - is_first * self.embedding_bytes, self.cumulative_bytes
+        if not sums:
+            return max(0, spare_bytes // max(1, self.layer_bytes))
+        return bisect_right(
+            range(1, len(sums)), spare_bytes, key=lambda n: sums[n] if is_first else max(map(sub, sums[n:], sums))
+        )
 
 
 def estimate_memory(
@@ -49,8 +65,13 @@ def estimate_memory(
     tp_size: int = 1,
     on_cpu: bool = True,
     precision: Precision | None = None,
+    kv_bits: int | None = None,
 ) -> MemoryCost:
     """Estimate a model's memory cost per rank. `tp_size` is the number of ranks that share each layer."""
+    if engine == "mlx" and card.layout is not None:
+        runtime = RuntimeMemory(card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, kv_bits=kv_bits)
+        return _estimate_from_layout(card, runtime, tp_size, on_cpu=on_cpu, precision=precision)
+    # Other engines and older cards get equal layers with full attention. Recordings pin this formula.
     profile = engine_profile(engine)
     embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
     element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
@@ -61,7 +82,7 @@ def estimate_memory(
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
         embedding *= 2
     embedding += profile.vocab_token_bytes * card.vocab_size
-    step_tokens = max(context_tokens, min(_MIN_STEP_TOKENS, card.context_length))
+    step_tokens = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
     step = on_cpu * profile.step_bytes * card.n_heads * step_tokens // tp_size
     # The dequantization buffer is freed before the first step, so the two peaks do not add up.
     runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + max(step, dequantize_bytes)
@@ -74,6 +95,28 @@ def estimate_memory(
     cache = card.kv_bytes(profile.n_contexts * context_tokens, 1, element_bytes)
     layer = -(-(-(-layers // card.n_layers) + cache) // tp_size)
     return MemoryCost(runner, embedding, layer)
+
+
+def _estimate_from_layout(
+    card: ModelCard, runtime: RuntimeMemory, tp_size: int, *, on_cpu: bool, precision: Precision | None
+) -> MemoryCost:
+    profile, specs, pattern = engine_profile("mlx"), runtime.layout.specs, runtime.layout.pattern
+    embedding = max(0, card.storage_bytes - sum(specs[index].weight_bytes for index in pattern))
+    weights = [-(-(spec.weight_bytes + (tp_size - 1) * spec.replicated_bytes) // tp_size) for spec in specs]
+    # Loading reads a whole layer before slicing or converting it. That memory is free again by the first step.
+    load_bytes = max(spec.weight_bytes for spec in specs) if tp_size > 1 else 0
+    if precision == "float32":
+        embedding = 4 * _embedding_elements(card)
+        weights = [int(size * 32 / _bits_per_weight(card)) for size in weights]
+        load_bytes += max(weights)
+    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + _EXTRA_RUNNER_BYTES
+    costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weights, specs, strict=True)]
+    return MemoryCost(
+        runner + max(runtime.workspace_bytes, load_bytes),
+        embedding + profile.vocab_token_bytes * card.vocab_size,
+        max(costs),
+        tuple(accumulate((costs[index] for index in pattern), initial=0)) if len(costs) > 1 else (),
+    )
 
 
 def weight_bytes_per_token(card: ModelCard, precision: Precision | None, *, on_cpu: bool) -> tuple[float, float]:

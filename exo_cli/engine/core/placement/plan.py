@@ -83,7 +83,7 @@ def _plan_shard(
 
     def required_bytes(precision: Precision | None) -> int:
         cost = problem.cost(context_tokens, len(node_ids), on_cpu=on_cpu, precision=precision)
-        return cost.total_bytes(len(layers), is_first=rank == 0)
+        return cost.total_bytes(len(layers), is_first=rank == 0, start=layers.start)
 
     precision: Precision | None = None
     if on_cpu and problem.command.engine == "mlx" and problem.state.nodes[node_ids[rank]].facts.widens:

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.installation import backend_install_command
+from exo_cli.engine.system.resources import memory_bytes
 
 _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _BANDWIDTH_ELEMENTS = 5, 1 << 23
@@ -58,6 +59,16 @@ def working_set_bytes() -> int:
     import mlx.core as mx
 
     return int(mx.device_info().get("max_recommended_working_set_size", 0))
+
+
+def available_bytes() -> int:
+    """Return the memory left for arrays: free VRAM on CUDA, else free RAM, within the working set on Metal."""
+    import mlx.core as mx
+
+    free_bytes = int(mx.device_info().get("free_memory", memory_bytes()[1])) + mx.get_cache_memory()
+    if limit_bytes := working_set_bytes():
+        return max(0, min(free_bytes, limit_bytes - mx.get_active_memory()))
+    return free_bytes
 
 
 def set_wired_limit() -> None:

@@ -6,12 +6,14 @@ MLX is not imported until `connect` or `load`, because a runner may first wait h
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
 from exo_cli.engine.core.tasks import GenerationParams, ImageParams, Sampling
 from exo_cli.engine.inference import (
@@ -26,7 +28,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
-from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
+from exo_cli.engine.system.resources import usable_cpu_count
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.loader import ModelDirectory, Precision
@@ -62,6 +64,9 @@ class MlxEngine:
         self._scheduler: Scheduler | None = None
         self._disk_cache: DiskPrefixCache | None = None
         self.seats = 1
+        # An instance whose card has no layout may have 0.1.0 ranks, which know neither checkpoints nor memory queries.
+        self._may_have_old_ranks = setting.shard.world_size > 1 and setting.instance.model_card.layout is None
+        self._all_on_gpu = False
         self._supports_batching: bool | None = None
         self._tasks_received = self._tasks_finished = 0
         self._grammar_queue = GrammarQueue(lambda params: self._require_loaded()[1].precompile_grammar(params))
@@ -102,12 +107,18 @@ class MlxEngine:
             self._tokenizer = tokenizer.load_tokenizer(folder.path, folder.config, trusts_code=trusts_code)
         stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
         precision = self._negotiate_precision()
+        self._all_on_gpu = device.on_gpu()
+        if self._ring is not None and not self._may_have_old_ranks:
+            self._all_on_gpu = self._ring.all_agree(self._all_on_gpu)
         model = loader.load_model(folder, stage_spec, precision, on_progress, cancelled, self._shard_weights)
         # Tensor-parallel ranks must sum arrays of one type, and a CPU or 0.1.0 rank computes GGUF models in float32.
         if model_path.is_file() and device.on_gpu() and self._tensor_parallel_size == 1:
             loader.compute_in_weight_dtype(model)
         model_bytes = loader.model_bytes(model)
         eager, compute_mode = self._install_cpu_kernels(model, precision)
+        if kv_bits := self._config.instance.kv_bits:
+            self._quantize_kv_cache(model, kv_bits)
+            compute_mode += f", {kv_bits}-bit KV cache"
         self._create_model_runner(model, folder, stage_spec, eager=eager)
         self._disk_cache = self._open_disk_cache(folder.path, compute_mode)
         self._default_sampling, self._supports_batching = folder.sampling, folder.supports_batching
@@ -119,10 +130,10 @@ class MlxEngine:
             self.follow()
             return
         from exo_cli.engine.inference.mlx.batching_check import decodes_batches_correctly
-        from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK_TOKENS, Scheduler, run_warmup
+        from exo_cli.engine.inference.mlx.scheduler import Scheduler, run_warmup
 
         model_runner, tokenizer, limits = self._require_loaded()
-        if self._ring is None and limits.chunk_tokens == CPU_CHUNK_TOKENS:
+        if self._ring is None and not self._all_on_gpu:
             # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
             # kernels to compile, and in a group, where it sets the message size.
             limits = replace(limits, chunk_tokens=_CPU_WARMUP_CHUNK_TOKENS)
@@ -235,6 +246,14 @@ class MlxEngine:
         device.set_blas_threads(1)
         return install_matmul_kernels(model, self._kernel_thread_count()), f"{compute_mode}, by kernels"
 
+    def _quantize_kv_cache(self, model: object, bits: int) -> None:
+        from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
+
+        card = self._config.instance.model_card
+        if card.layout is None or card.layout.kv_group_size is None:
+            raise EngineError(f"the KV cache of {card.model_id} cannot be quantized", "unsupported_model")
+        quantize_kv_cache(model, bits, card.layout.kv_group_size)
+
     def _kernel_thread_count(self) -> int:
         """Return the matmul thread count, sharing cores with ranks that other nodes run on this machine."""
         if self._ring is not None:
@@ -279,13 +298,18 @@ class MlxEngine:
     def _strategy_module(self) -> "StrategyModule":
         return cast("StrategyModule", import_module(STRATEGIES[self._config.instance.strategy].runtime))
 
-    @property
-    def _reserved_kv_bytes(self) -> int:
-        """KV cache memory that placement reserved for this shard."""
+    @cached_property
+    def _cache_budget(self) -> CacheBudget:
+        """The memory that placement reserved for caches and prefill. A CPU rank sets the limits for its group."""
         instance = self._config.instance
-        n_layers, element_bytes = len(self._config.shard.layers), 2 if device.on_gpu() else 4
-        total_bytes = instance.model_card.kv_bytes(instance.context_tokens, n_layers, element_bytes)
-        return total_bytes // self._tensor_parallel_size
+        memory = RuntimeMemory(
+            instance.model_card,
+            instance.context_tokens,
+            on_cpu=not self._all_on_gpu,
+            tp_size=self._tensor_parallel_size,
+            kv_bits=instance.kv_bits,
+        )
+        return CacheBudget(memory, [shard.layers for shard in instance.shards])
 
     @property
     def _active_scheduler(self) -> "Scheduler":
@@ -294,13 +318,20 @@ class MlxEngine:
         return self._scheduler
 
     def _require_loaded(self) -> "tuple[ModelRunner, ModelTokenizer, SchedulerConfig]":
-        from exo_cli.engine.inference.mlx.scheduler import CPU_CHUNK_TOKENS, GPU_CHUNK_TOKENS, SchedulerConfig
+        from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig
 
         if self._model_runner is None or self._tokenizer is None:
             raise EngineError("no model is loaded", "not_ready")
-        context_tokens = self._config.instance.context_tokens
-        chunk_tokens = GPU_CHUNK_TOKENS if device.on_gpu() else CPU_CHUNK_TOKENS
-        limits = SchedulerConfig(context_tokens, chunk_tokens, self._reserved_kv_bytes, lambda: memory_bytes()[1])
+        instance = self._config.instance
+        # Without a layout, no workspace was reserved for larger chunks.
+        gpu_chunk_tokens = MAX_CHUNK_TOKENS if instance.model_card.layout else INTERLEAVED_CHUNK_TOKENS
+        limits = SchedulerConfig(
+            instance.context_tokens,
+            gpu_chunk_tokens if self._all_on_gpu else MIN_CHUNK_TOKENS,
+            self._cache_budget,
+            device.available_bytes if self._may_have_old_ranks else self._model_runner.available_bytes,
+            supports_checkpoints=not self._may_have_old_ranks,
+        )
         return self._model_runner, self._tokenizer, limits
 
 

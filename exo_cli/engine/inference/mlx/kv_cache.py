@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import mlx.core as mx
+from mlx.utils import tree_map
 
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
@@ -39,6 +40,36 @@ def cache_state(cache: PromptCache) -> list[Any]:
     an array gains a graph node and a buffer with each step, until Metal's limit on buffers is reached.
     """
     return [layer_cache.state for layer_cache in cache]
+
+
+def quantize_kv_cache(model: Any, bits: int, group_size: int) -> None:
+    """Make `model` create quantized caches for its full-attention layers. These cannot be batched."""
+    caches = import_model_module("cache")
+    template = [
+        layer_cache.to_quantized(group_size, bits) if type(layer_cache) is caches.KVCache else layer_cache
+        for layer_cache in caches.make_prompt_cache(model)
+    ]
+    model.make_cache = lambda: copy.deepcopy(template)
+
+
+def _keeps_all_positions(layer_cache: Any) -> bool:
+    caches = import_model_module("cache")
+    return type(layer_cache) in (caches.KVCache, caches.QuantizedKVCache)
+
+
+def _select_checkpointed(cache: PromptCache) -> PromptCache:
+    """Return the caches that cannot always be rewound by trimming."""
+    return [leaf for leaf in iter_leaf_caches(cache) if not _keeps_all_positions(leaf)]
+
+
+def _compact_windows(cache: PromptCache) -> None:
+    """Drop the positions that a prefill chunk leaves outside each sliding window."""
+    for leaf in cache:
+        if type(leaf) is import_model_module("cache").RotatingKVCache and not leaf.empty():
+            keys, values, offset, keep, window, _ = leaf.state
+            if not keep and keys.shape[2] > window:
+                keys, values = (mx.contiguous(array[:, :, -window:]) for array in (keys, values))
+                leaf.state = keys, values, offset, keep, window, window
 
 
 @dataclass(slots=True)
@@ -71,8 +102,29 @@ class KVCacheStore:
         for layer_cache in iter_leaf_caches(clone):
             if layer_cache.is_trimmable():
                 layer_cache.trim(getattr(layer_cache, "offset", layer_cache.size()) - length)
+            if _keeps_all_positions(layer_cache) and not layer_cache.empty():
+                # Otherwise the first write would copy the source's whole buffer, however short the prefix.
+                arrays = (layer_cache.keys, layer_cache.values)
+                layer_cache.keys, layer_cache.values = tree_map(lambda array: array[..., :length, :], arrays)
         _compact_recurrent_states(clone)
         self._pending_forks.setdefault(cache_id, []).append((clone, 0))
+
+    def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
+        """Copy the sliding windows and recurrent states of a detached cache. `drop` frees the copy."""
+        checkpoint = copy.deepcopy(_select_checkpointed(self.get(source)))
+        _compact_recurrent_states(checkpoint)
+        _compact_windows(checkpoint)
+        mx.eval(cache_state(checkpoint))
+        self._detached[checkpoint_id] = checkpoint
+
+    def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
+        """Rewind the layers that `fork` could not trim. The fork must be at the checkpoint's position."""
+        for leaf, saved in zip(_select_checkpointed(self.get(cache_id)), self.get(checkpoint_id), strict=True):
+            leaf.state = copy.deepcopy(saved.state)
+
+    def needs_checkpoints(self) -> bool:
+        """Whether any layer, on any rank, has a cache that may become untrimmable."""
+        return bool(_select_checkpointed(self._new_cache()))
 
     def put(self, cache_id: int, cache: PromptCache) -> None:
         """Store an existing cache under `cache_id`."""

@@ -36,6 +36,15 @@ class ModelRunner(Protocol):
     def fork(self, cache_id: int, source: int, length: int) -> None:
         """Fork a cache from a prefix of `source` on every rank; see `KVCacheStore.fork`."""
 
+    def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
+        """Save a detached cache's untrimmable layers on every rank."""
+
+    def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
+        """Restore the untrimmable layers of a forked cache on every rank."""
+
+    def available_bytes(self) -> int:
+        """Return the free device memory of the rank that has least."""
+
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill a chunk [B, L] into a detached cache, optionally returning the last position's logits [B, V]."""
 
@@ -118,6 +127,9 @@ class LocalModelRunner:
             self.kv_caches.remove_from_batch,
         )
         self.drop, self.clear = self.kv_caches.drop, self.kv_caches.clear
+        self.save_checkpoint = self.kv_caches.save_checkpoint
+        self.restore_checkpoint = self.kv_caches.restore_checkpoint
+        self.available_bytes = device.available_bytes
 
     @property
     def is_lazy(self) -> bool:
@@ -277,6 +289,8 @@ class _PlaceholderLayer:
                 # Rows can be extracted from a batch only if every state exists.
                 cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]
                 cache.advance(positions)
+            elif hasattr(cache, "bits"):
+                cache.offset += positions  # A quantized cache is never batched, so it needs no arrays.
             else:
                 dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
                 cache.update_and_fetch(dummy_kv, dummy_kv)

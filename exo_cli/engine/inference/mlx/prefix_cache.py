@@ -1,4 +1,8 @@
-"""KV cache management: the memory budget, an LRU prefix cache, and its persistence across runner restarts."""
+"""KV cache management: the memory budget, an LRU prefix cache, and its persistence across runner restarts.
+
+A full-attention cache can be trimmed to any prefix. Sliding windows and recurrent states cannot, so prefill saves them
+as checkpoints. A sequence can then be rewound to a checkpoint without holding its full-attention layers twice.
+"""
 
 import hashlib
 import itertools
@@ -11,7 +15,9 @@ from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHECKPOINTS, CacheBudget
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.mlx.request import Request
@@ -20,26 +26,33 @@ from exo_cli.engine.system.files import atomic_path
 
 MIN_PREFIX_TOKENS = 8
 """Shorter prefixes are faster to recompute than to copy."""
+_SUPERSEDED_FRACTION = 0.75
+"""An entry is evicted first once a request has copied this much of it."""
+
+Checkpoints = dict[int, int]
+"""Checkpoint IDs by position. Sequences with a common prefix share the checkpoints within it."""
 
 
 @dataclass(frozen=True, slots=True)
-class _PrefixEntry:
+class PrefixEntry:
+    """A cached sequence."""
+
     tokens: list[int]
-    size_bytes: int
     is_trimmable: bool
+    checkpoints: Checkpoints
+
+    def usable_length(self, limit: int) -> int:
+        """Return the longest prefix, up to `limit`, to which the cache can be rewound."""
+        if self.is_trimmable or limit == len(self.tokens):
+            return limit
+        return max((position for position in self.checkpoints if position <= limit), default=0)
 
 
 class PrefixIndex:
-    """A size-limited LRU index from token prefixes to cache IDs. The caller frees evicted caches."""
+    """Cached sequences by cache ID, in eviction order (LRU). The caller frees the caches of removed entries."""
 
-    def __init__(self, limit_bytes: int) -> None:
-        self._limit_bytes = limit_bytes
-        self._entries: dict[int, _PrefixEntry] = {}
-
-    @property
-    def size_bytes(self) -> int:
-        """Total size of the indexed caches."""
-        return sum(entry.size_bytes for entry in self._entries.values())
+    def __init__(self) -> None:
+        self.entries: dict[int, PrefixEntry] = {}
 
     def find_longest(self, tokens: list[int]) -> tuple[int, int]:
         """Return (cache ID, length) of the longest usable prefix, or (0, 0) on a miss.
@@ -47,46 +60,40 @@ class PrefixIndex:
         At least one token is left to prefill, because sampling needs its logits.
         """
         best, longest = 0, MIN_PREFIX_TOKENS - 1
-        for cache_id, entry in self._entries.items():
-            length = min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1)
-            if length > longest and (entry.is_trimmable or length == len(entry.tokens)):
+        for cache_id, entry in self.entries.items():
+            length = entry.usable_length(min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1))
+            if length > longest:
                 best, longest = cache_id, length
         if best == 0:
             return 0, 0
-        self._entries[best] = self._entries.pop(best)
+        self.entries[best] = self.entries.pop(best)
         return best, longest
 
-    def add(self, cache_id: int, tokens: list[int], size_bytes: int, *, is_trimmable: bool) -> list[int]:
-        """Index a cache and return the IDs it supersedes or evicts, which may include its own."""
+    def find_branch(self, tokens: list[int]) -> int:
+        """Return the longest prefix in common with any entry, usable or not."""
+        return max((common_prefix_length(entry.tokens, tokens) for entry in self.entries.values()), default=0)
+
+    def add(self, cache_id: int, entry: PrefixEntry) -> list[int]:
+        """Index a cache, and remove and return the IDs that it supersedes."""
         superseded = [
             old_id
-            for old_id, entry in self._entries.items()
-            if len(entry.tokens) <= len(tokens)
-            and is_trimmable
-            and common_prefix_length(entry.tokens, tokens) == len(entry.tokens)
+            for old_id, old in self.entries.items()
+            if (entry.is_trimmable or entry.checkpoints) and old.tokens == entry.tokens[: len(old.tokens)]
         ]
         for old_id in superseded:
-            del self._entries[old_id]
-        self._entries[cache_id] = _PrefixEntry(tokens, size_bytes, is_trimmable)
-        return [*superseded, *self.evict_to(self._limit_bytes)]
+            del self.entries[old_id]
+        self.entries[cache_id] = entry
+        return superseded
 
-    def evict_to(self, limit_bytes: int) -> list[int]:
-        """Evict least recently used entries down to `limit_bytes` and return their IDs."""
-        evicted: list[int] = []
-        total_bytes = self.size_bytes
-        while total_bytes > max(0, limit_bytes):
-            oldest = next(iter(self._entries))
-            total_bytes -= self._entries.pop(oldest).size_bytes
-            evicted.append(oldest)
-        return evicted
+    def demote(self, cache_id: int) -> None:
+        """Make an entry the next to be evicted."""
+        self.entries = {cache_id: self.entries[cache_id], **self.entries}
 
-    def most_recent_first(self) -> list[tuple[int, list[int]]]:
-        """List (cache ID, tokens) pairs, most recently used first."""
-        return [(cache_id, entry.tokens) for cache_id, entry in reversed(self._entries.items())]
-
-    def clear(self) -> None:
-        """Remove all entries."""
-        self._entries.clear()
+    def evict(self) -> int:
+        """Remove the first entry and return its ID."""
+        cache_id = next(iter(self.entries))
+        del self.entries[cache_id]
+        return cache_id
 
 
 def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:
@@ -192,23 +199,20 @@ def _fingerprint_model(model: Path, compute_mode: str) -> str:
     return hashlib.sha256(json.dumps([file_stats, libraries, compute_mode]).encode()).hexdigest()[:32]
 
 
-CACHE_GROWTH_TOKENS = 256
-"""The allocation step of mlx-lm's KV caches."""
-
-
 class KVCacheManager:
     """Allocates KV caches to requests and reuses prefixes, evicting them when running requests need the memory.
 
-    `cache_bytes` is the reserved budget, enough for `context_tokens` positions. `available_bytes` returns the machine's
-    currently available memory.
+    Cached prefixes stay within `budget`. Concurrent requests may exceed it by half of `available_bytes()`, the free
+    memory of the rank that has least.
     """
 
-    def __init__(
-        self, model_runner: ModelRunner, context_tokens: int, cache_bytes: int, available_bytes: Callable[[], int]
-    ) -> None:
-        self._model_runner, self._available_bytes = model_runner, available_bytes
-        self._context_tokens, self._cache_bytes = context_tokens, cache_bytes
-        self._prefixes = PrefixIndex(cache_bytes)
+    def __init__(self, model_runner: ModelRunner, budget: CacheBudget, available_bytes: Callable[[], int]) -> None:
+        self._model_runner, self._budget, self._available_bytes = model_runner, budget, available_bytes
+        self.fits_workspace = budget.memory.fits_workspace
+        self._prefixes = PrefixIndex()
+        self._running: dict[Request, Checkpoints] = {}
+        self.checkpoint_positions = WeakKeyDictionary[Request, list[int]]()
+        self._checkpoint_ids: set[int] = set()
         self._cache_ids = itertools.count(1)
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
@@ -237,12 +241,52 @@ class KVCacheManager:
             self._model_runner.fork(
                 cache_id, source if request.num_computed_tokens else 0, request.num_computed_tokens or longest - length
             )
+            self._running[request] = self._inherit_checkpoints(request, source) if request.num_computed_tokens else {}
+            self._plan_checkpoints(request)
+        self._evict_prefixes([len(request.tokens) for request in self._running])
+
+    def _inherit_checkpoints(self, request: Request, source: int) -> Checkpoints:
+        """Finish rewinding the request's copy of `source`, and return the checkpoints within that prefix."""
+        entry, length = self._prefixes.entries[source], request.num_computed_tokens
+        if not entry.is_trimmable and length < len(entry.tokens):
+            self._model_runner.restore_checkpoint(request.cache_id, entry.checkpoints[length])
+        if length >= _SUPERSEDED_FRACTION * len(entry.tokens):
+            self._prefixes.demote(source)
+        return {position: checkpoint for position, checkpoint in entry.checkpoints.items() if position <= length}
+
+    def _plan_checkpoints(self, request: Request) -> None:
+        """Thin out the request's checkpoint positions, and add the point where it leaves the cached sequences.
+
+        That point finds shared text inside a message, such as a document followed by different questions.
+        """
+        if request not in self.checkpoint_positions:
+            return
+        branch, positions = self._prefixes.find_branch(request.tokens), list[int]()
+        is_new_branch = request.num_computed_tokens < branch < len(request.tokens)
+        for position in (*self.checkpoint_positions[request], branch * is_new_branch):
+            if position > 0 and all(abs(position - other) >= MIN_PREFIX_TOKENS for other in (0, *positions)):
+                positions.append(position)
+        self.checkpoint_positions[request] = positions[:MAX_CHECKPOINTS]
+
+    def checkpoint_if_due(self, request: Request) -> None:
+        """Save a checkpoint if prefill has reached a planned position, replacing an inherited one if necessary."""
+        position, checkpoints = request.num_computed_tokens, self._running[request]
+        if position not in self.checkpoint_positions.get(request, ()) or position in checkpoints:
+            return
+        if len(checkpoints) == MAX_CHECKPOINTS:
+            del checkpoints[min(checkpoints.keys() - self.checkpoint_positions[request])]
+        checkpoints[position] = self.next_cache_id()
+        self._evict_prefixes([len(running.tokens) for running in self._running])
+        self._model_runner.save_checkpoint(checkpoints[position], request.cache_id)
+        self._checkpoint_ids.add(checkpoints[position])
 
     def release(self, request: Request) -> None:
-        """Move the request's KV cache into the prefix cache."""
+        """Move the request's KV cache, if it still has one, into the prefix cache."""
+        checkpoints = self._running.pop(request, {})
         if request.cache_id:
-            self._cache_prefix(request.cache_id, request.tokens[: request.num_computed_tokens])
+            self._cache_prefix(request.cache_id, request.tokens[: request.num_computed_tokens], checkpoints)
             request.cache_id = 0
+        self._free_unused_checkpoints()
 
     def count_reusable_tokens(self, request: Request, prefilling: Request) -> int:
         """Count the prefill tokens that `request` saves by waiting for `prefilling` to finish its prompt."""
@@ -254,13 +298,13 @@ class KVCacheManager:
         )
 
     def snapshot_prompt(self, request: Request, waiting: Iterable[Request]) -> None:
-        """Cache the prompt now if its KV cache cannot be trimmed later or a waiting request shares a prefix."""
-        if not self._model_runner.kv_caches.is_trimmable(request.cache_id) or any(
-            self.count_reusable_tokens(other, request) > 0 for other in waiting
-        ):
+        """Cache the prompt now if its KV cache cannot be rewound later or a waiting request shares a prefix."""
+        checkpoints = dict(self._running[request])
+        can_rewind = bool(checkpoints) or self._model_runner.kv_caches.is_trimmable(request.cache_id)
+        if not can_rewind or any(self.count_reusable_tokens(other, request) > 0 for other in waiting):
             snapshot_id = self.next_cache_id()
             self._model_runner.fork(snapshot_id, request.cache_id, request.num_computed_tokens)
-            self._cache_prefix(snapshot_id, request.tokens[: request.num_computed_tokens])
+            self._cache_prefix(snapshot_id, request.tokens[: request.num_computed_tokens], checkpoints)
 
     def can_admit(self, request: Request, others: Iterable[Request]) -> bool:
         """Whether `request` fits alongside `others`, after evicting prefixes. A lone request always fits."""
@@ -269,41 +313,65 @@ class KVCacheManager:
 
     def ensure_capacity(self, lengths: list[int]) -> bool:
         """Evict prefixes to let rows of these lengths grow, padded to the longest. Return whether they fit."""
-        positions = (max(lengths) + CACHE_GROWTH_TOKENS) * len(lengths)
-        required_bytes = positions * self._cache_bytes // self._context_tokens
-        self._free_caches(self._prefixes.evict_to(self._cache_bytes - required_bytes))
-        return required_bytes <= self._cache_bytes or required_bytes - self._cache_bytes < self._available_bytes() // 2
+        excess_bytes = self._evict_prefixes([max(lengths)] * len(lengths))
+        return excess_bytes == 0 or excess_bytes < self._available_bytes() // 2
 
     def drop(self, request: Request) -> None:
         """Free the request's KV cache without caching its prefix."""
         self._free_caches([request.cache_id])
+        request.cache_id = 0
+        self.release(request)
 
     def restore(self, disk_cache: DiskPrefixCache) -> None:
         """Load the prefixes that an earlier runner saved."""
         for tokens, cache in disk_cache.read():
             cache_id = self.next_cache_id()
             self._model_runner.kv_caches.put(cache_id, cache)
-            self._cache_prefix(cache_id, tokens)
+            self._cache_prefix(cache_id, tokens, {})
 
     def save(self, disk_cache: DiskPrefixCache) -> None:
         """Write the prefix cache to disk."""
-        disk_cache.write(
-            (tokens, self._model_runner.kv_caches.get(cache_id))
-            for cache_id, tokens in self._prefixes.most_recent_first()
-        )
+        disk_cache.write(self._export_prefixes())
+
+    def _export_prefixes(self) -> Iterator[tuple[list[int], PromptCache]]:
+        """Yield a complete cache for each entry and checkpoint, the most useful first."""
+        kv_caches = self._model_runner.kv_caches
+        for source, entry in reversed(self._prefixes.entries.items()):
+            for position in () if entry.is_trimmable else sorted(entry.checkpoints, reverse=True):
+                kv_caches.fork(cache_id := self.next_cache_id(), source, position)
+                kv_caches.restore_checkpoint(cache_id, entry.checkpoints[position])
+                yield entry.tokens[:position], kv_caches.get(cache_id)
+                kv_caches.drop(cache_id)
+            yield entry.tokens, kv_caches.get(source)
 
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
-        self._prefixes.clear()
+        self._prefixes, self._running, self._checkpoint_ids = PrefixIndex(), {}, set()
         self._model_runner.clear()
 
-    def _cache_prefix(self, cache_id: int, tokens: list[int]) -> None:
-        kv_caches = self._model_runner.kv_caches
-        self._free_caches(
-            self._prefixes.add(
-                cache_id, tokens, kv_caches.cache_bytes(cache_id), is_trimmable=kv_caches.is_trimmable(cache_id)
-            )
-        )
+    def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints) -> None:
+        entry = PrefixEntry(tokens, self._model_runner.kv_caches.is_trimmable(cache_id), checkpoints)
+        self._free_caches(self._prefixes.add(cache_id, entry))
+        self._evict_prefixes([])
+
+    def _evict_prefixes(self, running_lengths: list[int]) -> int:
+        """Evict prefixes until they fit in the budget beside the running sequences. Return the remaining excess."""
+        while True:
+            lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
+            excess_bytes = self._budget.excess_bytes(lengths + running_lengths, len(self._used_checkpoints()))
+            if not excess_bytes or not lengths:
+                self._free_unused_checkpoints()
+                return excess_bytes
+            self._free_caches([self._prefixes.evict()])
+
+    def _used_checkpoints(self) -> set[int]:
+        owners = (*self._running.values(), *(entry.checkpoints for entry in self._prefixes.entries.values()))
+        return {checkpoint for checkpoints in owners for checkpoint in checkpoints.values()}
+
+    def _free_unused_checkpoints(self) -> None:
+        unused = self._checkpoint_ids - self._used_checkpoints()
+        self._checkpoint_ids -= unused
+        self._free_caches(sorted(unused))
 
     def _free_caches(self, cache_ids: Iterable[int]) -> None:
         for cache_id in cache_ids:

@@ -15,12 +15,14 @@ from typing import Any, cast
 import mlx.core as mx
 
 from exo_cli.engine.core.chunks import FinishReason, Usage
+from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, CacheBudget
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
-from exo_cli.engine.inference.mlx.prefix_cache import CACHE_GROWTH_TOKENS, KVCacheManager
+from exo_cli.engine.inference.mlx.prefix_cache import KVCacheManager
 from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
+from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 
 SampledTokens = tuple[mx.array, mx.array]
 """Token IDs [B] and normalizers [B, 1]. A non-finite normalizer marks a row with invalid logits."""
@@ -107,9 +109,10 @@ def _extend_prefill_batch(
     prefill_batch, lengths = [request], [cache_manager.count_uncached_tokens(request)]
     for other in candidates[1:]:
         new_lengths = [*lengths, cache_manager.count_uncached_tokens(other)]
-        if max(new_lengths) * len(new_lengths) <= min(
-            _MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, sum(new_lengths) + _FORWARD_OVERHEAD_TOKENS * len(lengths)
-        ):
+        rows, width = len(new_lengths), max(new_lengths)
+        limit = min(_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, sum(new_lengths) + _FORWARD_OVERHEAD_TOKENS * (rows - 1))
+        kv_len = max(len(row.tokens) for row in (*prefill_batch, other))
+        if rows * width <= limit and cache_manager.fits_workspace(rows, width, kv_len):
             prefill_batch, lengths = [*prefill_batch, other], new_lengths
     return prefill_batch
 
@@ -207,8 +210,10 @@ class DecodeBatch:
 
     def preempt_last(self) -> Request:
         """Remove the newest request and discard its KV cache, to be recomputed later. No step may be in flight."""
-        self.requests[-1].num_computed_tokens = 0
-        return self._detach_row(len(self) - 1)
+        request = self.requests[-1]
+        request.num_computed_tokens = 0
+        self._release_rows([len(self) - 1])
+        return request
 
     def steal_request(self, source: "DecodeBatch") -> None:
         """Move the last request of `source` here. Both batches must be synchronized, with all tokens emitted."""
@@ -253,19 +258,21 @@ def finish_request(request: Request, reason: FinishReason) -> Iterator[tuple[str
         yield request.task_id, output
 
 
-CPU_CHUNK_TOKENS, GPU_CHUNK_TOKENS = 64, 512
+INTERLEAVED_CHUNK_TOKENS = 512
+"""The largest prefill chunk that decoding requests have to wait for."""
 _CLEAR_EVERY_STEPS = 256
 _WARMUP_TOKENS = 2
 
 
 @dataclass(frozen=True, slots=True)
 class SchedulerConfig:
-    """Context length, prefill chunk size, and the memory limits for `KVCacheManager`."""
+    """Context length, largest prefill chunk, and the memory limits for `KVCacheManager`."""
 
     context_tokens: int
     chunk_tokens: int
-    cache_bytes: int
+    budget: CacheBudget
     available_bytes: Callable[[], int]
+    supports_checkpoints: bool = True
 
 
 class Scheduler:
@@ -273,9 +280,8 @@ class Scheduler:
 
     def __init__(self, model_runner: ModelRunner, tokenizer: ModelTokenizer, config: SchedulerConfig) -> None:
         self._model_runner, self._tokenizer, self._config = model_runner, tokenizer, config
-        self._cache_manager = KVCacheManager(
-            model_runner, config.context_tokens, config.cache_bytes, config.available_bytes
-        )
+        self._cache_manager = KVCacheManager(model_runner, config.budget, config.available_bytes)
+        self._uses_checkpoints = config.supports_checkpoints and model_runner.kv_caches.needs_checkpoints()
         self.restore_prefixes, self.save_prefixes = self._cache_manager.restore, self._cache_manager.save
         self._prefill_queue: deque[Request] = deque()
         self._count_queue: deque[Request] = deque()
@@ -291,6 +297,9 @@ class Scheduler:
     def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request for prefill. Raises EngineError if the request is invalid."""
         request = Request(task_id, params, cancelled, self._tokenizer, self._config.context_tokens)
+        if self._uses_checkpoints and not params.count_only:
+            boundaries = find_turn_boundaries(params, self._tokenizer, len(request.prompt))
+            self._cache_manager.checkpoint_positions[request] = boundaries
         (self._count_queue if params.count_only else self._prefill_queue).append(request)
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -322,6 +331,18 @@ class Scheduler:
     def _decoding(self) -> list[Request]:
         return [request for decode_batch in self._decode_batches for request in decode_batch.requests]
 
+    @property
+    def _chunk_tokens(self) -> int:
+        chunk_tokens = self._config.chunk_tokens
+        return min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS) if any(self._decode_batches) else chunk_tokens
+
+    def _next_chunk(self, request: Request) -> list[int]:
+        """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""
+        start, tokens = request.num_computed_tokens, request.tokens
+        checkpoints = self._cache_manager.checkpoint_positions.get(request, ())
+        end = min(position for position in (*checkpoints, len(tokens)) if position > start)
+        return tokens[start : start + self._config.budget.memory.fit_chunk(min(self._chunk_tokens, end - start), start)]
+
     def _reset_decode_batches(self) -> None:
         self._decode_batches = [
             DecodeBatch(self._model_runner, self._cache_manager, index)
@@ -338,7 +359,7 @@ class Scheduler:
 
     def _schedule_prefill(self) -> list[Request]:
         """Select the next prefill batch, or none if decode has already waited for a chunk's worth of tokens."""
-        decoding, chunk_tokens = self._decoding, self._config.chunk_tokens
+        decoding, chunk_tokens = self._decoding, self._chunk_tokens
         has_budget = not decoding or self._prefill_tokens_since_decode < chunk_tokens
         prefill_batch = (
             select_prefill_batch(self._prefill_queue, decoding, self._cache_manager, chunk_tokens) if has_budget else []
@@ -351,10 +372,8 @@ class Scheduler:
         first = prefill_batch[0]
         if not first.cache_id:
             self._cache_manager.allocate(prefill_batch)
-        chunks = [
-            request.tokens[request.num_computed_tokens : request.num_computed_tokens + self._config.chunk_tokens]
-            for request in prefill_batch
-        ]
+        self._cache_manager.checkpoint_if_due(first)
+        chunks = [self._next_chunk(request) for request in prefill_batch]
         longest = max(map(len, chunks))
         is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
         input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])
@@ -402,9 +421,11 @@ class Scheduler:
             return
         for decode_batch in self._decode_batches:
             yield from decode_batch.synchronize()
-        while len(decoding := self._decoding) > 1 and not self._cache_manager.ensure_capacity(
-            [request.num_computed_tokens for request in decoding]
-        ):
+        while decoding := self._decoding:
+            # A lone request is never preempted, but it still evicts prefixes as it grows.
+            fits = self._cache_manager.ensure_capacity([request.num_computed_tokens for request in decoding])
+            if fits or len(decoding) == 1:
+                return
             # Among batches of equal size, the last one has the newest request.
             self._prefill_queue.append(max(reversed(self._decode_batches), key=len).preempt_last())
 
@@ -444,7 +465,7 @@ def run_warmup(
     tokens = tokenizer.encode(hello.content) or [0]
     with suppress(EngineError):  # Compile the template now, but leave its errors to chat requests.
         tokens = tokenizer.apply_chat_template((hello,)) or tokens
-    length = max(1, min(config.chunk_tokens + 1, config.context_tokens - 1))
+    length = max(1, min(config.chunk_tokens + 1, INTERLEAVED_CHUNK_TOKENS + 1, config.context_tokens - 1))
     prompt = (tokens * (length // len(tokens) + 1))[:length]
     scheduler = Scheduler(model_runner, tokenizer.without_eos(), config)
     sampling = Sampling(max_tokens=_WARMUP_TOKENS, seed=0)

@@ -6,6 +6,7 @@ import mlx.core as mx
 import pytest
 from mlx.utils import tree_flatten
 
+from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.tasks import Sampling
@@ -243,15 +244,13 @@ def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
 
 
 @pytest.mark.parametrize("on_gpu", [False, True])
-def test_kv_cache_budget_equals_the_reservation(tmp_path, monkeypatch, on_gpu):
-    instance = make_instance("mlx")
+def test_kv_cache_budget_equals_the_reservation(tmp_path, on_gpu):
+    card = card_from_config("m", CONFIGS["gpt_oss"], 0)
+    instance = make_instance("mlx", layers=card.n_layers).model_copy(update={"model_card": card})
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "auto", *RunnerOptions(tmp_path)), "")
-    monkeypatch.setattr("exo_cli.engine.inference.mlx.device.on_gpu", lambda: on_gpu)
-    empty, full = (
-        estimate_memory(instance.model_card, "mlx", tokens, on_cpu=not on_gpu).layer_bytes
-        for tokens in (0, instance.context_tokens)
-    )
-    assert engine._reserved_kv_bytes == (full - empty) * len(instance.shards[0].layers)
+    engine._all_on_gpu = on_gpu
+    cost = estimate_memory(card, "mlx", instance.context_tokens, on_cpu=not on_gpu)
+    assert engine._cache_budget.reserved_bytes == [cost.cumulative_bytes[-1]]
 
 
 def test_stale_index_loads_the_same_weights(tmp_path):

@@ -6,19 +6,20 @@ from functools import partial
 
 import pytest
 
+from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
+from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
-from exo_cli.engine.inference.mlx import prefix_cache, scheduler
+from exo_cli.engine.inference.mlx import scheduler
 from exo_cli.engine.inference.mlx.loader import open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.fake_ring import MicrobatchRunner
 from tests.engine.inference.rank_worker import load_stage
-from tests.engine.inference.tiny_models import CONTEXT, write_model
+from tests.engine.inference.tiny_models import CONFIGS, CONTEXT, write_model
 
-MIB = 1 << 20
 BATCHING_ARCHITECTURES = [
     name for name, architecture in BASELINE_ARCHITECTURES.items() if architecture.supports_batching
 ]
@@ -49,15 +50,20 @@ def models(tmp_path_factory):
     return get_model
 
 
+def make_budget(tokens):
+    card = card_from_config("m", {**CONFIGS["llama"], "max_position_embeddings": 4096}, 0)
+    return CacheBudget(RuntimeMemory(card, tokens, on_cpu=True), [range(card.n_layers)])
+
+
 class SchedulerHarness:
     """Drives a scheduler and records its outputs."""
 
     def __init__(
-        self, model, *, cache_bytes=MIB, spare_bytes=1 << 30, runner_factory=LocalModelRunner, ignore_eos=True
+        self, model, *, cache_tokens=2048, spare_bytes=1 << 30, runner_factory=LocalModelRunner, ignore_eos=True
     ):
         stage, tokenizer = model
         self.runner = runner_factory(stage)
-        config = SchedulerConfig(CONTEXT, 16, cache_bytes, lambda: spare_bytes)
+        config = SchedulerConfig(CONTEXT, 16, make_budget(cache_tokens), lambda: spare_bytes)
         self.scheduler = Scheduler(self.runner, tokenizer.without_eos() if ignore_eos else tokenizer, config)
         self.cancelled, self.outputs, self.order, self.requests = set(), {}, [], {}
 
@@ -147,7 +153,6 @@ def test_decode_continues_during_chunked_prefill(models):
 def test_short_prompts_share_prefill_pass(models, monkeypatch):
     model = models("llama")
     prompts = {"t" * number: "words" + "!" * number for number in (3, 1, 4)}
-    monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 8)
     harness = SchedulerHarness(model)
     harness.scheduler._config = replace(harness.scheduler._config, chunk_tokens=256)
     shapes, prefill = [], harness.runner.prefill
@@ -166,7 +171,6 @@ def test_short_prompts_share_prefill_pass(models, monkeypatch):
 
 
 def test_simultaneous_requests_prefill_shared_prefix_once(models, monkeypatch):
-    monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 8)
     model = models("llama")
     questions = {name: "word " * 12 + name for name in ("ab", "c", "def")}
     harness = SchedulerHarness(model)
@@ -236,16 +240,15 @@ def test_next_turn_reuses_kv_cache(models, architecture):
 @parametrize_model_runner
 def test_memory_pressure_evicts_prefixes_without_changing_output(models, monkeypatch, runner_factory):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
-    monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 4)
     model = models("llama")
     expected = generate_unbatched(model, PROMPTS)
-    for cache_bytes in (1, 200_000, 700_000):
-        harness = SchedulerHarness(model, cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
+    for cache_tokens in (0, 256, 768):
+        harness = SchedulerHarness(model, cache_tokens=cache_tokens, spare_bytes=0, runner_factory=runner_factory)
         for task_id, text in PROMPTS.items():
             harness.add_request(task_id, text)
         assert harness.finish() == expected
         cached_bytes = sum(map(harness.runner.kv_caches.cache_bytes, harness.runner.kv_caches._detached))
-        assert cached_bytes <= cache_bytes
+        assert cached_bytes <= make_budget(cache_tokens).reserved_bytes[0]
 
 
 @parametrize_model_runner
@@ -266,10 +269,9 @@ def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_fac
 @pytest.mark.parametrize("seed", range(15))
 def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, seed):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
-    monkeypatch.setattr(prefix_cache, "CACHE_GROWTH_TOKENS", 4)
     rng, lengths = random.Random(seed), {}
-    runner_factory, cache_bytes = list(MODEL_RUNNERS.values())[seed % 3], rng.choice((1, 60_000, MIB))
-    harness = SchedulerHarness(models("llama"), cache_bytes=cache_bytes, spare_bytes=0, runner_factory=runner_factory)
+    runner_factory, cache_tokens = list(MODEL_RUNNERS.values())[seed % 3], rng.choice((0, 512, 2048))
+    harness = SchedulerHarness(models("llama"), cache_tokens=cache_tokens, spare_bytes=0, runner_factory=runner_factory)
     for index in range(8):
         lengths[f"t-{index}"] = rng.choice((1, 2, 5, 12, 20))
         harness.add_request(f"t-{index}", "word " * index, max_tokens=lengths[f"t-{index}"])
@@ -342,7 +344,10 @@ def test_decode_error_fails_batch_but_not_later_requests(models, monkeypatch, ru
 def test_warmup_supports_small_contexts(models, context):
     stage, tokenizer = models("llama")
     scheduler.run_warmup(
-        LocalModelRunner(stage), tokenizer, SchedulerConfig(context, 16, MIB, lambda: 1 << 30), lambda: False
+        LocalModelRunner(stage),
+        tokenizer,
+        SchedulerConfig(context, 16, make_budget(context), lambda: 1 << 30),
+        lambda: False,
     )
 
 

@@ -35,6 +35,11 @@ class Leader(LeaderRank):
             self._receive_result()
         super().clear()
 
+    def _query_headroom(self) -> int:
+        while self._pending_results:
+            self._receive_result()
+        return super()._query_headroom()
+
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
         hidden = self._stage.forward_tokens(tokens, cache)
         mx.eval(hidden, cache_state(cache))

@@ -25,6 +25,7 @@ from typing import cast
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError, GroupLostError
+from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, release_prefill_buffers
 from exo_cli.engine.system.resources import usable_cpu_count
@@ -32,6 +33,7 @@ from exo_cli.engine.system.resources import usable_cpu_count
 _CLEAR_POOL_EVERY_STEPS = 256
 _DTYPES = (mx.float32, mx.float16, mx.bfloat16)
 _WAIT_HISTORY_SIZE = 8
+_HEADROOM_TTL_SECONDS = 1.0
 _SLEEP_FRACTION = 0.7
 """Fraction of the shortest recent wait to sleep. Using the minimum adapts quickly when waits get shorter."""
 
@@ -52,6 +54,10 @@ class Op(IntEnum):
     LEAVE = 6
     DROP = 7
     CLEAR = 8
+    # 0.1.0 ranks do not know the following.
+    CHECKPOINT = 9
+    RESTORE = 10
+    HEADROOM = 11
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +66,7 @@ class FrameHeader:
 
     `target` is the ID of an unbatched KV cache; for FAILED it is the failed rank, and for END the number of finished
     tasks. `source` is the cache that FORK copies or the row that LEAVE removes. JOIN adds `rows` rows to `batch`.
+    CHECKPOINT and RESTORE copy from `source`. HEADROOM returns to rank 0 with the least free MiB in `positions`.
 
     COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
     """
@@ -213,6 +220,7 @@ class LeaderRank(ABC):
         """Set up rank 0 of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
         self.kv_caches = KVCacheStore(stage.new_cache, allows_padded_prefill=stage.allows_padded_prefill)
+        self._headroom_bytes, self._headroom_expiry = 0, 0.0
 
     @abstractmethod
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
@@ -224,6 +232,25 @@ class LeaderRank(ABC):
     def fork(self, cache_id: int, source: int, length: int) -> None:
         """Create a KV cache from a prefix of another one, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.FORK, cache_id, source, length))
+
+    def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
+        """Save the untrimmable layers of a KV cache, on all ranks."""
+        self._broadcast_cache_op(FrameHeader(Op.CHECKPOINT, checkpoint_id, source))
+
+    def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
+        """Restore the untrimmable layers of a forked KV cache, on all ranks."""
+        self._broadcast_cache_op(FrameHeader(Op.RESTORE, cache_id, checkpoint_id))
+
+    def available_bytes(self) -> int:
+        """Return the least free device memory of all ranks. The answer is reused, because asking stalls a pipeline."""
+        if time.monotonic() >= self._headroom_expiry:
+            self._headroom_bytes = self._query_headroom()
+            self._headroom_expiry = time.monotonic() + _HEADROOM_TTL_SECONDS
+        return self._headroom_bytes
+
+    def _query_headroom(self) -> int:
+        self._ring.send(FrameHeader(Op.HEADROOM, positions=device.available_bytes() >> 20))
+        return self._ring.receive().positions << 20
 
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the rows of an unbatched KV cache into a decode batch, on all ranks."""
@@ -289,6 +316,9 @@ class FollowerRank(ABC):
                 self._release_buffers(header)
                 failure = failure or self._failure
                 continue
+            if header.op is Op.HEADROOM:
+                self._ring.send(replace(header, positions=min(header.positions, device.available_bytes() >> 20)))
+                continue
             if header.op is Op.CLEAR:
                 self._failure = None
             if self._failure is None:
@@ -324,6 +354,10 @@ def apply_cache_op(caches: KVCacheStore, header: FrameHeader) -> None:
     match header.op:
         case Op.FORK:
             caches.fork(header.target, header.source, header.positions)
+        case Op.CHECKPOINT:
+            caches.save_checkpoint(header.target, header.source)
+        case Op.RESTORE:
+            caches.restore_checkpoint(header.target, header.source)
         case Op.JOIN:
             caches.add_to_batch(header.target, header.rows, header.batch)
         case Op.LEAVE:

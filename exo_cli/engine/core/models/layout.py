@@ -1,0 +1,96 @@
+"""The per-layer dimensions on a model card. Sizes count elements unless their name says bytes."""
+
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from exo_cli.engine.core.runners import FrozenModel
+
+Size = Annotated[int, Field(ge=0, lt=1 << 60)]
+
+
+class AttentionSpec(FrozenModel):
+    """An attention layer, which caches `kv_size` elements per KV head and position, up to `window` positions.
+
+    Attributes:
+        expanded_size: With latent attention, the keys and values that prefill rebuilds per head and position.
+        is_fused: Whether GPU prefill avoids materializing the attention scores.
+        kv_group_size: The quantization group size of the cache, or None if it cannot be quantized.
+    """
+
+    n_heads: Size
+    n_kv_heads: Size
+    kv_size: Size
+    window: Size | None = None
+    expanded_size: Size = 0
+    is_fused: bool = False
+    kv_group_size: int | None = Field(default=None, ge=1, le=1024)
+
+
+class LayerSpec(FrozenModel):
+    """One type of layer.
+
+    Attributes:
+        replicated_bytes: The part of `weight_bytes` that every tensor-parallel rank holds in full.
+        activation_size: Intermediate values per token of a forward pass.
+        conv_size: The convolution state of a recurrent layer.
+        state_size: Its recurrent state, which is always float32.
+    """
+
+    weight_bytes: Size
+    replicated_bytes: Size = 0
+    activation_size: Size = 0
+    attention: AttentionSpec | None = None
+    conv_size: Size = 0
+    state_size: Size = 0
+
+
+class ModelLayout(FrozenModel):
+    """A model's distinct layer types, and for each layer an index into them."""
+
+    specs: tuple[LayerSpec, ...] = Field(min_length=1, max_length=10_000)
+    pattern: tuple[Size, ...] = Field(min_length=1, max_length=10_000)
+
+    @model_validator(mode="after")
+    def _check_pattern(self) -> Self:
+        if max(self.pattern) >= len(self.specs):
+            raise ValueError("the pattern refers to an undefined layer type")
+        return self
+
+    @classmethod
+    def from_layers(cls, layers: list[LayerSpec]) -> Self:
+        """Build a layout from one spec per layer."""
+        indexes: dict[LayerSpec, int] = {}
+        pattern = tuple(indexes.setdefault(layer, len(indexes)) for layer in layers)
+        return cls(specs=tuple(indexes), pattern=pattern)
+
+    @property
+    def layers(self) -> list[LayerSpec]:
+        """One spec per layer."""
+        return [self.specs[index] for index in self.pattern]
+
+    @property
+    def kv_group_size(self) -> int | None:
+        """The group size for a quantized KV cache, or None if no layer supports one."""
+        sizes = (spec.attention.kv_group_size for spec in self.specs if spec.attention)
+        return min(filter(None, sizes), default=None)
+
+
+def grouped_query_attention(
+    n_heads: int, n_kv_heads: int, head_dim: int, window: int | None = None, *, can_quantize: bool = True
+) -> AttentionSpec:
+    """Describe ordinary attention. MLX fuses prefill for three head sizes, and mlx-lm cannot quantize a window."""
+    group_size = next((size for size in (64, 32) if head_dim % size == 0), None)
+    return AttentionSpec(
+        n_heads=n_heads,
+        n_kv_heads=n_kv_heads,
+        kv_size=2 * head_dim,
+        window=window,
+        is_fused=head_dim in (64, 80, 128),
+        kv_group_size=group_size if can_quantize and window is None else None,
+    )
+
+
+def mlp_activation_size(hidden_size: int, inner_size: int) -> int:
+    """Count the intermediate values per token of a gated MLP, including its input and output."""
+    return 3 * inner_size + 2 * hidden_size

@@ -1,0 +1,139 @@
+"""The memory that the MLX engine needs besides weights: KV caches, checkpoints and prefill workspace.
+
+Placement reserves these amounts, and the runner's scheduler uses the same functions to stay within them.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from functools import lru_cache
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention
+
+CACHE_GROWTH_TOKENS = 256
+"""The allocation step of mlx-lm's KV caches, and so the most unused positions that a sequence can have."""
+MAX_CHECKPOINTS = 3
+"""Copies of its sliding windows and recurrent states that a sequence keeps for the prefix cache."""
+MIN_CHUNK_TOKENS, MAX_CHUNK_TOKENS = 64, 2048
+"""Prefill chunk sizes. A CPU always uses the smallest."""
+MIN_CPU_WORKSPACE_TOKENS = 4096
+"""BLAS buffers and allocator slack do not shrink with the context, so a CPU's workspace covers at least this many."""
+# A GPU's workspace is capped at a fraction of the weights, within these bounds. Chunks shrink to fit it.
+_WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES, _MAX_WORKSPACE_CAP_BYTES = 16, 1 << 30, 8 << 30
+_CPU_SCORE_COPIES, _GPU_SCORE_COPIES = 5, 2
+
+
+class RuntimeMemory:
+    """The sizes on one rank of an instance. `tp_size` ranks share each layer."""
+
+    def __init__(
+        self, card: ModelCard, context_tokens: int, *, on_cpu: bool, tp_size: int = 1, kv_bits: int | None = None
+    ) -> None:
+        self.layout = card.layout or _uniform_layout(card)
+        self._context_tokens, self._on_cpu, self._tp_size, self._kv_bits = context_tokens, on_cpu, tp_size, kv_bits
+        self._element_bytes = 4 if on_cpu or card.bits == 32 else 2
+        # Until the next step, each sliding window and convolution state also keeps the whole chunk alive.
+        self._retained_bytes_per_token = sum(
+            count * self._retained_bytes(self.layout.specs[index])
+            for index, count in Counter(self.layout.pattern).items()
+        )
+        if on_cpu:
+            kv_len = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
+            self.workspace_bytes = self.prefill_bytes(MIN_CHUNK_TOKENS, kv_len)
+        else:
+            cap = min(max(card.storage_bytes // _WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
+            self.workspace_bytes = min(
+                self.prefill_bytes(min(MAX_CHUNK_TOKENS, context_tokens), context_tokens),
+                self.prefill_bytes(MIN_CHUNK_TOKENS, context_tokens) + cap,
+            )
+
+    def cache_bytes(self, spec: LayerSpec, positions: int) -> int:
+        """Return the size of a layer's cache for one sequence, with room for `positions`."""
+        if spec.attention and spec.attention.window:
+            positions = min(positions, spec.attention.window)
+        state_bytes = self._element_bytes * spec.conv_size + 4 * spec.state_size
+        return positions * self._position_bytes(spec) + state_bytes // self._tp_size
+
+    def checkpoint_bytes(self, spec: LayerSpec) -> int:
+        """Return the size of a layer's checkpoint. Full attention needs none, because its cache can be trimmed."""
+        return self.cache_bytes(spec, self._context_tokens if spec.attention and spec.attention.window else 0)
+
+    def reserved_cache_bytes(self, spec: LayerSpec) -> int:
+        """Return a layer's reservation: one full sequence, whose last allocation may overshoot, and its checkpoints."""
+        sequence_bytes = self.cache_bytes(spec, self._context_tokens + CACHE_GROWTH_TOKENS)
+        return sequence_bytes + MAX_CHECKPOINTS * self.checkpoint_bytes(spec)
+
+    def prefill_bytes(self, chunk_tokens: int, kv_len: int) -> int:
+        """Return the temporary memory to prefill one chunk that ends at position `kv_len`."""
+        # A layer's buffers may be allocated before those of the previous layer are freed.
+        layer_bytes = max(
+            2 * self._element_bytes * spec.activation_size * chunk_tokens
+            + self._attention_bytes(spec, chunk_tokens, kv_len)
+            + 2 * self.cache_bytes(spec, kv_len)  # Growing a cache copies it.
+            for spec in self.layout.specs
+        )
+        return layer_bytes + chunk_tokens * self._retained_bytes_per_token
+
+    def fits_workspace(self, rows: int, chunk_tokens: int, kv_len: int) -> bool:
+        """Return whether a prefill batch fits in the reserved workspace."""
+        return rows * self.prefill_bytes(chunk_tokens, kv_len) <= self.workspace_bytes
+
+    def fit_chunk(self, chunk_tokens: int, position: int) -> int:
+        """Halve a prefill chunk that starts at `position` until it fits in the workspace."""
+        while chunk_tokens > MIN_CHUNK_TOKENS and not self.fits_workspace(1, chunk_tokens, position + chunk_tokens):
+            chunk_tokens = max(MIN_CHUNK_TOKENS, chunk_tokens // 2)
+        return chunk_tokens
+
+    def _position_bytes(self, spec: LayerSpec) -> int:
+        if (attention := spec.attention) is None:
+            return 0
+        # A rank holds whole heads, so a latent cache is replicated.
+        size = -(-attention.n_kv_heads // self._tp_size) * attention.kv_size
+        if self._kv_bits and attention.kv_group_size:
+            return size * self._kv_bits // 8 + 2 * self._element_bytes * size // attention.kv_group_size
+        return size * self._element_bytes
+
+    def _retained_bytes(self, spec: LayerSpec) -> int:
+        if spec.attention and spec.attention.window:
+            return self._position_bytes(spec)
+        return self._element_bytes * spec.conv_size // 3 // self._tp_size  # The state has three positions.
+
+    def _attention_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
+        if (attention := spec.attention) is None:
+            return 0
+        kv_len = min(kv_len, (attention.window or kv_len) + chunk_tokens)
+        is_fused = attention.is_fused and not (self._kv_bits and attention.kv_group_size)
+        copies = _CPU_SCORE_COPIES if self._on_cpu else 0 if is_fused else _GPU_SCORE_COPIES
+        # Latent attention computes the scores of the rotary dimensions separately.
+        per_head = (copies + bool(attention.expanded_size)) * chunk_tokens + attention.expanded_size
+        mask_bytes = chunk_tokens * kv_len
+        return self._element_bytes * -(-attention.n_heads // self._tp_size) * per_head * kv_len + mask_bytes
+
+
+class CacheBudget:
+    """The cache reservations of all ranks. Their layers differ, so any of them may fill up first."""
+
+    def __init__(self, memory: RuntimeMemory, shards: Iterable[range]) -> None:
+        self.memory, layers = memory, memory.layout.layers
+        self._ranks = [Counter(layers[shard.start : shard.stop]) for shard in shards]
+        self.reserved_bytes = [sum(map(memory.reserved_cache_bytes, rank.elements())) for rank in self._ranks]
+        self._checkpoint_bytes = [sum(map(memory.checkpoint_bytes, rank.elements())) for rank in self._ranks]
+        self._cached_sequence_bytes = lru_cache(maxsize=1024)(self.sequence_bytes)
+
+    def sequence_bytes(self, tokens: int) -> list[int]:
+        """Return the size of one sequence's cache on each rank."""
+        return [sum(n * self.memory.cache_bytes(spec, tokens) for spec, n in rank.items()) for rank in self._ranks]
+
+    def excess_bytes(self, lengths: Iterable[int], n_checkpoints: int) -> int:
+        """Return by how much these sequences and checkpoints exceed the reservation of the fullest rank, or 0."""
+        sizes = [self._cached_sequence_bytes(length + CACHE_GROWTH_TOKENS) for length in lengths]
+        return max(
+            max(0, sum(size[rank] for size in sizes) + n_checkpoints * self._checkpoint_bytes[rank] - reserved_bytes)
+            for rank, reserved_bytes in enumerate(self.reserved_bytes)
+        )
+
+
+def _uniform_layout(card: ModelCard) -> ModelLayout:
+    """Assume full attention in every layer, for a card that has no layout."""
+    attention = grouped_query_attention(card.n_heads, card.n_kv_heads, card.head_dim)
+    return ModelLayout(specs=(LayerSpec(weight_bytes=0, attention=attention),), pattern=(0,) * card.n_layers)

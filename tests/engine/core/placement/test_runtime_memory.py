@@ -1,0 +1,110 @@
+"""Placement with per-layer costs, on the dimensions of published models."""
+
+import random
+
+import pytest
+from pydantic import ValidationError
+
+from exo_cli.engine.core.cards import ModelCard, card_from_config
+from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout
+from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
+from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, CacheBudget, RuntimeMemory
+from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
+from tests.support.published_configs import PUBLISHED_CONFIGS
+
+GIB, CONTEXT = 1 << 30, 131_072
+DEEPSEEK, QWEN = "deepseek-ai/DeepSeek-V3", "Qwen/Qwen3.5-27B"
+
+
+def make_4bit_card(name, storage_bytes=378 * GIB, **overrides):
+    quantization = {"bits": 4, "group_size": 64, **overrides}
+    return card_from_config(name, {**PUBLISHED_CONFIGS[name], "quantization": quantization}, storage_bytes)
+
+
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
+def test_deepseek_v3_fits_two_macs_at_128k(strategy):
+    mac = {"memory_bytes": 256 * GIB, "model_memory_bytes": 230 * GIB, "backends": ("mlx_metal",)}
+    state = make_state(nodes={name: make_node_facts(name, **mac) for name in "ab"})
+    card, options = make_4bit_card(DEEPSEEK), {"context_tokens": CONTEXT, "strategy": strategy}
+    plan = plan_placement(state, make_place_command(card, **options))
+    assert isinstance(plan, Plan), plan
+    assert (plan.context_tokens, len(plan.shards)) == (CONTEXT, 2)
+    old_card = card.model_copy(update={"layout": None})
+    assert choose_plan(state, make_place_command(old_card, **options)).missing_bytes > 100 * GIB
+
+
+@pytest.mark.parametrize(("name", "tp_size", "gigabytes"), [(DEEPSEEK, 1, 9.2), (DEEPSEEK, 2, 9.2), (QWEN, 2, 4.4)])
+def test_tensor_parallelism_divides_all_but_latent_caches(name, tp_size, gigabytes):
+    card = make_4bit_card(name)
+    budget = CacheBudget(RuntimeMemory(card, CONTEXT, on_cpu=False, tp_size=tp_size), [range(card.n_layers)])
+    assert budget.sequence_bytes(CONTEXT) == [pytest.approx(gigabytes * 1e9, rel=0.01)]
+
+
+@pytest.mark.parametrize("name", PUBLISHED_CONFIGS)
+@pytest.mark.parametrize("on_cpu", [False, True])
+def test_every_prefill_chunk_fits_the_workspace(name, on_cpu):
+    memory, position = RuntimeMemory(make_4bit_card(name, 16 * GIB), 20_000, on_cpu=on_cpu), 0
+    while position < 20_000:
+        chunk = memory.fit_chunk(min(MAX_CHUNK_TOKENS, 20_000 - position), position)
+        position += chunk
+        assert memory.prefill_bytes(chunk, position) <= memory.workspace_bytes
+
+
+def test_chunks_shrink_only_where_scores_are_materialized():
+    latent, fused = (
+        RuntimeMemory(make_4bit_card(name), CONTEXT, on_cpu=False) for name in (DEEPSEEK, "Qwen/Qwen3-32B")
+    )
+    assert [latent.fit_chunk(2048, position) for position in (0, 128_000)] == [2048, 128]
+    assert fused.fit_chunk(2048, 128_000) == 2048
+
+
+def test_budget_is_limited_by_the_fullest_rank():
+    budget = CacheBudget(RuntimeMemory(make_4bit_card(QWEN), 8192, on_cpu=False), [range(3), range(3, 64)])
+    assert budget.excess_bytes([8192], 3) == 0
+    assert budget.excess_bytes([8192] * 3, 0) > 0, "only rank 1 has attention layers"
+    assert budget.excess_bytes([10] * 5, 0) == budget.sequence_bytes(10)[0], "rank 0 has room for four states"
+
+
+def test_mixed_quantization_moves_bytes_to_the_wider_layers():
+    overrides = {f"model.layers.1.mlp.{name}_proj": {"bits": 8} for name in ("gate", "up", "down")}
+    layers = make_4bit_card("Qwen/Qwen3-32B", **overrides).layout.layers
+    mlp, attention = 3 * 25600, (2 * 64 + 2 * 8) * 128
+    expected = (8.5 * mlp + 4.5 * attention) / (4.5 * (mlp + attention))
+    assert layers[1].weight_bytes / layers[0].weight_bytes == pytest.approx(expected)
+
+
+def test_shards_reserve_the_weights_of_their_own_layers():
+    rng = random.Random(0)
+    for _ in range(200):
+        sizes = [rng.choice((1, 40, 300)) * MIB for _ in range(rng.randint(4, 12))]
+        layout = ModelLayout.from_layers([LayerSpec(weight_bytes=size) for size in sizes])
+        card = make_card(n_layers=len(sizes), storage_bytes=sum(sizes), layout=layout)
+        nodes = {name: make_node_facts(name, memory_bytes=rng.randint(250, 1500) * MIB) for name in "abc"}
+        plan, cost = choose_plan(make_state(nodes=nodes), make_place_command(card)), estimate_memory(card, "mlx", 512)
+        for rank, shard in enumerate(plan.shards):
+            overhead = cost.total_bytes(0, is_first=rank == 0)
+            assert shard.memory_bytes == overhead + sum(sizes[index] for index in shard.layers)
+        spare = [node.usable_bytes - cost.total_bytes(0, is_first=True) for node in plan.problem.memory.values()]
+        if max(spare) >= sum(sizes) or sum(size // max(sizes) for size in spare) >= len(sizes):
+            assert plan.missing_bytes == 0
+
+
+@pytest.mark.parametrize("name", PUBLISHED_CONFIGS)
+def test_malformed_config_gives_a_card_or_a_value_error(name):
+    config, rng = PUBLISHED_CONFIGS[name], random.Random(name)
+    fields = {**config.get("text_config", config), "model_type": config["model_type"]}
+    for key in fields:
+        try:
+            card = card_from_config(name, {**fields, key: rng.choice((None, -1, 0, "x", [[]], {}, 1 << 70))}, GIB)
+        except ValueError:
+            continue
+        assert estimate_memory(card, "mlx", 512).total_bytes(card.n_layers, is_first=True) > GIB
+
+
+@pytest.mark.parametrize("pattern", [(0,), (0, 1)])
+def test_layout_must_describe_every_layer(pattern):
+    fields = make_card(n_layers=2).model_dump()
+    assert "layout" not in fields
+    with pytest.raises(ValidationError):
+        ModelCard.model_validate({**fields, "layout": {"specs": [{"weight_bytes": 1}], "pattern": pattern}})

@@ -1,0 +1,185 @@
+"""Prefix reuse for caches that cannot be trimmed, with a template that drops its generation suffix from the history."""
+
+import json
+import random
+from contextlib import ExitStack
+
+import mlx.core as mx
+import pytest
+
+from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
+from exo_cli.engine.inference.mlx.loader import open_model_directory
+from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
+from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache, common_prefix_length
+from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+from exo_cli.engine.store.inventory import card_from_folder
+from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.inference.rank_worker import load_stage
+from tests.support.tiny_architectures import CONFIGS, VARIANTS, write_tiny_model
+
+pytestmark = pytest.mark.long
+TEMPLATE = "{% for m in messages %}[{{ m.role[0] }}]{{ m.content }}{% endfor %}[a]{{ '(hm' if add_generation_prompt }}"
+SYSTEM = "Answer briefly and politely."
+
+
+@pytest.fixture(autouse=True)
+def _disable_compile():
+    """On a CPU, `mx.compile` runs a C++ compiler for each function."""
+    mx.disable_compile()
+
+
+def chat(*turns, system=SYSTEM):
+    messages = [ChatMessage(role=("user", "assistant")[index % 2], content=text) for index, text in enumerate(turns)]
+    return ChatParams(
+        messages=(ChatMessage(role="system", content=system), *messages),
+        sampling=Sampling(temperature=0, max_tokens=3),
+        top_logprobs=1,
+    )
+
+
+FIRST, SECOND_TURN, OTHER = chat("What is a cat?"), chat("What is a cat?", "A pet.", "Why?"), chat("Name a dog.")
+
+
+def write_model(folder, name):
+    write_tiny_model(folder, name)
+    file = folder / "tokenizer_config.json"
+    file.write_text(json.dumps({**json.loads(file.read_text()), "chat_template": TEMPLATE}))
+    return folder
+
+
+class Server:
+    """A scheduler with exactly the memory that placement reserves."""
+
+    def __init__(self, folder, context=1024, kv_bits=None):
+        card = card_from_folder(folder, "m", "folder")
+        self.budget = CacheBudget(RuntimeMemory(card, context, on_cpu=True), [range(card.n_layers)])
+        stage = load_stage(folder)
+        if kv_bits:
+            quantize_kv_cache(stage._model, kv_bits, card.layout.kv_group_size)
+        self.runner = LocalModelRunner(stage)
+        tokenizer = load_tokenizer(folder, open_model_directory(folder, folder).config).without_eos()
+        self.scheduler = Scheduler(self.runner, tokenizer, SchedulerConfig(context, 64, self.budget, lambda: 0))
+        self.logprobs, self.texts = {}, {}
+
+    def submit(self, params, cancelled=lambda: False):
+        task_id = str(len(self.logprobs))
+        self.logprobs[task_id], self.texts[task_id] = [], ""
+        self.scheduler.add_request(task_id, params, cancelled)
+        return self.scheduler._prefill_queue[-1]
+
+    def step(self):
+        for task_id, output in self.scheduler.step():
+            if isinstance(output, Exception):
+                raise output
+            self.texts[task_id] += getattr(output, "text", "")
+            self.logprobs[task_id] += [token.logprob for token in getattr(output, "logprobs", ())]
+
+    def run(self, params):
+        request = self.submit(params)
+        while self.scheduler.has_unfinished_requests:
+            self.step()
+        return request
+
+    def assert_matches_cold_run(self, request, params):
+        self.scheduler._cache_manager.clear()
+        self.scheduler._uses_checkpoints = False
+        cold = self.run(params)
+        assert (cold.cached_tokens, cold.output_tokens) == (0, request.output_tokens)
+        assert self.logprobs[cold.task_id]
+        assert self.logprobs[request.task_id] == pytest.approx(self.logprobs[cold.task_id], abs=1e-4)
+
+
+@pytest.mark.parametrize("name", CONFIGS | VARIANTS)
+def test_later_requests_reuse_the_common_prefix(tmp_path, name):
+    server = Server(write_model(tmp_path / "m", name))
+    first = server.run(FIRST)
+    for request, params in [(server.run(params), params) for params in (SECOND_TURN, OTHER, FIRST)]:
+        assert request.cached_tokens >= 0.9 * common_prefix_length(first.prompt, request.prompt)
+        server.assert_matches_cold_run(request, params)
+
+
+@pytest.mark.parametrize("name", ["llama", "gpt_oss", "nemotron_h"])
+def test_conversation_that_fills_the_context_is_reused_within_the_reservation(tmp_path, name):
+    server, turns = Server(write_model(tmp_path / "m", name), context=512), ["word " * 60]
+    previous = server.run(chat(*turns))
+    for _ in range(5):
+        turns += ["Done.", "Go on."]
+        request = server.submit(chat(*turns))
+        while server.scheduler.has_unfinished_requests:
+            server.step()
+            assert server.runner.kv_caches.size_bytes <= server.budget.reserved_bytes[0]
+        assert request.cached_tokens >= len(previous.prompt) - 4
+        previous = request
+    assert server.run(OTHER).cached_tokens > len(SYSTEM)
+
+
+def test_shared_text_inside_a_message_is_reused_once_seen_twice(tmp_path):
+    server, document = Server(write_model(tmp_path / "m", "gpt_oss")), "word " * 12
+    for question in ("Who wrote it?", "Is it too long?", "Summarize it."):
+        request = server.run(params := chat(document + question))
+    assert request.cached_tokens > len(SYSTEM + document)
+    server.assert_matches_cold_run(request, params)
+
+
+@pytest.mark.parametrize("name", ["gpt_oss", "nemotron_h"])
+def test_checkpoints_survive_a_restart(tmp_path, name):
+    folder = write_model(tmp_path / "m", name)
+    before, after, disk_cache = Server(folder), Server(folder), DiskPrefixCache(tmp_path / "p", folder, "", 1 << 30)
+    first = before.run(FIRST)
+    before.scheduler.save_prefixes(disk_cache)
+    after.scheduler.restore_prefixes(disk_cache)
+    request = after.run(SECOND_TURN)
+    assert request.cached_tokens >= 0.9 * len(first.prompt)
+    after.assert_matches_cold_run(request, SECOND_TURN)
+
+
+@pytest.mark.parametrize("name", ["gpt_oss", "nemotron_h"])
+def test_overlapping_and_cancelled_requests_leak_no_checkpoints(tmp_path, name):
+    server, rng, cancelled, requests = Server(write_model(tmp_path / "m", name)), random.Random(0), set(), []
+    for index in range(16):
+        params = chat(*rng.choices(("One question.", "Two questions."), k=rng.choice((1, 3))), system="s" * (index % 3))
+        requests.append((server.submit(params, lambda index=index: index in cancelled), params))
+        for _ in range(rng.randrange(5)):
+            server.step()
+        if rng.random() < 0.3:
+            cancelled.add(index)
+    server.run(FIRST)
+    server.scheduler._cache_manager.ensure_capacity([1 << 20])
+    assert server.runner.kv_caches.size_bytes == 0
+    for index in set(range(16)) - cancelled:
+        server.assert_matches_cold_run(*requests[index])
+
+
+def check_split_reuse(tmp_path, name, ranks, kv_bits=None, **instance):
+    """Check prefix reuse on runner processes, against cold runs in this process."""
+    folder = write_model(tmp_path / "m", name)
+    server = Server(folder, kv_bits=kv_bits)
+    fields = {"model_card": card_from_folder(folder, "m", "folder"), "kv_bits": kv_bits}
+    with ExitStack() as stack:
+        group = RunnerGroup(stack, folder, ranks, precisions=["stored"] * ranks, **fields, **instance)
+        first = server.run(FIRST)
+        for index, params in enumerate((FIRST, SECOND_TURN, OTHER)):
+            server.scheduler._cache_manager.clear()
+            cold = server.run(params)
+            group.submit_params(f"t-{index}", params)
+            cached_tokens = group.done(f"t-{index}")[0].usage.cached_tokens
+            assert cached_tokens >= 0.9 * common_prefix_length(first.prompt, cold.prompt) * (index > 0)
+            assert group.text(f"t-{index}") == server.texts[cold.task_id]
+        # Together these exceed the reservation, so rank 0 asks all ranks for their free memory.
+        for index in range(4):
+            group.submit_params(f"c-{index}", OTHER)
+        for index in range(4):
+            group.done(f"c-{index}")
+            assert group.text(f"c-{index}") == group.text("t-2")
+        group.stop()
+
+
+def test_pipeline_reuses_checkpoints_of_later_ranks(tmp_path):
+    check_split_reuse(tmp_path, "qwen3_5", 2, borders=(0, 1, 6))
+
+
+def test_quantized_cache_in_a_pipeline(tmp_path):
+    check_split_reuse(tmp_path, "gemma4", 2, kv_bits=8)

@@ -1,0 +1,12 @@
+"""The language model dimensions in the `config.json` of published models, by Hugging Face repository.
+
+They were read from the copies in github.com/ai-dynamo/aiconfigurator, without vision and quantization settings.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+PUBLISHED_CONFIGS: dict[str, dict[str, Any]] = json.loads(
+    (Path(__file__).parents[1] / "data" / "model_configs.json").read_text()
+)
