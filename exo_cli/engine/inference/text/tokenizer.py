@@ -4,6 +4,7 @@ The fast path reads tokenizer.json with `tokenizers`. Models that lack the file 
 transformers, which take over a second to import. Only that fallback runs remote code, and only if it is trusted.
 """
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -209,6 +210,8 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
 def _load_with_mlx_lm(
     folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool, has_python_template: bool
 ) -> ModelTokenizer:
+    if trust_remote_code:
+        _prepare_for_remote_code()
     # Always pass this option, or transformers prompts on the terminal.
     trust = {"trust_remote_code": trust_remote_code}
     tokenizer = import_mlx_lm_full("utils").load_tokenizer(folder, trust, eos_token_ids=list(eos_token_ids) or None)
@@ -245,6 +248,16 @@ def _load_with_mlx_lm(
         compiler,
         detect_infill_format(has_token),
     )
+
+
+def _prepare_for_remote_code() -> None:
+    """Let tokenizer code written for transformers 4, such as Kimi K2's, import `bytes_to_unicode`."""
+    from transformers.convert_slow_tokenizer import bytes_to_unicode
+    from transformers.models.gpt2 import tokenization_gpt2
+
+    vars(tokenization_gpt2).setdefault("bytes_to_unicode", bytes_to_unicode)
+    # tiktoken caches local files by path, which would outlive an update of the model.
+    os.environ.setdefault("TIKTOKEN_CACHE_DIR", "")
 
 
 def read_chat_templates(folder: Path, tokenizer_config: dict[str, Any]) -> tuple[str, str]:

@@ -23,6 +23,7 @@ from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.metadata import fetch_card_metadata, fetch_manifest, search_models
 from exo_cli.engine.store.hub.retry import RetryPolicy
 from exo_cli.engine.store.manifest import is_intact, read_manifest, runnable_layers
+from tests.support import hub_fork_server
 from tests.support.fake_hub import (
     CONFIG,
     FILES,
@@ -495,8 +496,23 @@ def test_full_disk_fails_without_retry(hub, fetch, size, message):
     assert len(hub.requested_ranges()) == (size == "4m"), "expected no retries"
 
 
+@pytest.fixture
+def fork_server(hub, fetch):
+    """A function that starts, polls or kills the download subprocess and returns its exit code."""
+    command = [sys.executable, "-P", hub_fork_server.__file__, "files", "org/tiny", "all", fetch.folder]
+    # Looking up macOS's proxy settings is not fork-safe.
+    environment = os.environ | {"HF_ENDPOINT": hub.url, "no_proxy": "*"}
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True) as server:
+
+        def send(request):
+            print(request, file=server.stdin, flush=True)
+            return json.loads(server.stdout.readline())
+
+        yield send
+
+
 @pytest.mark.parametrize(("kills", "min_offsets"), [(4, 0), pytest.param(100, 10, marks=pytest.mark.long)])
-def test_killed_download_resumes_without_corrupt_files(hub, fetch, kills, min_offsets):
+def test_killed_download_resumes_without_corrupt_files(hub, fetch, fork_server, kills, min_offsets):
     rng = random.Random(kills)
     hub.chunk_delay_seconds = 0.002
 
@@ -505,20 +521,20 @@ def test_killed_download_resumes_without_corrupt_files(hub, fetch, kills, min_of
 
     n_completed = 0
     while kills or not n_completed:
-        with start_download(hub, fetch.folder) as process:
-            last = count_steps() + rng.randint(1, 22)
-            while process.poll() is None and (not kills or count_steps() < last):
-                time.sleep(0.001)
-            if process.returncode is None:
-                time.sleep(rng.uniform(0, 0.005))
-                process.kill()
-                kills -= 1
-        if process.returncode == 0:
+        last, code = count_steps() + rng.randint(1, 22), fork_server("start")
+        while code is None and (not kills or count_steps() < last):
+            time.sleep(0.001)
+            code = fork_server("poll")
+        if code is None:
+            time.sleep(rng.uniform(0, 0.005))
+            code = fork_server("kill")
+            kills -= 1
+        if code == 0:
             assert fetch.files() == REQUIRED_FILES
             n_completed += 1
             shutil.rmtree(fetch.folder)
         else:
-            assert process.returncode == -signal.SIGKILL
+            assert code == -signal.SIGKILL
             assert fetch.files().items() <= REQUIRED_FILES.items()
     assert len(set(hub.requested_ranges())) > min_offsets, "too few distinct resume offsets"
 
@@ -528,6 +544,7 @@ def test_download_subprocess_exits_with_parent(hub, fetch):
     with start_download(hub, fetch.folder) as process:
         while not hub.served_bytes:
             assert process.poll() is None
+            time.sleep(0.01)
         process.stdin.close()
         assert process.wait(5) == 1
 
