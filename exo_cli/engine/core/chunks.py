@@ -3,7 +3,7 @@
 Invariant: `sequence` numbers all frames of a task from 0, and no frame follows `Finish`.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -42,6 +42,18 @@ class SampledTokenLogprob(TokenLogprob):
     top: tuple[TokenLogprob, ...] = ()
 
 
+class GeneratedToken(NamedTuple):
+    """What an engine needs to replay one generated token.
+
+    llama.cpp reports a character of several tokens as one entry with its `text` and `n_tokens`, and only the last ID.
+    """
+
+    token_id: int
+    logprob: SampledTokenLogprob | None = None
+    text: str = ""
+    n_tokens: int = 1
+
+
 TextKind = Literal["text", "reasoning"]
 """Whether text belongs to the response or to the reasoning that precedes it."""
 
@@ -49,7 +61,8 @@ TextKind = Literal["text", "reasoning"]
 class TokenChunk(FrozenModel):
     """Text generated since the task's previous chunk.
 
-    `logprobs`, if requested, covers the tokens whose text ends in this chunk.
+    `logprobs`, if requested, covers the tokens whose text ends in this chunk. `generated` extends the request's
+    checkpoint, and may run ahead of the text.
     """
 
     type: Literal["TokenChunk"] = "TokenChunk"
@@ -58,6 +71,7 @@ class TokenChunk(FrozenModel):
     text: str
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
+    generated: tuple[GeneratedToken, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
 class PromptChunk(FrozenModel):

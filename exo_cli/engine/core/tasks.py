@@ -10,6 +10,7 @@ from typing import Annotated, ClassVar, Literal, cast
 
 from pydantic import Field
 
+from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize
 from exo_cli.engine.core.runners import FrozenModel
@@ -232,6 +233,23 @@ Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100
 MAX_STOP_STRINGS, MAX_STOP_CHARS = 256, 1024
 
 
+class Checkpoint(FrozenModel):
+    """The state from which an engine resumes a response. It is empty on the first attempt, and never logged.
+
+    The engine replays `tokens` through its parser and grammar, emits their output again, and reports every new token.
+
+    Attributes:
+        request_id: Replaces the task ID as the source of tool call IDs.
+        seed: Used unless the client chose a seed.
+        tokens: The output so far. Logprobs that the client has received are left out.
+    """
+
+    request_id: Identifier
+    seed: int = Field(ge=0, lt=2**32)
+    prompt_tokens: int = Field(default=0, ge=0)
+    tokens: tuple[GeneratedToken, ...] = ()
+
+
 class ChatParams(ToolParams):
     """The parameters of a chat request. They are sent point to point, are never logged and never leave rank 0.
 
@@ -249,6 +267,7 @@ class ChatParams(ToolParams):
         prompt_token_ids: With `raw`, use these tokens as the prompt instead of the messages.
         count_only: Report the prompt's token count without generating, even if it exceeds the context.
         report_prompt: Start the stream with a `PromptChunk`.
+        checkpoint: Set by the node that accepted the request, for built-in engines only.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
@@ -270,6 +289,7 @@ class ChatParams(ToolParams):
     )
     report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    checkpoint: Checkpoint | None = Field(default=None, exclude_if=_is_none)
 
     @property
     def kind(self) -> GenerationKind:

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol
 
-from exo_cli.engine.core.chunks import FinishReason, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import GenerationParams
@@ -103,7 +103,7 @@ class TextDelta:
     """One step's incremental text (possibly empty) and generated token count (0 for a prefill chunk).
 
     `logprobs`, if requested, covers the tokens whose text ends in this delta. `prompt_usage` is set once, before any
-    text, if the request has `report_prompt`.
+    text, if the request has `report_prompt`. `generated` is set if the request has a `checkpoint`.
     """
 
     text: str
@@ -111,6 +111,7 @@ class TextDelta:
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     prompt_usage: Usage | None = None
+    generated: tuple[GeneratedToken, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

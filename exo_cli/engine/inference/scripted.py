@@ -27,6 +27,8 @@ in `block hard`. A script has one directive per line; blank lines and lines star
     request N:          start a section for the process's Nth request (from 1)
     rank N:             start a section for rank N only
     always:             return to the default section: all ranks, and requests without their own section
+
+A resumed request runs its directives from the start, without waits or side effects until it passes its checkpoint.
 """
 
 import base64
@@ -42,7 +44,7 @@ from itertools import repeat
 from pathlib import Path
 from typing import cast
 
-from exo_cli.engine.core.chunks import FinishReason, Usage
+from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, Usage
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.core.tools import ToolCall
@@ -57,6 +59,7 @@ from exo_cli.engine.inference import (
     Progress,
     TextDelta,
 )
+from exo_cli.engine.inference.text.checkpoint import attach_tokens, merge_replayed
 from exo_cli.engine.inference.text.output_parser import OutputParser, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
@@ -257,6 +260,7 @@ def _next_output(generator: TaskGenerator) -> EngineOutput | float:
 
 
 _FOREVER = float("inf")
+_REPLAYED_VERBS = frozenset({"token", "echo", "rate", "repeat"})
 
 ScriptOutput = str | Image | float
 """A token, an image, or the number of seconds until the next output."""
@@ -334,13 +338,20 @@ class ScriptedEngine:
     ) -> TaskGenerator:
         """Run a request's directives and yield the parsed output, then the result."""
         interpreter = _Interpreter(_build_script_request(params), cancelled, _ignore_progress)
-        parser = _create_parser(task_id, params)
+        checkpoint = params.checkpoint if isinstance(params, ChatParams) else None
+        parser = _create_parser(checkpoint.request_id if checkpoint else task_id, params)
         if isinstance(params, ChatParams) and params.report_prompt:
             yield TextDelta("", 0, prompt_usage=interpreter.usage())
         reason: FinishReason = "stop"
         try:
             for output in interpreter.run(body):
-                yield from parser.feed_token(output) if isinstance(output, str) else [output]
+                if not isinstance(output, str):
+                    yield output
+                elif interpreter.is_replaying:
+                    yield from merge_replayed(parser.feed(output))
+                else:
+                    parsed = parser.feed_token(output)
+                    yield from attach_tokens(parsed, GeneratedToken(0)) if checkpoint else parsed
                 interpreter.record_output(output)
                 if parser.is_finished:
                     break
@@ -391,6 +402,7 @@ class _ScriptRequest:
     limit_reason: FinishReason = "length"
     ignored_verbs: tuple[str, ...] = ()
     seed: int | None = None
+    replayed_tokens: int = 0
 
 
 def _build_script_request(params: GenerationParams) -> _ScriptRequest:
@@ -404,6 +416,7 @@ def _build_script_request(params: GenerationParams) -> _ScriptRequest:
         limit=params.sampling.max_tokens,
         ignored_verbs=("image", "partial"),
         seed=params.sampling.seed,
+        replayed_tokens=len(params.checkpoint.tokens) if params.checkpoint else 0,
     )
 
 
@@ -419,6 +432,11 @@ class _Interpreter:
         self._tokens = self._images = 0
         self._rate = 0.0
         self._next_emit_time = self._start_time
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier attempt already generated the next token."""
+        return self._tokens < self.request.replayed_tokens
 
     def run(self, directives: Sequence[Directive]) -> Iterator[ScriptOutput]:
         """Execute `directives` and yield their output."""
@@ -444,7 +462,7 @@ class _Interpreter:
 
     def _execute(self, directive: Directive) -> Iterator[ScriptOutput]:
         match directive.verb:
-            case verb if verb in self.request.ignored_verbs:
+            case verb if verb in self.request.ignored_verbs or (self.is_replaying and verb not in _REPLAYED_VERBS):
                 return
             case "token":
                 yield from self._throttle(directive.text.replace("{n}", str(self._tokens)))
@@ -490,7 +508,7 @@ class _Interpreter:
                 _exit_or_print(directive)
 
     def _throttle(self, output: ScriptOutput) -> Iterator[ScriptOutput]:
-        if self._rate:
+        if self._rate and not self.is_replaying:
             self._next_emit_time += 1 / self._rate
             yield from self._wait_until(self._next_emit_time)
         yield output

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, TypeAdapter
 
-from exo_cli.engine.core.chunks import FinishReason, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
@@ -91,6 +91,7 @@ class StepText(FrozenModel):
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     call: ToolCall | None = None
     prompt_usage: Usage | None = Field(default=None, exclude_if=lambda value: value is None)
+    generated: tuple[GeneratedToken, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
 class StepImage(FrozenModel):

@@ -7,7 +7,7 @@ import queue
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import cast
 
 from pydantic import TypeAdapter, ValidationError
@@ -310,6 +310,13 @@ class Worker:
                 images.append(StepImage(task_id=task_id, image=output))
             else:
                 results.append((task_id, output))
+        if self._inbox.is_stopping():
+            # Stopping flushes partial stop strings and tool calls as text, but the response may resume elsewhere.
+            texts = []
+            results = [
+                (task_id, replace(result, reason="cancelled") if isinstance(result, GenerationResult) else result)
+                for task_id, result in results
+            ]
         if texts or images:
             self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
         for task_id, result in results:
@@ -352,6 +359,7 @@ def _to_step_text(task_id: str, output: TextDelta | ToolCall) -> StepText:
         kind=output.kind,
         logprobs=output.logprobs,
         prompt_usage=output.prompt_usage,
+        generated=output.generated,
     )
 
 

@@ -203,13 +203,17 @@ class LlamaCppEngine:
         def complete() -> None:
             payload = request.build_payload()
             if PENALTIES[0] in payload:
-                StepwiseCompletion(server.handle_completions, payload, on_chunk, self._context_tokens).run()
+                completion = StepwiseCompletion(server.handle_completions, payload, on_chunk, self._context_tokens)
+                completion.run(request.segment)
             else:
                 server.handle_completions(payload, on_chunk)
 
         try:
             try:
-                complete()
+                for replayed in request.replay():
+                    self._outputs.put((task_id, replayed))
+                if not request.is_finished:
+                    complete()
                 while request.must_resume:
                     complete()
             except (RuntimeError, ValueError) as error:

@@ -6,11 +6,11 @@ to the reported usage, which excludes the EOS token.
 
 import hashlib
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from exo_cli.engine.core.chunks import FinishReason, SampledTokenLogprob, TokenLogprob, Usage
+from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TokenLogprob, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MIN_SAMPLING_VALUE
 from exo_cli.engine.core.tasks import DEFAULT_SAMPLING, ChatParams, Sampling
 from exo_cli.engine.inference import (
@@ -23,12 +23,12 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
+from exo_cli.engine.inference.text.checkpoint import attach_tokens, is_visible, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import Grammar, create_byte_grammar, to_llamacpp_grammar
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
-from exo_cli.engine.system.random_ids import random_seed
 
 Chunk = Mapping[str, Any]
 ChunkCallback = Callable[[Chunk], bool]
@@ -56,8 +56,10 @@ class StepwiseCompletion:
         self._num_generated = self._num_generated_before_step = 0
         self._has_output = self._is_finished = False
 
-    def run(self) -> None:
-        """Request steps until the completion finishes."""
+    def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
+        """Request steps until the completion finishes, continuing after any tokens already `generated`."""
+        for token in generated:
+            self._record_token(token)
         tokens = 1
         while not self._is_finished:
             self._num_generated_before_step = self._num_generated
@@ -87,7 +89,7 @@ class StepwiseCompletion:
         if (progress := chunk.get("prompt_progress")) is not None:
             if self._has_output:
                 return False
-            remaining = self._context_tokens - int(progress["total"])
+            remaining = self._context_tokens - int(progress["total"]) + self._num_generated
             self._max_tokens = remaining if self._max_tokens < 0 else min(remaining, self._max_tokens)
         elif chunk.get("choices"):
             [choice], self._has_output = chunk["choices"], True
@@ -96,15 +98,15 @@ class StepwiseCompletion:
                 self._is_finished = False
                 return False
             if choice["finish_reason"] is None:
-                self._record_token(choice, num_generated - self._num_generated)
-                self._num_generated = num_generated
+                n_tokens = num_generated - self._num_generated
+                self._record_token(GeneratedToken(_parse_token_id(chunk), None, choice["text"], n_tokens))
             chunk = {**chunk, "timings": {"predicted_n": num_generated}}
         return self._on_chunk(chunk)
 
-    def _record_token(self, choice: Chunk, tokens: int) -> None:
-        token = int(choice["logprobs"]["content"][-1]["id"])
-        self._token_counts[token] += 1
-        self._output.append(token if tokens == 1 else choice["text"])
+    def _record_token(self, token: GeneratedToken) -> None:
+        self._token_counts[token.token_id] += 1
+        self._output.append(token.token_id if token.n_tokens == 1 else token.text)
+        self._num_generated += token.n_tokens
 
 
 _RANDOM_SEED_SENTINEL = 2**32 - 1
@@ -115,7 +117,11 @@ class Request:
     """A generation request. `reserved_tokens` is the most KV cache it can use.
 
     The server takes one grammar per completion. When the constraint changes, as it does at each stage of a tool call,
-    the completion is stopped and another one resumes from the KV cache.
+    the completion is stopped and another one resumes from the KV cache. `segment` holds the tokens since that change.
+
+    A checkpoint is prefilled, but the server cannot start its grammar or random generator midway. A segment that is
+    constrained, or sampled with the client's seed, is therefore decoded again and compared. If it differs, it is
+    prefilled after all, and the grammar can only validate the rest.
     """
 
     def __init__(
@@ -132,7 +138,7 @@ class Request:
         self._sampling = _clamp_sampling(
             params.sampling.with_defaults(DEFAULT_SAMPLING), context_tokens, tokenizer_metadata.vocab_size
         )
-        self._seed = random_seed() if params.sampling.seed is None else params.sampling.seed
+        self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)
         if not prompt.content:
@@ -150,13 +156,19 @@ class Request:
             tokenizer_metadata.special_tokens,
             tokenizer_metadata.adds_space_prefix and not prompt.continues_text,
         )
-        self._pending_delta: tuple[str, Sequence[SampledTokenLogprob], int] | None = None
+        self._pending_delta: tuple[str, Sequence[SampledTokenLogprob], int, int] | None = None
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
         self._output_bytes: list[int] = []
         self._grammar: Grammar | None = None
         self._constraint, self._special_token_ids = self._parser.constraint, tokenizer_metadata.special_token_ids
         self._output_texts: list[str] = []
         self._resumed_tokens = 0
+        self._first_byte_token = tokenizer_metadata.first_byte_token
+        self.segment: list[GeneratedToken] = []
+        self._segment_prompt: list[int | str] = []
+        self._unreported: list[GeneratedToken] = []
+        self._expected = deque[GeneratedToken]()
+        self._has_diverged = self._is_unconstrained = False
         self._usage = Usage()
         self._finish_reason: FinishReason | None = None
         self.failure: Exception | None = None
@@ -171,7 +183,58 @@ class Request:
     @property
     def must_resume(self) -> bool:
         """Whether the current completion is obsolete and the response continues with a new payload."""
-        return not self.is_finished and self._parser.constraint is not self._constraint
+        return not self.is_finished and (self._has_diverged or self._parser.constraint is not self._constraint)
+
+    @convert_panics()
+    def replay(self) -> list[ParsedOutput]:
+        """Restore the state in the request's checkpoint and return its output. This may finish the request."""
+        checkpoint, outputs = self._params.checkpoint, list[ParsedOutput]()
+        if checkpoint is None or not checkpoint.tokens:
+            return outputs
+        self._record_prompt_usage(checkpoint.prompt_tokens, 0)
+        for token in checkpoint.tokens:
+            self._update_segment()
+            logprobs = (token.logprob,) if token.logprob else ()
+            outputs += self._emit_text(token.text, logprobs, self._usage.tokens + token.n_tokens, token.token_id)
+        self._unreported.clear()
+        if self._usage.tokens == self._sampling.max_tokens:
+            self._finish_reason = self._finish_reason or "length"
+        elif checkpoint.prompt_tokens + self._usage.tokens > self._context_tokens:
+            raise ContextOverflowError(checkpoint.prompt_tokens + self._usage.tokens, self._context_tokens)
+        return merge_replayed(outputs)
+
+    def _update_segment(self) -> None:
+        """Start the first segment, or a new one if the constraint has changed."""
+        if not self._segment_prompt:
+            validate_strict_tools(self._params.enabled_tools)
+            if self._params.json_schema is not None:
+                to_llamacpp_grammar(self._params.json_schema, {})
+            self._segment_prompt = self._prompt
+        elif self._parser.constraint is self._constraint:
+            return
+        else:
+            self._segment_prompt = [*self._prompt[:-1], f"{self._prompt[-1]}{''.join(self._output_texts)}"]
+        self._constraint, self._resumed_tokens = self._parser.constraint, self._usage.tokens
+        self._grammar = None if self._constraint is None else create_byte_grammar(self._constraint, self._output_bytes)
+        self.segment, self._is_unconstrained = [], False
+
+    def _continue_segment(self) -> list[int | str]:
+        """Return the tokens to prefill after the segment's prompt, or none if they must be decoded again."""
+        has_diverged, self._has_diverged = self._has_diverged, False
+        is_seeded = self._params.sampling.seed is not None and bool(self._sampling.temperature)
+        if (self._constraint is not None or is_seeded) and not has_diverged:
+            self._expected = deque(self.segment)
+            return []
+        self._resumed_tokens, self._is_unconstrained = self._usage.tokens, True
+        return [part for token in self.segment for part in self._to_prompt_parts(token)]
+
+    def _to_prompt_parts(self, token: GeneratedToken) -> Sequence[int | str]:
+        if token.n_tokens == 1:
+            return [token.token_id]
+        if self._first_byte_token is None:
+            return [token.text]
+        # SentencePiece would put a space before the text.
+        return [self._first_byte_token + byte for byte in token.text.encode()]
 
     @convert_panics()
     def build_payload(self) -> dict[str, object]:
@@ -183,15 +246,10 @@ class Request:
         if self._params.count_only:
             # The bindings expose no tokenizer, but the server rejects an oversized prompt with its exact length.
             return {"prompt": [*self._prompt, *[0] * self._context_tokens], "n_predict": 1, "stream": True}
-        sampling, prompt = self._sampling, self._prompt
-        if self.must_resume:
-            prompt = [*prompt[:-1], f"{prompt[-1]}{''.join(self._output_texts)}"]
-            self._constraint, self._resumed_tokens = self._parser.constraint, self._usage.tokens
-            self._grammar = self._pending_delta = None
-        else:
-            validate_strict_tools(self._params.enabled_tools)
-            if self._params.json_schema is not None:
-                to_llamacpp_grammar(self._params.json_schema, {})
+        self._update_segment()
+        sampling, self._pending_delta = self._sampling, None
+        is_stepwise = self._constraint is None and _has_occurrence_penalty(sampling)
+        prompt = self._segment_prompt + ([] if is_stepwise else self._continue_segment())
         payload: dict[str, object] = {
             "prompt": prompt,
             "logit_bias": self._params.logit_bias,
@@ -210,10 +268,11 @@ class Request:
         }
         if self._params.top_logprobs is not None:
             payload["n_probs"] = max(1, self._params.top_logprobs)
-        if self._constraint is not None:
-            self._grammar = create_byte_grammar(self._constraint, self._output_bytes)
+        elif self._params.checkpoint and not is_stepwise:
+            payload["verbose"] = True  # Reports token IDs without computing logprobs.
+        if self._constraint is not None and not self._is_unconstrained:
             payload["grammar"] = to_llamacpp_grammar(self._constraint, self._special_token_ids)
-        elif _has_occurrence_penalty(sampling):
+        elif is_stepwise:
             payload |= {name: getattr(sampling, name) for name in PENALTIES}
         return payload
 
@@ -222,7 +281,7 @@ class Request:
         if self.must_resume:
             return ()
         if (error := chunk.get("error")) is not None:
-            if self._resumed_tokens and "n_prompt_tokens" in error:  # The output so far fills the context.
+            if self._usage.tokens and "n_prompt_tokens" in error:  # The output so far fills the context.
                 self._finish_reason = "length"
                 return ()
             if not (self._params.count_only and "n_prompt_tokens" in error):
@@ -235,11 +294,20 @@ class Request:
             return ()
         if (progress := chunk.get("prompt_progress")) is not None:
             should_report = self._params.report_prompt and not self._usage.prompt_tokens
-            if not self._resumed_tokens:
+            if not self._usage.tokens:
                 self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
             return (TextDelta("", 0, prompt_usage=self._usage if should_report else None),)
         num_generated = self._resumed_tokens + int((chunk.get("timings") or {}).get("predicted_n", 0))
-        return [output for choice in chunk.get("choices", ()) for output in self._process_choice(choice, num_generated)]
+        if not chunk.get("choices"):
+            return ()
+        [choice], token_id = chunk["choices"], _parse_token_id(chunk)
+        if not self._expected:
+            return list(self._process_choice(choice, num_generated, token_id))
+        expected = self._expected.popleft()
+        if (token_id, choice["text"]) != (expected.token_id, expected.text):
+            self._has_diverged = True
+            self._expected.clear()
+        return ()
 
     def finish(self) -> Iterator[ParsedOutput | GenerationResult]:
         """Yield any buffered output, then the result. Raise the stored error if the request failed."""
@@ -254,13 +322,13 @@ class Request:
         usage = self._usage.model_copy(update={"seconds": seconds})
         yield GenerationResult(self._finish_reason, usage, self._seed, stopped_by=self._parser.stopped_by)
 
-    def _process_choice(self, choice: Chunk, num_generated: int) -> Iterator[ParsedOutput]:
+    def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
         """Emit a choice's text, delaying it by one chunk if it ends in a special token that may be EOS."""
         pending, self._pending_delta = self._pending_delta, None
         reason = choice.get("finish_reason")
         if reason is None:
             yield from self._emit_text(*pending) if pending else ()
-            delta = choice["text"], _parse_logprobs(choice, self._params.top_logprobs), num_generated
+            delta = choice["text"], _parse_logprobs(choice, self._params.top_logprobs), num_generated, token_id
             if delta[0].endswith(self._special_tokens):
                 self._pending_delta = delta
             elif not self.is_finished and not self.must_resume:
@@ -275,10 +343,12 @@ class Request:
             )
         if not self.is_finished:
             yield from self._emit_text("", (), num_generated)
+            if reason != "length" and self._is_unconstrained and self._grammar and not self._grammar.is_accepting:
+                raise EngineError("cannot enforce the JSON schema: the resumed response ended early")
             self._finish_reason = "length" if reason == "length" else "stop"
 
     def _emit_text(
-        self, text: str, token_logprobs: Sequence[SampledTokenLogprob], num_generated: int
+        self, text: str, token_logprobs: Sequence[SampledTokenLogprob], num_generated: int, token_id: int = -1
     ) -> Iterator[ParsedOutput]:
         """Parse `text` and update usage, logprobs and stop conditions. `num_generated` is cumulative."""
         tokens = max(0, num_generated - self._usage.tokens)
@@ -287,6 +357,9 @@ class Request:
             update={"tokens": self._usage.tokens + tokens, "first_token_seconds": first_token_seconds}
         )
         self._output_texts.append(text)
+        if self._params.checkpoint and token_id >= 0:
+            self.segment.append(GeneratedToken(token_id, next(iter(token_logprobs), None), text, tokens))
+            self._unreported.append(self.segment[-1])
         if text and self._strip_leading_space:
             text, self._strip_leading_space = text.removeprefix(" "), False
         outputs, logprobs = list(self._parser.feed(text)), tuple[SampledTokenLogprob, ...]()
@@ -294,9 +367,14 @@ class Request:
             for entry in token_logprobs:
                 self._logprobs.push(entry, text)
             logprobs = self._logprobs.pop_ready(self._parser.buffered_characters)
-        yield from annotate_last_delta(outputs, tokens=tokens, logprobs=logprobs)
         self._output_bytes += text.encode()
-        if self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished):
+        is_complete = self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished)
+        outputs = annotate_last_delta(outputs, tokens=tokens, logprobs=logprobs)
+        # A constrained tool call enters the checkpoint only once it is complete, so that a resumed request restarts it.
+        if self._unreported and (self._constraint is None or any(map(is_visible, outputs))):
+            outputs, self._unreported = attach_tokens(outputs, *self._unreported), []
+        yield from outputs
+        if is_complete:
             self._finish_reason = "stop"
         elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
             self._finish_reason = "length"
@@ -341,6 +419,13 @@ def _validate_params(params: ChatParams, vocab_size: int) -> None:
         # Penalties need stepwise requests, and a grammar cannot resume mid-output.
         reason = "the llamacpp engine cannot combine presence or frequency penalties with a JSON schema"
         raise EngineError(f"{reason}: remove one, or place the model with --engine mlx", "unsupported")
+
+
+def _parse_token_id(chunk: Chunk) -> int:
+    """Return the ID of a chunk's last token, or -1 if it has none or the payload did not ask for it."""
+    if entries := (chunk["choices"][0].get("logprobs") or {}).get("content"):
+        return int(entries[-1]["id"])
+    return int((chunk.get("__verbose", {}).get("tokens") or [-1])[-1])
 
 
 def _parse_logprobs(choice: Chunk, top: int | None) -> tuple[SampledTokenLogprob, ...]:

@@ -59,6 +59,7 @@ class TokenizerMetadata:
             for key in ("tokenizer.chat_template", "tokenizer.chat_template.tool_use")
         )
         vocab = frozenset(tokens)
+        self.first_byte_token = tokens.index("<0x00>") if "<0x00>" in vocab else None
         self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, source)
         self.infill_format = detect_infill_format(vocab.__contains__)
         variables: dict[str, object] = {

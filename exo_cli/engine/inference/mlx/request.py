@@ -2,10 +2,10 @@
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from exo_cli.engine.core.chunks import FinishReason, Usage
+from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import (
@@ -17,10 +17,10 @@ from exo_cli.engine.inference import (
     check_tokens,
 )
 from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
+from exo_cli.engine.inference.text.checkpoint import attach_tokens, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
-from exo_cli.engine.system.random_ids import random_seed
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.text.structured_output import Constraint, Grammar
@@ -60,7 +60,7 @@ class Request:
         self._max_tokens = (
             0 if params.count_only else _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
         )
-        self._seed = random_seed() if params.sampling.seed is None else params.sampling.seed
+        self._seed = resolve_seed(params)
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
         )
@@ -78,6 +78,8 @@ class Request:
         self._first_token_seconds: float | None = None
         self._num_generated = 0
         self.finish_reason: FinishReason | None = None
+        self._reports_tokens = params.checkpoint is not None
+        self._replayed = self._replay(params.checkpoint.tokens, tokenizer, context_tokens) if params.checkpoint else []
 
     @property
     def tokens(self) -> list[int]:
@@ -92,29 +94,51 @@ class Request:
     def append_token(self, token: int) -> list[ParsedOutput]:
         """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
         self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
-        outputs: list[ParsedOutput] = []
+        outputs, self._replayed = self._replayed, []
         if self._report_prompt and not self.output_tokens:
             usage = Usage(prompt_tokens=len(self.prompt), cached_tokens=self.cached_tokens)
             outputs.append(TextDelta("", 0, prompt_usage=usage))
+        if self.finish_reason is not None:  # The checkpoint held the whole response.
+            self.output_tokens.append(token)
+            return outputs
+        logprob = None if self._logprobs is None else self._logprobs.read(token)
+        parsed = self._process_token(token, logprob)
+        return outputs + (attach_tokens(parsed, GeneratedToken(token, logprob)) if self._reports_tokens else parsed)
+
+    def _replay(
+        self, tokens: Sequence[GeneratedToken], tokenizer: ModelTokenizer, context_tokens: int
+    ) -> list[ParsedOutput]:
+        """Restore the state after a checkpoint's tokens. The scheduler prefills them, as it does after a preemption."""
+        if len(tokens) > self._max_tokens:
+            raise ContextOverflowError(len(self.prompt) + len(tokens), context_tokens)
+        if tokenizer.vocab_size is not None:
+            check_tokens("the checkpoint", (token.token_id for token in tokens), tokenizer.vocab_size)
+        outputs = [output for token in tokens for output in self._process_token(token.token_id, token.logprob)]
+        if self.finish_reason is not None:
+            self._grammar = None
+        return merge_replayed(outputs)
+
+    def _process_token(self, token: int, logprob: SampledTokenLogprob | None) -> list[ParsedOutput]:
         self.output_tokens.append(token)
         if token in self._eos_token_ids:
             self.finish_reason = "stop"
-            return outputs
+            return []
         self._num_generated += 1
         text = self._detokenizer.add_token(token)
-        outputs += self._parser.feed_token(text)
+        outputs = self._parser.feed_token(text)
         self._update_grammar()
         if self._parser.is_finished or (self._grammar is not None and self._grammar.is_finished):
             self.finish_reason = "stop"
         elif self._num_generated == self._max_tokens:
             self.finish_reason = "length"
-        if self._logprobs is None:
+        if self._logprobs is None or logprob is None:
             return outputs
-        self._logprobs.add_token(token, text)
+        self._logprobs.push(logprob, text)
         return annotate_last_delta(outputs, logprobs=self._logprobs.pop_ready(self._parser.buffered_characters))
 
     def finish(self, reason: FinishReason) -> Iterator[ParsedOutput | GenerationResult]:
         """Yield any buffered output, then the result."""
+        yield from self._replayed
         outputs = [*self._parser.feed(self._detokenizer.flush()), *self._parser.close(is_complete=reason == "stop")]
         logprobs = () if self._logprobs is None else self._logprobs.flush()
         yield from annotate_last_delta(outputs, logprobs=logprobs) if logprobs else outputs

@@ -70,7 +70,7 @@ def _apply_repetition_penalty(logits: mx.array, penalty: float, token_ids: list[
 
 
 class LogprobCollector(LogprobBuffer):
-    """Collects one request's logprobs. Call `gather` when sampling and `add_token` once the token is evaluated."""
+    """Collects one request's logprobs. Call `gather` when sampling and `read` once the token is evaluated."""
 
     def __init__(self, num_top: int, decode_token: Callable[[int], str]) -> None:
         """Report `num_top` alternatives with each token."""
@@ -87,18 +87,17 @@ class LogprobCollector(LogprobBuffer):
         # Evaluate with the token, or this would queue behind the next decode step.
         mx.async_eval(*self._gathered)  # type: ignore[no-untyped-call]  # its stub has no types
 
-    def add_token(self, token: int, text: str) -> None:
-        """Buffer the gathered logprobs for a token that decoded to `text`."""
+    def read(self, token: int) -> SampledTokenLogprob:
+        """Return the gathered logprobs of the sampled `token`."""
         [sampled_logprob], *top_columns = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._gathered)
         top = sorted(zip(*top_columns, strict=True), key=lambda pair: -pair[1]) if top_columns else []
         top_logprobs = tuple(
             TokenLogprob(token=token_id, text=self._decode_token(token_id), logprob=max(value, MIN_LOGPROB))
             for token_id, value in top
         )
-        entry = SampledTokenLogprob(
+        return SampledTokenLogprob(
             token=token, text=self._decode_token(token), logprob=max(sampled_logprob, MIN_LOGPROB), top=top_logprobs
         )
-        self.push(entry, text)
 
 
 _NEG_INF = -float("inf")

@@ -76,8 +76,9 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         # The parser starts in the section that the prefill leaves open.
         is_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
         prompt_end = markers.start if is_reasoning else markers.content_start
+    request_id = params.checkpoint.request_id if params.checkpoint else task_id
     forced_start, parser = create_output_parser(
-        task_id, params, prompt_end, markers, get_tool_format, supports_grammar=formats.supports_grammar
+        request_id, params, prompt_end, markers, get_tool_format, supports_grammar=formats.supports_grammar
     )
     return Prompt(text + forced_start, continues_text=bool(prefill)), parser
 

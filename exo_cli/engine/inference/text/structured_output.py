@@ -230,6 +230,12 @@ class Grammar:
         self._consume_new_tokens()
         return self._matcher.is_stopped()
 
+    @property
+    def is_accepting(self) -> bool:
+        """Whether the output may end here. Raises EngineError if the matcher fails."""
+        self._consume_new_tokens()
+        return self._matcher.is_accepting()
+
     def __call__(self, logits: "mx.array") -> "mx.array":
         """Mask disallowed tokens in `logits` [1, V], where V may exceed the tokenizer's vocabulary size.
 
