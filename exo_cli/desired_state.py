@@ -13,13 +13,14 @@ import typer
 from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name, parse_keep_alive
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.input_files import load_toml
+from exo_cli.kv_bits import require_kv_bits_support
 from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
 # File key -> (parameter of the `place` RPC, type).
 _PLACE_PARAMS: Mapping[str, tuple[str, type]] = {
     "nodes": ("nodes", list), "min-nodes": ("min_nodes", int), "strategy": ("strategy", str),
-    "engine": ("engine", str), "context": ("context_tokens", int), "reschedule": ("reschedule", bool),
+    "engine": ("engine", str), "context": ("context_tokens", int), "kv-bits": ("kv_bits", int), "reschedule": ("reschedule", bool),
 }  # fmt: skip
 _KEY_TYPES: Mapping[str, type] = {
     "replicas": int,
@@ -126,6 +127,7 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
             plan = client.call("place", deadline_seconds=60, **spec.params, dry_run=True, force=True)["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
+        require_kv_bits_support(spec.params, plan)
         model = str(plan["model"])
         if (other := names.setdefault(model, spec.name)) != spec.name:
             raise _file_error(f"{other} and {spec.name} are the same model")

@@ -22,6 +22,7 @@ from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import parse_logit_bias
 from exo_cli.engine.rpc import STREAMING_METHODS
 from exo_cli.input_files import load_json
+from exo_cli.kv_bits import KvBitsOption, require_kv_bits_support
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 
@@ -95,6 +96,7 @@ def add(
     name: PresetNameArgument = None,
     source: BaseModelOption = None,
     context: Context = None,
+    kv_bits: KvBitsOption = None,
     system: System = None,
     temperature: Temperature = None,
     top_p: TopP = None,
@@ -124,6 +126,7 @@ def add(
         "name": name,
         "from": source and normalize_model_name(source),
         "context_tokens": context,
+        "kv_bits": kv_bits and int(kv_bits),
         "system": system,
     }
     params |= {key: value for key, value in overrides.items() if value is not None}
@@ -134,7 +137,9 @@ def add(
     for key, option in (("name", "NAME"), ("from", "--from")):
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
-    host.show_field(views.MODEL, call_model_rpc(host, "add_preset", **params, replace=replace), "model")
+    reply = call_model_rpc(host, "add_preset", **params, replace=replace)
+    require_kv_bits_support(params, reply["item"])
+    host.show_field(views.MODEL, reply, "model")
 
 
 def _parse_logit_bias(text: str) -> tuple[int, float]:
@@ -148,7 +153,9 @@ def _parse_preset_document(document: object) -> Message:
     match document:
         case {"item": {"model": str(name), "from": str(source)} as item}:
             fields = cast("Mapping[str, Any]", item)
-            settings = {key: fields.get(key) for key in ("context_tokens", "sampling", "logit_bias", "system")}
+            settings = {
+                key: fields.get(key) for key in ("context_tokens", "kv_bits", "sampling", "logit_bias", "system")
+            }
             if isinstance(settings["sampling"], dict | None):
                 return {"name": name, "from": source, **settings}
         case _:

@@ -21,6 +21,7 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.input_files import load_json
+from exo_cli.kv_bits import KvBitsOption, require_kv_bits_support
 from exo_cli.settings import implicit_options
 from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS
@@ -63,6 +64,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
     params |= {"evict": True} if options["--evict"] else {}
     params |= {"reschedule": False} if options.get("--no-reschedule") else {}
     params |= {"engine": options["--engine"]} if options["--engine"] else {}
+    params |= {"kv_bits": int(options["--kv-bits"])} if options.get("--kv-bits") else {}
     keep_alive = parse_keep_alive(options["--keep-alive"])
     params |= {} if keep_alive is None else {"keep_alive_seconds": keep_alive}
     return params | (parse_layer_split(options["--layers"]) if options["--layers"] is not None else {})
@@ -71,7 +73,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
 _CONFLICTING_OPTIONS = {
     "--plan": (
         "MODEL", "--min-nodes", "--strategy", "--nodes", "--layers", "--context", "--new", "--force", "--all",
-        "--evict", "--keep-alive", "--engine", "--no-reschedule",
+        "--evict", "--keep-alive", "--engine", "--kv-bits", "--no-reschedule",
     ),
     "--layers": ("--nodes", "--min-nodes"),
 }  # fmt: skip
@@ -195,6 +197,7 @@ def place(
     nodes: NodesOption = None,
     layers: LayersOption = None,
     context: ContextOption = None,
+    kv_bits: KvBitsOption = None,
     new: NewOption = False,
     force: ForceOption = False,
     evict: EvictOption = False,
@@ -223,6 +226,7 @@ def place(
             "--nodes": nodes,
             "--layers": layers,
             "--context": context,
+            "--kv-bits": kv_bits,
             "--new": new,
             "--force": force,
             "--evict": evict,
@@ -235,6 +239,9 @@ def place(
         [flag.replace("--reschedule", "--no-reschedule") for flags in implicit_options(ctx).values() for flag in flags],
     )
     with host.connect() as client:
+        if params.get("kv_bits"):
+            probe = {**params, "dry_run": True, "all": False, "force": True}
+            require_kv_bits_support(params, client.call("place", deadline_seconds=60, **probe)["item"])
         if dry_run:
             _show_plans(host, client.call("place", deadline_seconds=60, **params))
         else:

@@ -188,6 +188,7 @@ class Instance(BaseModel):
     strategy: str | None = None
     engine: str | None = None
     context_tokens: int | None = None
+    kv_bits: int | None = None
     keep_alive_seconds: int | None = None
     placement_id: str | None = None
     reschedule: bool | None = None
@@ -307,6 +308,7 @@ class Model(BaseModel):
     warning: str | None = None
     origin: str | None = Field(default=None, alias="from")
     context_tokens: int | None = None
+    kv_bits: int | None = None
     sampling: JsonObject | None = None
     logit_bias: list[tuple[int, float]] | None = None
     system: str | None = None

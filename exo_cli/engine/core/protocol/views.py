@@ -96,6 +96,7 @@ def instance_item(state: State, instance: Instance) -> Item:
         "strategy": instance.strategy,
         "engine": instance.engine,
         "context_tokens": instance.context_tokens,
+        **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
         "keep_alive_seconds": instance.keep_alive_seconds,
         "placement_id": instance.placement_id,
         "reschedule": instance.placement is None or instance.placement.reschedule,

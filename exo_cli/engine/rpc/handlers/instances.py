@@ -55,7 +55,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
-from exo_cli.engine.rpc.handlers.presets import find_preset, resolve_model_name, warning_field
+from exo_cli.engine.rpc.handlers.presets import check_kv_quantization, find_preset, resolve_model_name, warning_field
 from exo_cli.engine.rpc.params import resolve_item, resolve_node, resolve_placement, str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.rpc.views import master_link_item, no_master_error, no_quorum_error, node_items
@@ -66,6 +66,7 @@ _PARAM_FLAGS = {
     "layers": "--layers",
     "min_nodes": "--min-nodes",
     "context_tokens": "--context",
+    "kv_bits": "--kv-bits",
     "strategy": "--strategy",
     "nodes": "--nodes",
     "planned_at": "--plan",
@@ -113,7 +114,9 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
         InfeasibleError: the engine cannot run the model.
     """
     card, feature = request.model_card, unsupported_feature(headers) if headers else None
-    if request.engine == AUTO:
+    if request.engine == AUTO and request.kv_bits:
+        request = request.model_copy(update={"engine": "mlx"})
+    elif request.engine == AUTO:
         request = select_engine(state, request, mlx_supported=feature is None)
     check_architecture(request)
     if request.engine == "llamacpp" and card.source != "gguf":
@@ -133,6 +136,16 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
         reason = f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}"
         raise InfeasibleError(reason, *hints, code="unsupported_model")
     return request.model_copy(update={"model_card": converted_card(card, headers)})
+
+
+def _check_kv_bits(command: PlaceInstance) -> None:
+    if command.kv_bits is None:
+        return
+    hint = format_place_command(command.model_copy(update={"kv_bits": None}))
+    if command.engine != "mlx":
+        reason = f"--kv-bits requires the mlx engine, not {command.engine!a}"
+        raise InfeasibleError(reason, hint, code="unsupported_model")
+    check_kv_quantization(command.model_card, hint)
 
 
 def check_architecture(command: PlaceInstance) -> None:
@@ -205,6 +218,7 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Ite
         "min_nodes": len(instance.shards),
         "layers": [len(shard.layers) for shard in instance.shards] if splits_by_layer else None,
         "context_tokens": instance.context_tokens,
+        **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
         "new": command.new,
         "force": command.force,
         "evict": command.evict,
@@ -275,7 +289,8 @@ class InstanceHandlers:
         name = str_param(params, "model") or ""
         if preset := await find_preset(self._node, name):
             name = preset.model
-            params = {**params, "context_tokens": params.get("context_tokens") or preset.context_tokens}
+            defaults = {"context_tokens": preset.context_tokens, "kv_bits": preset.kv_bits}
+            params = {**params, **{key: params.get(key) or value for key, value in defaults.items()}}
         engine = self._node.engine_name(str_param(params, "engine"))
         card = await self._resolve_card(name, engine)
         headers = await self._node.store.gguf_headers(card)
@@ -286,6 +301,7 @@ class InstanceHandlers:
             default_keep_alive = last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
         requested = resolve_engine(state, command, headers)
+        _check_kv_bits(requested)
         command = select_context(state, requested)
         if params.get("dry_run"):
             if params.get("all"):

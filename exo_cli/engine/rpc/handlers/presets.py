@@ -9,7 +9,7 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import ConflictError, UsageError, format_validation_error
+from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UsageError, format_validation_error
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.shards import Instance
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.store.inventory import StoredModel
 
 _HELP = "exo models add --help"
-_SETTINGS = ("context_tokens", "sampling", "logit_bias", "system")
+_SETTINGS = ("context_tokens", "kv_bits", "sampling", "logit_bias", "system")
 
 
 async def find_preset(node: ModelHost, name: str | None) -> Preset | None:
@@ -42,6 +42,13 @@ def serves_model(instance: Instance, model: str | None, context_tokens: int | No
     card = instance.model_card
     matches = model is None or model == card.path or resolve_short_name(model) == resolve_short_name(card.model_id)
     return matches and instance.context_tokens >= (context_tokens or 1)
+
+
+def check_kv_quantization(card: ModelCard, hint: str) -> None:
+    """Raise InfeasibleError unless the mlx engine can quantize the model's KV cache."""
+    if card.layout is None or card.layout.kv_group_size is None:
+        reason = f"--kv-bits: the KV cache of {card.model_id} (architecture {card.family!a}) cannot be quantized"
+        raise InfeasibleError(reason, hint, code="unsupported_model")
 
 
 class PresetHandlers:
@@ -79,6 +86,8 @@ class PresetHandlers:
         preset = _merge_with_parent(requested, parent) if parent else requested
         if (context := preset.context_tokens or 1) > card.context_length:
             raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
+        if preset.kv_bits and card.source != "gguf":  # A GGUF card gets its layout at placement.
+            check_kv_quantization(card, _HELP)
         await trio.to_thread.run_sync(store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
@@ -125,6 +134,7 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
         "instances": instance_ids,
         "from": preset.model,
         "context_tokens": preset.context_tokens,
+        **({"kv_bits": preset.kv_bits} if preset.kv_bits else {}),
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,
