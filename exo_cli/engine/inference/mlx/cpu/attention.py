@@ -1,42 +1,30 @@
 """JIT-compiled CPU attention for decode steps (one query position per request).
 
-Keys are processed in blocks of eight with an online softmax, so only the output is written to memory (Milakov and
+Keys are processed in blocks with an online softmax, so only the output is written to memory (Milakov and
 Gimelshein, "Online normalizer calculation for softmax", 2018).
 """
 
 import math
+import operator
 from functools import cache, lru_cache
 from typing import Any
 
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable, jit
 from exo_cli.engine.inference.mlx.cpu.jit import (
-    BYTE,
-    FLOAT,
-    FLOAT_VECTOR,
     INT,
-    INT_VECTOR,
     LANES,
-    LONG,
     Array,
     CompiledKernel,
-    broadcast_lane,
-    call_external,
-    compile_kernel,
-    constant_vector,
-    exp2,
-    ir,
-    load_vector,
-    multiply_add,
-    reduce_sum,
-    splat,
-    store_floats,
+    host_features,
 )
-from exo_cli.engine.inference.mlx.cpu.kernels import emit_loop
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks, pool
 
-_MASKED_SCORE = -1e30
+MASKED_SCORE = -1e30
+_MIN_EXPONENT = -60.0
+_PREFETCH_POSITIONS = 16
 
 
 def supports_decode_attention(queries: mx.array, keys: mx.array, values: mx.array, mask: Any) -> bool:
@@ -54,6 +42,7 @@ def decode_attention(
     Shapes: queries and result [B, n_heads, 1, D], keys and values [B, n_kv_heads, S, D], boolean mask [B, 1, 1, S].
     """
     (batch_size, n_heads, _, head_dim), (_, n_kv_heads, kv_len, _) = queries.shape, keys.shape
+    keys, values = keys.astype(mx.float32), values.astype(mx.float32)
     mx.eval(queries, keys, values)
     scaled_queries = np.multiply(np.asarray(queries), np.float32(scale / math.log(2)), order="C")
     kv = [np.asarray(array) for array in (keys, values)]
@@ -66,7 +55,8 @@ def decode_attention(
         array.ctypes.data + row * array.strides[0] + head * array.strides[1]
         for array in (scaled_queries.reshape(out.shape), *kv, out, *masks)
     )
-    pool.run(build_tasks(_compile_attention(head_dim, mask is not None), *addresses, n_heads // n_kv_heads, kv_len))
+    kernel = compile_attention(head_dim, "float32", has_mask=mask is not None)
+    pool.run(build_tasks(kernel, *addresses, n_heads // n_kv_heads, kv_len))
     return mx.array(out.reshape(queries.shape))
 
 
@@ -78,109 +68,67 @@ def _broadcast_mask(mask: mx.array, batch_size: int, n_kv_heads: int, kv_len: in
 
 
 @cache
-def _compile_attention(head_dim: int, has_mask: bool) -> CompiledKernel:
-    """Compile a kernel that takes (queries, keys, values, out, [mask], query heads per KV head, kv_len)."""
-    return compile_kernel(4 + has_mask, 2, lambda function: _AttentionEmitter(function, head_dim).emit())
+def compile_attention(head_dim: int, kv_dtype: str, *, has_mask: bool) -> CompiledKernel:
+    """Compile a kernel that takes (queries, keys, values, out, [mask], number of query heads, kv_len).
+
+    The query heads share one KV head and are scaled for a base-2 softmax.
+    """
+    lanes = 2 * LANES if head_dim % (2 * LANES) == 0 and "avx512bw" in host_features() else LANES
+    columns = range(0, head_dim, lanes)
+
+    @jit(4 + has_mask, 2)
+    def kernel(emitter: Emitter) -> None:
+        (queries, keys, values, out, *masks), (n_heads, kv_len) = emitter.pointers, emitter.integers
+        buffer = emitter.scratch
+
+        def load_row(source: Pointer, position: Value) -> list[Value]:
+            row = source.cast(kv_dtype) + position * head_dim
+            for column in range(0, head_dim, 64 // np.dtype(kv_dtype).itemsize):
+                (row + _PREFETCH_POSITIONS * head_dim + column).prefetch()
+            return [(row + column).load(lanes) for column in columns]
+
+        with emitter.loop(n_heads * head_dim, head_dim) as offset:
+            query = [(queries + offset + column).load(lanes) for column in columns]
+            weight_sum, *sums = (emitter.accumulator(lanes) for _ in range(1 + len(columns)))
+            max_score = Variable(emitter.constant([MASKED_SCORE] * lanes))
+            with emitter.loop(kv_len, lanes) as start:
+                with emitter.loop(lanes) as lane:
+                    position = (start + lane).at_most(kv_len - 1)
+                    products = emitter.constant([0.0] * lanes)
+                    for key_part, query_part in zip(load_row(keys, position), query, strict=True):
+                        products = key_part.multiply_add(query_part, products)
+                    for mask in masks:
+                        products = products.replace((mask.cast("int8") + position).load().less_than(1), MASKED_SCORE)
+                    (buffer + lane * lanes).store(products)
+                scores = _sum_each([(buffer + index * lanes).load(lanes) for index in range(lanes)])
+                count = (kv_len - start).at_most(lanes)
+                is_valid = emitter.constant(range(lanes), INT).less_than(count.convert("trunc", INT))
+                scores = scores.like(lanes * MASKED_SCORE).replace(is_valid, scores)
+                new_max = max_score.value.at_least(scores.reduce(Value.at_least))
+                correction, weights = (softmax_weight(each - new_max) for each in (max_score.value, scores))
+                max_score.value, weight_sum.value = new_max, weight_sum.value.multiply_add(correction, weights)
+                buffer.store(weights)
+                for total in sums:
+                    total.value *= correction
+                with emitter.loop(count) as lane:
+                    for total, value in zip(sums, load_row(values, start + lane), strict=True):
+                        total.value = value.multiply_add((buffer + lane).load(), total.value)
+            denominator = weight_sum.value.reduce(operator.add).at_least(1.0)  # A fully masked row gives zeros.
+            for column, total in zip(columns, sums, strict=True):
+                (out + offset + column).store(total.value / denominator)
+
+    return kernel
 
 
-class _AttentionEmitter:
-    """Emits the LLVM IR of the decode attention kernel."""
+def softmax_weight(exponent: Value) -> Value:
+    """Emit 2**x, rounding tiny results to zero because products in the subnormal range are very slow."""
+    return exponent.at_least(_MIN_EXPONENT).exp2().replace(exponent.less_than(_MIN_EXPONENT), 0.0)
 
-    def __init__(self, function: Any, head_dim: int) -> None:
-        _, self._queries, self._keys, self._values, self._out, *self._masks, self._n_heads, self._kv_len = function.args
-        self._head_dim = head_dim
-        self._builder = builder = ir.IRBuilder(function.append_basic_block())
-        self._max_score, self._weight_sum = builder.alloca(FLOAT), builder.alloca(FLOAT_VECTOR)
-        self._accumulators = [builder.alloca(FLOAT_VECTOR) for _ in range(head_dim // LANES)]
 
-    def emit(self) -> None:
-        """Emit the kernel body: a loop over query heads and, within it, over blocks of keys."""
-        builder = self._builder
-        with emit_loop(builder, self._n_heads) as head:
-            offset = builder.mul(head, LONG(self._head_dim))
-            builder.store(FLOAT(_MASKED_SCORE), self._max_score)
-            for accumulator in (self._weight_sum, *self._accumulators):
-                builder.store(ir.Constant(FLOAT_VECTOR, None), accumulator)
-            with emit_loop(builder, self._kv_len, LANES) as block_start:
-                positions = [self._clamp_position(block_start, lane) for lane in range(LANES)]
-                scores = self._apply_mask(self._compute_scores(offset, positions), block_start, positions)
-                self._accumulate_values(scores, positions)
-            denominator = reduce_sum(builder, builder.load(self._weight_sum, typ=FLOAT_VECTOR))
-            denominator = splat(builder, denominator)
-            for index, accumulator in enumerate(self._accumulators):
-                normalized = builder.fdiv(builder.load(accumulator, typ=FLOAT_VECTOR), denominator)
-                store_floats(builder, normalized, self._out, builder.add(offset, LONG(index * LANES)))
-        builder.ret_void()
-
-    def _clamp_position(self, block_start: Any, lane: int) -> Any:
-        """Return the KV position for a lane, clamped to the last one to avoid out-of-bounds reads."""
-        builder, index = self._builder, self._builder.add(block_start, LONG(lane))
-        return builder.select(
-            builder.icmp_unsigned("<", index, self._kv_len), index, builder.sub(self._kv_len, LONG(1))
-        )
-
-    def _compute_scores(self, offset: Any, positions: list[Any]) -> Any:
-        """Compute the dot products of the query at `offset` with eight keys, one per lane."""
-        builder = self._builder
-        sums = []
-        for position in positions:
-            key, total = builder.mul(position, LONG(self._head_dim)), ir.Constant(FLOAT_VECTOR, None)
-            for index in range(self._head_dim // LANES):
-                total = multiply_add(
-                    builder,
-                    self._load_vector(self._queries, offset, index),
-                    self._load_vector(self._keys, key, index),
-                    total,
-                )
-            sums.append(total)
-        while len(sums) > 1:
-            sums = [self._horizontal_add(*sums[index : index + 2]) for index in range(0, len(sums), 2)]
-        return sums[0]
-
-    def _horizontal_add(self, left: Any, right: Any) -> Any:
-        """Sum adjacent lane pairs. The sums of `left` fill the low lanes and those of `right` the high lanes."""
-        builder = self._builder
-        halves = (ir.Constant(INT_VECTOR, list(range(index, 2 * LANES, 2))) for index in (0, 1))
-        return builder.fadd(*(builder.shuffle_vector(left, right, half) for half in halves))
-
-    def _apply_mask(self, scores: Any, block_start: Any, positions: list[Any]) -> Any:
-        """Set the scores of masked and out-of-range positions to a large negative value."""
-        builder = self._builder
-        index_type = ir.VectorType(LONG, LANES)
-        indices = builder.add(splat(builder, block_start), ir.Constant(index_type, list(range(LANES))))
-        is_valid = builder.icmp_unsigned("<", indices, splat(builder, self._kv_len))
-        for mask in self._masks:
-            mask_bytes = ir.Constant(ir.VectorType(BYTE, LANES), None)
-            for lane, position in enumerate(positions):
-                mask_byte = builder.load(builder.gep(mask, [position], source_etype=BYTE), typ=BYTE)
-                mask_bytes = builder.insert_element(mask_bytes, mask_byte, INT(lane))
-            is_valid = builder.and_(
-                is_valid, builder.icmp_unsigned("!=", mask_bytes, ir.Constant(mask_bytes.type, None))
-            )
-        return builder.select(is_valid, scores, constant_vector(_MASKED_SCORE, FLOAT_VECTOR))
-
-    def _accumulate_values(self, scores: Any, positions: list[Any]) -> None:
-        """Accumulate the weighted values of one block (online softmax)."""
-        builder = self._builder
-        old_max = builder.load(self._max_score, typ=FLOAT)
-        new_max = call_external(builder, "llvm.vector.reduce.fmax.v8f32", FLOAT, scores)
-        new_max = builder.select(builder.fcmp_ordered(">", new_max, old_max), new_max, old_max)
-        builder.store(new_max, self._max_score)
-        correction = exp2(builder, splat(builder, builder.fsub(old_max, new_max)))
-        weights = exp2(builder, builder.fsub(scores, splat(builder, new_max)))
-        builder.store(
-            multiply_add(builder, builder.load(self._weight_sum, typ=FLOAT_VECTOR), correction, weights),
-            self._weight_sum,
-        )
-        sums = [builder.fmul(builder.load(vector, typ=FLOAT_VECTOR), correction) for vector in self._accumulators]
-        for lane, position in enumerate(positions):
-            value_offset, weight = builder.mul(position, LONG(self._head_dim)), broadcast_lane(builder, weights, lane)
-            sums = [
-                multiply_add(builder, weight, self._load_vector(self._values, value_offset, index), vector)
-                for index, vector in enumerate(sums)
-            ]
-        for vector, accumulator in zip(sums, self._accumulators, strict=True):
-            builder.store(vector, accumulator)
-
-    def _load_vector(self, pointer: Any, offset: Any, index: int) -> Any:
-        return load_vector(self._builder, pointer, self._builder.add(offset, LONG(index * LANES)))
+def _sum_each(vectors: list[Value]) -> Value:
+    """Return a vector whose lane i is the sum of `vectors[i]`."""
+    even, odd = (range(first, 2 * len(vectors), 2) for first in (0, 1))
+    while len(vectors) > 1:
+        pairs = zip(vectors[::2], vectors[1::2], strict=True)
+        vectors = [left.shuffle(even, right) + left.shuffle(odd, right) for left, right in pairs]
+    return vectors[0]

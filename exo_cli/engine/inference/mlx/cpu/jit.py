@@ -2,8 +2,10 @@
 
 import ctypes
 import math
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import llvmlite.binding  # type: ignore[import-untyped]
@@ -14,6 +16,7 @@ llvm: Any = llvmlite.binding  # llvmlite has no type annotations.
 ir: Any = llvmlite.ir
 Array = np.ndarray[Any, Any]
 _POINTER, _LONG = ir.PointerType(), ir.IntType(64)
+_CACHE_LINE_BYTES = 64
 _engines: list[Any] = []
 """Keeps compiled code alive for the life of the process, because callers hold raw function addresses."""
 
@@ -67,13 +70,33 @@ def buffer_address(array: Array) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(array.data))
 
 
+def aligned_zeros(size: int) -> Array:
+    """Allocate zeroed float32 values aligned to a cache line. Loads that straddle two lines take twice as long."""
+    buffer = np.zeros(size + _CACHE_LINE_BYTES // 4, np.float32)
+    offset = -buffer_address(buffer) % _CACHE_LINE_BYTES // 4
+    return buffer[offset : offset + size]
+
+
+@cache
+def host_features() -> frozenset[str]:
+    """Return LLVM's names for the extensions that this CPU supports."""
+    features = {name for name, is_present in llvm.get_host_cpu_features().items() if is_present}
+    # On Arm, LLVM reports only some of the extensions that Linux lists.
+    if "neon" in features and "asimddp" in Path("/proc/cpuinfo").read_text().split():
+        features.add("dotprod")
+    return frozenset(features)
+
+
 def _compile_for_host(source: str) -> Any:
     llvm.initialize_native_target()
     llvm.initialize_native_asmprinter()
     module = llvm.parse_assembly(source)
-    host_cpu = {"cpu": llvm.get_host_cpu_name(), "features": llvm.get_host_cpu_features().flatten()}
-    machine = llvm.Target.from_default_triple().create_target_machine(**host_cpu, opt=3)
-    passes = llvm.create_pass_builder(machine, llvm.create_pipeline_tuning_options(speed_level=2))
+    features = llvm.get_host_cpu_features()
+    features.update(dict.fromkeys(host_features(), True))
+    machine = llvm.Target.from_default_triple().create_target_machine(llvm.get_host_cpu_name(), features.flatten(), 3)
+    options = llvm.create_pipeline_tuning_options(speed_level=2)
+    options.loop_unrolling = options.loop_vectorization = False  # The emitters do both; LLVM's only slow the JIT.
+    passes = llvm.create_pass_builder(machine, options)
     passes.getModulePassManager().run(module, passes)
     engine = llvm.create_mcjit_compiler(module, machine)
     engine.finalize_object()
@@ -81,9 +104,11 @@ def _compile_for_host(source: str) -> Any:
 
 
 LANES = 8
-BYTE, INT, LONG, FLOAT = ir.IntType(8), ir.IntType(32), ir.IntType(64), ir.FloatType()
+BYTE, SHORT, INT, LONG, FLOAT = ir.IntType(8), ir.IntType(16), ir.IntType(32), ir.IntType(64), ir.FloatType()
 FLOAT_VECTOR, INT_VECTOR = ir.VectorType(FLOAT, LANES), ir.VectorType(INT, LANES)
-_IR_TYPES = {"float32": FLOAT, "float16": ir.HalfType(), "bfloat16": ir.IntType(16)}
+IR_TYPES = {"float32": FLOAT, "float16": ir.HalfType(), "bfloat16": SHORT, "int8": BYTE, "int32": INT}
+_PREFETCH_BYTES = 2048
+"""Hardware prefetching stops at each page boundary, so the kernels also prefetch this far ahead."""
 _MANTISSA_BITS = 23
 """Mantissa width of float32, and so the bit offset of its exponent."""
 _FP8_BIAS_OFFSET = 120
@@ -145,10 +170,19 @@ class WeightDecoder:
             self._decode_fp8(quantized) if bits == LANES else self._decode_fp4(quantized), scaling
         )
 
+    def prefetch_weights(self, offset: Any) -> None:
+        """Prefetch the weights that follow those at `offset`."""
+        builder = self._builder
+        if self._format.bits:
+            pointer = self._quantized_pointer(offset)
+        else:
+            pointer = builder.gep(self._matrix, [offset], source_etype=IR_TYPES[self._format.dtype])
+        prefetch(builder, builder.gep(pointer, [LONG(_PREFETCH_BYTES)], source_etype=BYTE))
+
     def load_floats(self, pointer: Any, offset: Any, count: int) -> Any:
         """Load `count` values of the format's dtype at `offset` and convert them to float32."""
         builder, dtype = self._builder, self._format.dtype
-        ir_type, float_type = _IR_TYPES[dtype], ir.VectorType(FLOAT, count)
+        ir_type, float_type = IR_TYPES[dtype], ir.VectorType(FLOAT, count)
         element_pointer = builder.gep(pointer, [offset], source_etype=ir_type)
         values = builder.load(element_pointer, typ=ir.VectorType(ir_type, count), align=4 if ir_type == FLOAT else 2)
         if dtype == "bfloat16":
@@ -226,7 +260,7 @@ def reduce_sum(builder: Any, vector: Any) -> Any:
 
 def multiply_add(builder: Any, left: Any, right: Any, addend: Any) -> Any:
     """Emit the lane-wise `left * right + addend`."""
-    return call_external(builder, "llvm.fmuladd.v8f32", FLOAT_VECTOR, left, right, addend)
+    return call_external(builder, f"llvm.fmuladd.v{left.type.count}f32", left.type, left, right, addend)
 
 
 def call_external(builder: Any, name: str, return_type: Any, *args: Any) -> Any:
@@ -250,21 +284,39 @@ def splat(builder: Any, scalar: Any) -> Any:
 
 def exp2(builder: Any, exponents: Any) -> Any:
     """Emit the lane-wise 2**x, with x clamped to the normal float32 exponent range."""
-    exponents = call_external(
-        builder, "llvm.maxnum.v8f32", FLOAT_VECTOR, exponents, constant_vector(-_MAX_EXPONENT, FLOAT_VECTOR)
-    )
-    exponents = call_external(
-        builder, "llvm.minnum.v8f32", FLOAT_VECTOR, exponents, constant_vector(_MAX_EXPONENT, FLOAT_VECTOR)
-    )
-    integer_part = call_external(builder, "llvm.rint.v8f32", FLOAT_VECTOR, exponents)
-    fraction, polynomial = builder.fsub(exponents, integer_part), constant_vector(_EXP2_COEFFICIENTS[-1], FLOAT_VECTOR)
+    floats, ints = exponents.type, ir.VectorType(INT, exponents.type.count)
+    for name, bound in (("maxnum", -_MAX_EXPONENT), ("minnum", _MAX_EXPONENT)):
+        exponents = call_external(
+            builder, f"llvm.{name}.v{floats.count}f32", floats, exponents, constant_vector(bound, floats)
+        )
+    integer_part = call_external(builder, f"llvm.rint.v{floats.count}f32", floats, exponents)
+    fraction, polynomial = builder.fsub(exponents, integer_part), constant_vector(_EXP2_COEFFICIENTS[-1], floats)
     for coefficient in reversed(_EXP2_COEFFICIENTS[:-1]):
-        polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, FLOAT_VECTOR))
-    bits = builder.shl(
-        builder.add(builder.fptosi(integer_part, INT_VECTOR), constant_vector(127, INT_VECTOR)),
-        constant_vector(_MANTISSA_BITS, INT_VECTOR),
-    )
-    return builder.fmul(polynomial, builder.bitcast(bits, FLOAT_VECTOR))
+        polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, floats))
+    biased = builder.add(builder.fptosi(integer_part, ints), constant_vector(127, ints))
+    return builder.fmul(polynomial, builder.bitcast(builder.shl(biased, constant_vector(_MANTISSA_BITS, ints)), floats))
+
+
+def prefetch(builder: Any, pointer: Any) -> None:
+    """Emit a read prefetch into all levels of the data cache."""
+    call_external(builder, "llvm.prefetch.p0", ir.VoidType(), pointer, INT(0), INT(3), INT(1))
+
+
+@contextmanager
+def emit_loop(builder: Any, end: Any, step: int = 1) -> Iterator[Any]:
+    """Emit a loop over `range(0, end, step)` and yield its index. The range must not be empty."""
+    preheader = builder.block
+    body = builder.append_basic_block()
+    builder.branch(body)
+    builder.position_at_end(body)
+    index = builder.phi(LONG)
+    index.add_incoming(LONG(0), preheader)
+    yield index
+    next_index = builder.add(index, LONG(step))
+    index.add_incoming(next_index, builder.block)
+    exit_block = builder.append_basic_block()
+    builder.cbranch(builder.icmp_unsigned("<", next_index, end), body, exit_block)
+    builder.position_at_end(exit_block)
 
 
 def constant_vector(value: float, vector_type: Any) -> Any:

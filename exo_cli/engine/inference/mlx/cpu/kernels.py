@@ -7,8 +7,7 @@ converted to float32 in advance. Activations are float32, with a row width that 
 
 import itertools
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache, reduce
 from typing import Any
 
@@ -27,6 +26,7 @@ from exo_cli.engine.inference.mlx.cpu.jit import (
     call_external,
     compile_kernel,
     constant_vector,
+    emit_loop,
     exp2,
     ir,
     load_vector,
@@ -74,23 +74,6 @@ def compile_blas_matmul(weight_format: WeightFormat) -> CompiledKernel:
     OpenBLAS must be loaded in the process.
     """
     return compile_kernel(5, 4, lambda function: _MatmulEmitter(function, weight_format, 0).emit_blas())
-
-
-@contextmanager
-def emit_loop(builder: Any, end: Any, step: int = 1) -> Iterator[Any]:
-    """Emit a loop over `range(0, end, step)` and yield its index. The range must not be empty."""
-    preheader = builder.block
-    body = builder.append_basic_block()
-    builder.branch(body)
-    builder.position_at_end(body)
-    index = builder.phi(LONG)
-    index.add_incoming(LONG(0), preheader)
-    yield index
-    next_index = builder.add(index, LONG(step))
-    index.add_incoming(next_index, builder.block)
-    exit_block = builder.append_basic_block()
-    builder.cbranch(builder.icmp_unsigned("<", next_index, end), body, exit_block)
-    builder.position_at_end(exit_block)
 
 
 class _MatmulEmitter:
@@ -179,6 +162,7 @@ class _MatmulEmitter:
         with emit_loop(self._builder, groups) as group:
             scaling = self._decoder.load_scaling(builder.add(builder.mul(row, groups), group))
             offset = builder.mul(group, self._group_size)
+            self._decoder.prefetch_weights(builder.add(builder.mul(row, self._columns), offset))
             for index in range(0, self._group_size.constant, LANES):
                 column = builder.add(offset, LONG(index))
                 weights = self._decoder.load_weights(builder.add(builder.mul(row, self._columns), column), scaling)
@@ -198,7 +182,7 @@ def swiglu(gate: mx.array, x: mx.array) -> mx.array:
     """Compute `gate * sigmoid(gate) * x`."""
     gate_array, x_array = np.ascontiguousarray(gate), np.ascontiguousarray(x)
     out = np.empty(gate_array.shape, np.float32)
-    _compile_swiglu()(gate_array.ctypes.data, x_array.ctypes.data, out.ctypes.data, out.size)
+    compile_swiglu()(gate_array.ctypes.data, x_array.ctypes.data, out.ctypes.data, out.size)
     return mx.array(out)
 
 
@@ -207,12 +191,14 @@ def rms_norm(x: mx.array, weight: mx.array, eps: float) -> mx.array:
     x_array, weight_array = np.ascontiguousarray(x), np.ascontiguousarray(weight)
     out = np.empty(x_array.shape, np.float32)
     width = x_array.shape[-1]
-    _compile_rms_norm(eps)(x_array.ctypes.data, weight_array.ctypes.data, out.ctypes.data, out.size // width, width)
+    compile_rms_norm(eps)(x_array.ctypes.data, weight_array.ctypes.data, out.ctypes.data, out.size // width, width)
     return mx.array(out)
 
 
 @cache
-def _compile_swiglu() -> CompiledKernel:
+def compile_swiglu() -> CompiledKernel:
+    """Compile SwiGLU. The kernel takes the gate, x, out and their length."""
+
     def emit_body(function: Any) -> None:
         _, gate, x, out, count = function.args
         builder = ir.IRBuilder(function.append_basic_block())
@@ -232,7 +218,9 @@ def _compile_swiglu() -> CompiledKernel:
 
 
 @cache
-def _compile_rms_norm(eps: float) -> CompiledKernel:
+def compile_rms_norm(eps: float) -> CompiledKernel:
+    """Compile RMSNorm. The kernel takes x, the weight, out, the number of rows and their width."""
+
     def emit_body(function: Any) -> None:
         _, x, weight, out, rows, width = function.args
         builder = ir.IRBuilder(function.append_basic_block())

@@ -1,172 +1,46 @@
 """Run MLX linear, expert and embedding layers on the CPU matmul kernels.
 
-Weights stay in their stored format. Small batches use the JIT kernels; large ones dequantize blocks of rows for
-OpenBLAS. Results are float32 and, unlike MLX operations, are computed eagerly.
+Results are float32 and, unlike MLX operations, are computed eagerly.
 """
 
-import itertools
 import threading
-from collections.abc import Iterable
-from functools import cache, lru_cache
+from collections import Counter
+from functools import cache
 from typing import Any
 
 import mlx.core as mx
 import mlx.nn
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, WeightFormat, buffer_address
-from exo_cli.engine.inference.mlx.cpu.kernels import (
-    BLOCK_ROWS,
-    COLUMN_MULTIPLE,
-    TILE_SIZES,
-    compile_blas_matmul,
-    compile_matmul,
-    select_tile_size,
+from exo_cli.engine.inference.mlx.cpu.jit import Array
+from exo_cli.engine.inference.mlx.cpu.matmul import (
+    WeightMatrix,
+    gather_matmul,
+    matmul,
+    precompile_kernels,
+    supports_module,
 )
-from exo_cli.engine.inference.mlx.cpu.thread_pool import SCRATCH_FLOATS, build_tasks, pool
+from exo_cli.engine.inference.mlx.cpu.thread_pool import pool
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-
-_MAX_JIT_POSITIONS = 16
-"""Up to this many positions, the JIT kernels are faster than OpenBLAS."""
-_MIN_TASK_MULTIPLIES, _MAX_TASKS_PER_MATRIX = 1 << 19, 64
-"""Bounds on how finely a matmul is split into thread pool tasks."""
-_WEIGHT_SLOTS, _INPUT_SLOT, _OUTPUT_SLOT = slice(1, 4), 4, 5
-"""Columns of a task row that hold the weight, input and output addresses."""
-_CACHE_LINE_BYTES = 64
-"""Loads that straddle two cache lines take twice as long."""
-
-
-class WeightMatrix:
-    """A zero-copy view of a module's weights: [O, I], or [E, O, I] for experts."""
-
-    def __init__(self, module: Any) -> None:
-        """Make the module's weights contiguous and record their addresses. It must pass `supports_module`."""
-        tensors = {name: mx.contiguous(module[name]) for name in ("weight", "scales", "biases") if name in module}
-        mx.eval(tensors)
-        module.update(tensors)
-        self._arrays = [_numpy_view(array) for array in tensors.values()]
-        bases_and_strides = [(array.ctypes.data, array.strides[-2]) for array in self._arrays]
-        self._bases_and_strides = [*bases_and_strides, (0, 0), (0, 0)][:3]
-        self.rows, self.columns, self._format = module.weight.shape[-2], _input_dims(module), _weight_format(module)
-
-    def select_kernel(self, positions: int) -> CompiledKernel:
-        """Return the matmul kernel for this number of input positions, compiling it on first use."""
-        return (
-            compile_matmul(self._format, select_tile_size(positions))
-            if positions <= _MAX_JIT_POSITIONS
-            else compile_blas_matmul(self._format)
-        )
-
-    def row_addresses(self, row: int) -> list[int]:
-        """Return the addresses of a row's weights, scales and biases."""
-        return [base + stride * row for base, stride in self._bases_and_strides]
-
-    def dequantize_rows(self, first: int, count: int) -> Array:
-        """Return `count` rows from row `first` as float32, [count, I]."""
-        out = np.empty((count, self.columns), np.float32)
-        compile_matmul(self._format, 0)(*self.row_addresses(first), None, out.ctypes.data, count, self.columns, 0, 0)
-        return out
-
-
-def matmul(matrices: tuple[WeightMatrix, ...], x: Array, expert: int = 0) -> list[Array]:
-    """Compute `x @ W.T` for each matrix, [P, I] to [P, O]. `expert` selects one matrix of an [E, O, I] stack."""
-    tile_size = select_tile_size(len(x))
-    padded_length = -(-len(x) // tile_size) * tile_size
-    padded_x = _aligned_zeros(padded_length, x.shape[1])
-    padded_x[: len(x)] = x
-    tasks = _plan_tasks(matrices, padded_length).copy()
-    if expert:
-        [matrix] = matrices
-        tasks[:, _WEIGHT_SLOTS] += np.subtract(matrix.row_addresses(expert * matrix.rows), matrix.row_addresses(0))
-    out = np.empty(padded_length * sum(weight.rows for weight in matrices), np.float32)
-    tasks[:, _INPUT_SLOT] = buffer_address(padded_x)
-    tasks[:, _OUTPUT_SLOT] += buffer_address(out)
-    pool.run(tasks)
-    ends = itertools.accumulate(padded_length * weight.rows for weight in matrices)
-    return [
-        out[end - padded_length * weight.rows : end].reshape(padded_length, -1)[: len(x)]
-        for weight, end in zip(matrices, ends, strict=True)
-    ]
-
-
-@lru_cache(maxsize=2048)
-def _plan_tasks(matrices: tuple[WeightMatrix, ...], positions: int) -> Array:
-    """Split the matmuls into thread pool tasks. The caller adds the input and output base addresses."""
-    tasks, offset = [], 0
-    for matrix in matrices:
-        # Align tasks to BLAS blocks; otherwise rounding would depend on the split.
-        step = 1 if positions <= _MAX_JIT_POSITIONS else BLOCK_ROWS
-        min_rows = max(_MIN_TASK_MULTIPLIES // (positions * matrix.columns), -(-matrix.rows // _MAX_TASKS_PER_MATRIX))
-        first_rows = np.arange(0, matrix.rows, -(-min_rows // step) * step)
-        weight_addresses = np.transpose([matrix.row_addresses(first) for first in first_rows.tolist()])
-        rows = np.diff(first_rows, append=matrix.rows)
-        out_offsets = offset + 4 * first_rows
-        tasks.append(
-            build_tasks(
-                matrix.select_kernel(positions),
-                *weight_addresses,
-                0,
-                out_offsets,
-                rows,
-                matrix.columns,
-                positions,
-                matrix.rows,
-            )
-        )
-        offset += 4 * positions * matrix.rows
-    return np.concatenate(tasks)
-
-
-def precompile_kernels(matrices: Iterable[WeightMatrix]) -> None:
-    """Compile every kernel that the matrices can need, so that requests do not wait for the JIT."""
-    for matrix, positions in itertools.product(matrices, (*TILE_SIZES, _MAX_JIT_POSITIONS + 1)):
-        matrix.select_kernel(positions)
-
-
-def supports_module(module: Any) -> bool:
-    """Return whether the CPU kernels support the module's weight shape and quantization."""
-    return (
-        _input_dims(module) % COLUMN_MULTIPLE == 0
-        and _input_dims(module) <= SCRATCH_FLOATS // BLOCK_ROWS
-        and getattr(module, "global_scale", None) is None
-    )
-
-
-def _input_dims(module: Any) -> int:
-    """Return the number of weights per row, accounting for quantization."""
-    return int(module.weight.shape[-1]) * 32 // (module.bits if "scales" in module else 32)
-
-
-def _weight_format(module: Any) -> WeightFormat:
-    is_quantized = "scales" in module
-    dtype = str((module.scales if is_quantized else module.weight).dtype).removeprefix("mlx.core.")
-    return WeightFormat(dtype, module.bits, module.group_size, module.mode) if is_quantized else WeightFormat(dtype)
-
-
-def _numpy_view(array: mx.array) -> Array:
-    """Return a zero-copy NumPy view. NumPy has no bfloat16, so that type is viewed as uint16."""
-    return np.asarray(array.view(mx.uint16) if array.dtype == mx.bfloat16 else array)
-
-
-def _aligned_zeros(rows: int, columns: int) -> Array:
-    """Allocate a zeroed float32 matrix aligned to a cache line."""
-    buffer = np.zeros(rows * columns + _CACHE_LINE_BYTES // 4, np.float32)
-    offset = -buffer.ctypes.data % _CACHE_LINE_BYTES // 4
-    return buffer[offset : offset + rows * columns].reshape(rows, columns)
-
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 
 
-def install_matmul_kernels(model: Any, cores: int) -> bool:
-    """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched."""
+def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False) -> bool:
+    """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched.
+
+    `int8` quantizes the activations of large 4-bit matrices.
+    """
     # Deduplicate, because some models reference a module twice.
     modules = {id(module): module for _, module in model.named_modules()}.values()
     supported = [module for module in modules if type(module) in _method_overrides() and supports_module(module)]
     matrices = [WeightMatrix(module) for module in supported]
     fuser = _MatmulFuser()
     pool.set_thread_count(cores)
+    users = Counter(matrix.bases[0] for matrix in matrices)
     for module, matrix in zip(supported, matrices, strict=True):
+        if int8 and users[matrix.bases[0]] == 1:
+            matrix.enable_int8(module)
         module.cpu_matmul = _ModuleMatmul(matrix, fuser)
         module_type: Any = type(module)
         module.__class__ = _create_kernel_subclass(module_type)
@@ -205,35 +79,26 @@ class _MatmulFuser:
             return matmul((matrix,), self._x_array)[0]
         return self._precomputed.pop(matrix)
 
-    def gather_matmul(self, matrix: WeightMatrix, x: mx.array, indices: mx.array) -> Array:
-        """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [P, O]."""
-        inputs = np.asarray(mx.broadcast_to(x.astype(mx.float32), (*indices.shape, 1, matrix.columns)))
-        inputs, experts = inputs.reshape(-1, matrix.columns), np.asarray(indices).reshape(-1)
-        out = np.empty((len(inputs), matrix.rows), np.float32)
-        for expert in np.unique(experts):
-            is_routed = experts == expert
-            [out[is_routed]] = matmul((matrix,), inputs[is_routed], int(expert))
-        return out
-
 
 class _ModuleMatmul:
     """Matmul and embedding lookup on one module's weights, taking and returning MLX arrays."""
 
     def __init__(self, matrix: WeightMatrix, fuser: _MatmulFuser) -> None:
-        self._matrix, self._fuser = matrix, fuser
+        self.matrix, self._fuser = matrix, fuser
 
     def __call__(self, x: mx.array) -> mx.array:
         """Multiply x [..., I] by the weights and return [..., O]."""
-        return mx.array(self._fuser.matmul(self._matrix, x).reshape(*x.shape[:-1], -1))
+        return mx.array(self._fuser.matmul(self.matrix, x).reshape(*x.shape[:-1], -1))
 
     def gather_matmul(self, x: mx.array, indices: mx.array) -> mx.array:
         """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [..., 1, O]."""
-        return mx.array(self._fuser.gather_matmul(self._matrix, x, indices).reshape(*indices.shape, 1, -1))
+        inputs = np.broadcast_to(np.asarray(x.astype(mx.float32)), (*indices.shape, 1, self.matrix.columns))
+        out = gather_matmul(self.matrix, inputs.reshape(-1, self.matrix.columns), np.asarray(indices).reshape(-1))
+        return mx.array(out.reshape(*indices.shape, 1, -1))
 
     def gather_rows(self, indices: mx.array) -> mx.array:
         """Look up the weight rows (embeddings) at `indices` [...] and return [..., I]."""
-        rows = [self._matrix.dequantize_rows(row, 1) for row in np.asarray(indices).reshape(-1).tolist()]
-        return mx.array(np.concatenate(rows).reshape(*indices.shape, -1))
+        return mx.array(self.matrix.dequantize_rows(np.asarray(indices).reshape(-1)).reshape(*indices.shape, -1))
 
 
 def _linear_forward(self: Any, x: mx.array) -> mx.array:

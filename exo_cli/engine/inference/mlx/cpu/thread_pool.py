@@ -5,16 +5,16 @@ few milliseconds after their last task before they sleep. They run native code w
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, buffer_address, compile_functions
+from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, aligned_zeros, buffer_address, compile_functions
 
 MAX_TASK_ARGS = 9
 """A task is a kernel address followed by up to this many arguments."""
 SCRATCH_FLOATS = 1 << 23
-"""Size of each thread's scratch buffer, in float32 elements."""
+"""Size of each thread's scratch buffer, in float32 elements. Its pages use physical memory only once written."""
 _MAX_SPINS = 10_000
 """Empty polls before a worker sleeps. Each takes a few hundred nanoseconds."""
 _CACHE_LINE_WORDS = 8
@@ -63,24 +63,59 @@ end:
   ret void
 }}
 
-; Publish a round of tasks, help to run them, and wait until all have finished.
-define void @run_round(ptr %control, ptr %scratch, i64 %ticket) {{
+; For each (task array, task count) pair: publish the tasks, help to run them, and wait until all have finished.
+; A single task runs on this thread, where its inputs are likely to be cached.
+define void @run_rounds(ptr %control, ptr %scratch, ptr %rounds, i64 %n_rounds) {{
 entry:
   %pending = getelementptr i64, ptr %control, i64 {_PENDING_OFFSET}
-  store atomic i64 %ticket, ptr %control release, align 8
+  %tasks_ptr = getelementptr i64, ptr %control, i64 {_TASKS_OFFSET}
+  br label %round
+round:
+  %index = phi i64 [0, %entry], [%next_index, %next]
+  %entry_ptr = getelementptr [2 x i64], ptr %rounds, i64 %index
+  %tasks = load ptr, ptr %entry_ptr
+  %count_ptr = getelementptr i64, ptr %entry_ptr, i64 1
+  %count = load i64, ptr %count_ptr
+  %is_single = icmp eq i64 %count, 1
+  br i1 %is_single, label %single, label %publish
+single:
+  %function = load ptr, ptr %tasks
+  %args = getelementptr i64, ptr %tasks, i64 1
+  call void %function(ptr %args, ptr %scratch)
+  br label %next
+publish:
+  store ptr %tasks, ptr %tasks_ptr
+  store atomic i64 %count, ptr %pending monotonic, align 8
+  %increment = add i64 %count, 4294967296
+  %ticket = atomicrmw add ptr %control, i64 %increment release
   call void @run_tasks(ptr %control, ptr %scratch, i64 0)
   br label %poll
 poll:
   %remaining = load atomic i64, ptr %pending acquire, align 8
   %is_done = icmp eq i64 %remaining, 0
-  br i1 %is_done, label %end, label %wait
+  br i1 %is_done, label %next, label %wait
 wait:
   %status = call i32 @sched_yield()
   br label %poll
+next:
+  %next_index = add i64 %index, 1
+  %is_last = icmp eq i64 %next_index, %n_rounds
+  br i1 %is_last, label %end, label %round
 end:
   ret void
 }}
 """
+
+
+class Program:
+    """Rounds of tasks that run in one native call. The task arrays may be modified in place between runs."""
+
+    def __init__(self, rounds: Sequence[Array]) -> None:
+        """Index at least one contiguous, non-empty array from `build_tasks`."""
+        self.rounds = rounds
+        self._table = np.array([(buffer_address(tasks), len(tasks)) for tasks in rounds], np.int64)
+        self.address = buffer_address(self._table)
+        self.is_parallel = any(len(tasks) > 1 for tasks in rounds)
 
 
 class ThreadPool:
@@ -88,26 +123,38 @@ class ThreadPool:
 
     def __init__(self) -> None:
         """Create a pool with no workers, so that tasks run on the calling thread."""
-        self._run_round, self._run_tasks = compile_functions(_SCHEDULER_IR, run_round=3, run_tasks=3)
-        self._control, self._scratch, self._round = np.zeros(_CONTROL_WORDS, np.int64), _allocate_scratch(), 0
+        self._run_rounds, self._run_tasks = compile_functions(_SCHEDULER_IR, run_rounds=4, run_tasks=3)
+        self._control, self._scratch = np.zeros(_CONTROL_WORDS, np.int64), aligned_zeros(SCRATCH_FLOATS)
         self._addresses = buffer_address(self._control), buffer_address(self._scratch)
         self._workers: list[_Worker] = []
+        self._is_running = False
 
     def set_thread_count(self, count: int) -> None:
         """Start workers so that `count` threads, including the caller, run tasks."""
         self._workers = [_Worker(self._work_until_idle) for _ in range(count - 1)]
 
-    def run(self, tasks: Array) -> None:
-        """Run tasks from `build_tasks` in any order, on any thread, and wait for all of them to finish."""
-        self._control[_PENDING_OFFSET], self._control[_TASKS_OFFSET] = len(tasks), buffer_address(tasks)
-        self._round = (self._round + 1) % (1 << 31)
-        if len(tasks) > 1:
+    @property
+    def thread_count(self) -> int:
+        """The number of threads that run tasks, including the caller."""
+        return 1 + len(self._workers)
+
+    def run(self, *rounds: Array) -> None:
+        """Run rounds of tasks from `build_tasks` once."""
+        self.run_program(Program(rounds))
+
+    def run_program(self, program: Program) -> None:
+        """Run each round's tasks in any order, on any thread, and wait for them before starting the next round."""
+        self._is_running = True
+        if program.is_parallel:
             for worker in self._workers:
                 worker.wake()
-        self._run_round(*self._addresses, self._round << 32 | len(tasks))
+        self._run_rounds(*self._addresses, program.address, len(program.rounds))
+        self._is_running = False
 
     def _work_until_idle(self, scratch: Array) -> None:
         self._run_tasks(self._addresses[0], buffer_address(scratch), _MAX_SPINS)
+        while self._is_running:  # Nothing would wake a worker that slept in the middle of a program.
+            self._run_tasks(self._addresses[0], buffer_address(scratch), _MAX_SPINS)
 
 
 def build_tasks(kernel: CompiledKernel, *args: int | Array) -> Array:
@@ -135,16 +182,11 @@ class _Worker:
             self._wakeup.release()
 
     def _run(self) -> None:
-        scratch = _allocate_scratch()
+        scratch = aligned_zeros(SCRATCH_FLOATS)
         while True:
             self._is_sleeping = True
             self._wakeup.acquire()
             self._work(scratch)
-
-
-def _allocate_scratch() -> Array:
-    """Allocate a scratch buffer. Its pages use physical memory only once written."""
-    return np.empty(SCRATCH_FLOATS, np.float32)
 
 
 pool = ThreadPool()
