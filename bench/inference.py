@@ -6,15 +6,13 @@ Rounds are interleaved and EOS is disabled.
 
 import itertools
 import json
-import os
 import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -28,7 +26,7 @@ from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
 
-ROUNDS, TOKENS, COMPLETION_TOKENS, BATCH_SIZE, CONTEXT = 5, 32, 128, 8, 8192
+ROUNDS, TOKENS, BATCH_SIZE, CONTEXT = 5, 32, 8, 8192
 BASELINE_TOKENS, BASELINE_PROMPT_WORDS = 12, 48
 LONG_PROMPT_WORDS = 2000
 
@@ -59,15 +57,12 @@ class BenchRunner:
         ranks: int = 1,
         *,
         threads: int = 1,
-        precision: str = "auto",
         strategy: str = "pipeline",
-        boundaries: Sequence[int] | None = None,
-        has_blas: bool = True,
     ) -> None:
         """Start the ranks and wait until they are ready."""
-        child = partial(RunnerProcess, cache=cache, env=blas_environment(cache, threads) if has_blas else {})
+        child = partial(RunnerProcess, cache=cache, env=blas_environment(cache, threads))
         placement = {"layers": LAYERS, "context": CONTEXT, "strategy": strategy}
-        precisions = (precision,) * ranks
+        precisions = ("auto",) * ranks
         self._group = RunnerGroup(
             stack,
             model_dir,
@@ -75,7 +70,6 @@ class BenchRunner:
             child=child,
             threads=threads,
             precisions=precisions,
-            borders=boundaries,
             **placement,
         )
         self.rank0 = self._group.children[0]
@@ -110,14 +104,6 @@ class BenchRunner:
             if task_ids[0] in step_ids and len(decoding_ids) == count and not n_finished:
                 timestamps.append(time.perf_counter())
         return statistics.median(after - before for before, after in itertools.pairwise(timestamps)) / count
-
-    def time_end_to_end(self, count: int = 1) -> float:
-        """Return seconds per generated token for `count` concurrent requests, including prefill."""
-        for _ in range(count):
-            self.submit(32, COMPLETION_TOKENS)
-        results = self.wait_done(count)
-        assert [done.usage.tokens for done in results] == [COMPLETION_TOKENS] * count
-        return max(done.usage.seconds for done in results) / (count * COMPLETION_TOKENS)
 
 
 def run_mlx_lm_worker(model_dir: str) -> None:
@@ -176,49 +162,12 @@ def time_decode_during_prefill(runner: BenchRunner) -> list[float]:
     return [after - before for before, after in itertools.pairwise(timestamps)]
 
 
-@contextmanager
-def pin_to_one_core() -> Iterator[None]:
-    """Permanently pin processes started inside the block to one core (Linux only)."""
-    if sys.platform != "linux":
-        yield
-        return
-    allowed = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, {min(allowed)})
-    try:
-        yield
-    finally:
-        os.sched_setaffinity(0, allowed)
-
-
 def measure_sharding(model_dir: Path, cache: Path) -> list[Measurement]:
-    """Compare a two-rank pipeline with one single-core runner, and three tensor ranks with `mlx.launch`."""
-    rows = list[Measurement]()
-    # Without OpenBLAS, time grows linearly with batch size. Rank 0 has the LM head, which costs about four layers.
-    no_blas = {"precision": "stored", "has_blas": False}
-    for prefix, streams, options, boundaries, threshold in (
-        ("float32, ", 1, {"precision": "float32"}, None, 0.85),
-        ("float32, ", 4, {"precision": "float32"}, None, 0.85),
-        ("quantized, ", 4, {"precision": "stored"}, None, 1.4),
-        ("quantized, without OpenBLAS, ", 4, no_blas, (0, 14, LAYERS), 1.4),
-    ):
-        with ExitStack() as stack:
-            with pin_to_one_core():
-                single = BenchRunner(stack, model_dir, cache, **options)
-            pipeline = BenchRunner(stack, model_dir, cache, ranks=2, boundaries=boundaries, **options)
-            rounds = [(single.time_decode(streams), pipeline.time_decode(streams)) for _ in range(ROUNDS)]
-        single_seconds, pipeline_seconds = map(list, zip(*rounds, strict=True))
-        label = f"{prefix}batch {streams}, two single-core ranks / one"
-        rows.append(
-            Measurement(
-                label, median_ratio(single_seconds, pipeline_seconds), threshold, spread=relative_spread(single_seconds)
-            )
-        )
-        throughput = 1 / statistics.median(single_seconds)
-        rows.append(Measurement(f"{prefix}batch {streams}, one core, tokens/s", throughput, unit="1/s"))
+    """Compare three tensor ranks with `mlx.launch`."""
     baseline = time_mlx_launch(model_dir, ranks=3)
     with ExitStack() as stack:
         tensor = baseline / BenchRunner(stack, model_dir, cache, ranks=3, strategy="tensor").time_decode()
-    return [*rows, Measurement("tensor 3, exo / mlx.launch", tensor)]
+    return [Measurement("tensor 3, exo / mlx.launch", tensor)]
 
 
 def run() -> list[Measurement]:
@@ -242,11 +191,9 @@ def run() -> list[Measurement]:
                 for _ in range(ROUNDS)
             ]
         prefill, base_prefill, decode, base_decode, batch, base_batch = map(list, zip(*rounds, strict=True))
-        end_to_end = [(runner.time_end_to_end(), runner.time_end_to_end(BATCH_SIZE)) for _ in range(ROUNDS)]
         gaps_seconds = sorted(time_decode_during_prefill(runner))
         runner.rank0.close()
         sharding_rows = measure_sharding(model_dir, cache)
-    single_total, batch_total = map(list, zip(*end_to_end, strict=True))
     median = statistics.median(gaps_seconds)
     return [
         Measurement(
@@ -257,12 +204,6 @@ def run() -> list[Measurement]:
         ),
         Measurement(
             "eight streams, exo / stock mlx_lm", median_ratio(base_batch, batch), 8, spread=relative_spread(base_batch)
-        ),
-        Measurement(
-            "eight chats / one, including prefill",
-            median_ratio(single_total, batch_total),
-            4.5,
-            spread=relative_spread(single_total),
         ),
         Measurement(
             "token latency during prefill, p99 / median",

@@ -1,5 +1,6 @@
 """Benchmark helpers: interleaved timing, worker subprocesses and summary statistics."""
 
+import os
 import statistics
 import subprocess
 import sys
@@ -68,6 +69,20 @@ def spawn_worker(
 
         yield process.pid, query
         process.stdin.close()
+
+
+@contextmanager
+def pin_to_core(index: int) -> Iterator[None]:
+    """Pin the processes started in this block to one core. Only Linux supports this."""
+    if sys.platform != "linux":
+        yield
+        return
+    allowed = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {allowed[index % len(allowed)]})
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, allowed)
 
 
 def median_ratio(numerators: list[float], denominators: list[float]) -> float:

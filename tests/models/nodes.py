@@ -80,7 +80,7 @@ def track_peak_memory(nodes):
         for node in nodes:
             for child in node.process.children(recursive=True):
                 with suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
-                    peaks[node.id] = max(peaks[node.id], _peak_rss_bytes(child))
+                    peaks[node.id] = max(peaks[node.id], peak_rss_bytes(child))
 
     def poll():
         while not done.wait(0.1):
@@ -96,7 +96,7 @@ def track_peak_memory(nodes):
         polling.result()
 
 
-def _peak_rss_bytes(process):
+def peak_rss_bytes(process):
     """Return the kernel's high-water mark on Linux, and the current RSS elsewhere."""
     if sys.platform == "linux":
         for line in Path(f"/proc/{process.pid}/status").read_text().splitlines():

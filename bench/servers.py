@@ -1,0 +1,123 @@
+"""OpenAI-compatible servers for throughput benchmarks: exo on loopback nodes, and llama.cpp's own server."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from bench.measure import pin_to_core
+from exo_cli.engine.system.resources import usable_cpu_count
+from tests.e2e.cluster import free_port, wait_until
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.models.nodes import Node, peak_rss_bytes
+
+EXO = Path(sys.executable).with_name("exo")
+CONTEXT_TOKENS, STREAMS = 8192, 8
+
+
+@dataclass(frozen=True)
+class Completion:
+    """The token counts of a streamed response, and when it started, delivered its first token and ended."""
+
+    prompt_tokens: int
+    completion_tokens: int
+    start: float
+    first_token: float
+    end: float
+
+    @property
+    def decode_rate(self) -> float:
+        return (self.completion_tokens - 1) / (self.end - self.first_token)
+
+
+@dataclass(frozen=True)
+class Server:
+    url: str
+    model: str
+    processes: list[psutil.Process]
+
+    def complete(self, prompt: str, tokens: int, temperature: float = 0.8) -> Completion:
+        """Stream exactly `tokens` tokens, by suppressing SmolLM2's end-of-sequence tokens."""
+        body = {"model": self.model, "prompt": prompt, "max_tokens": tokens, "temperature": temperature}
+        body |= {"logit_bias": {"0": -100, "2": -100}, "stream": True, "stream_options": {"include_usage": True}}
+        request = urllib.request.Request(
+            f"{self.url}/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
+        )
+        start, first_token, usage = time.perf_counter(), 0.0, {}
+        with urllib.request.urlopen(request, timeout=900) as response:
+            for chunk in (json.loads(line[6:]) for line in response if line.startswith(b"data: {")):
+                if not first_token and any(choice["text"] for choice in chunk["choices"]):
+                    first_token = time.perf_counter()
+                usage = chunk.get("usage") or usage
+        return Completion(usage["prompt_tokens"], usage["completion_tokens"], start, first_token, time.perf_counter())
+
+    def peak_memory_bytes(self) -> int:
+        """Return the summed peak RSS of all the server's processes."""
+        return sum(peak_rss_bytes(each) for root in self.processes for each in (root, *root.children(recursive=True)))
+
+
+@contextmanager
+def exo_server(model: Path, *options: object, pinned_nodes: int = 0, context: int = CONTEXT_TOKENS) -> Iterator[Server]:
+    """Place a model with `options` on one node with all cores, or on `pinned_nodes` nodes with one core each."""
+    with ExitStack() as stack:
+        nodes: list[Node] = []
+        for core in range(pinned_nodes or 1):
+            home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            with pin_to_core(core) if pinned_nodes else nullcontext():
+                nodes.append(stack.enter_context(Node(EXO, home, {}, *nodes[:1])))
+            nodes[0].exo("wait", f"node/{nodes[-1].name}")
+        nodes[0].exo("place", model, "--engine", "mlx", "--context", context, "--min-nodes", len(nodes), *options)
+        others = set(psutil.Process().children())
+        url = stack.enter_context(nodes[0].serve())
+        with urllib.request.urlopen(f"{url}/v1/models", timeout=60) as response:
+            name = json.load(response)["data"][0]["id"]
+        yield Server(url, name, [*(node.process for node in nodes), *set(psutil.Process().children()) - others])
+
+
+@contextmanager
+def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS) -> Iterator[Server]:
+    """Run the server of the xllamacpp wheel, an AVX2 build on x86-64, on all cores."""
+    port = free_port()
+    command = [sys.executable, "-m", "bench.servers", str(gguf), str(port), str(context)]
+    environment = {**os.environ, "PYTHONPATH": str(LLAMACPP_DIR)}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        url = f"http://127.0.0.1:{port}"
+
+        def is_ready() -> bool:
+            assert process.poll() is None, "llama.cpp exited: run make llamacpp"
+            try:
+                urllib.request.urlopen(f"{url}/health", timeout=60).close()
+            except OSError:
+                return False
+            return True
+
+        try:
+            wait_until(is_ready, "llama.cpp", 300)
+            yield Server(url, gguf.name, [psutil.Process(process.pid)])
+        finally:
+            process.kill()
+
+
+def run_llamacpp(gguf: str, port: str, context: str) -> None:
+    import xllamacpp
+
+    params = xllamacpp.CommonParams()
+    params.model.path, params.hostnames, params.port = gguf, ["127.0.0.1"], int(port)
+    params.n_parallel, params.n_ctx = STREAMS, int(context)
+    params.cpuparams.n_threads = params.cpuparams_batch.n_threads = usable_cpu_count()
+    _server = xllamacpp.Server(params)
+    signal.pause()
+
+
+if __name__ == "__main__":
+    run_llamacpp(*sys.argv[1:])
