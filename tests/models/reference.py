@@ -34,11 +34,22 @@ def tokenize_chat(checkpoint, system, question):
 
 @cache
 def mlx_lm_logprobs(folder, prompt, completion):
+    return _score(_load_float32(folder), prompt, completion)
+
+
+def mlx_lm_perplexity(folder, text):
+    """Return the tokens of `text` and their perplexity."""
+    tokens = AutoTokenizer.from_pretrained(folder).encode(text)
+    logits = _load_float32(folder)(mx.array([tokens[:-1]]))[0]
+    return tokens, mx.exp(nn.losses.cross_entropy(logits, mx.array(tokens[1:]), reduction="mean")).item()
+
+
+def _load_float32(folder):
     model, _ = load_model(folder, lazy=True)
     for path, module in model.named_modules():
         if "weight" in module and not isinstance(module, nn.RMSNorm):
             _replace_module(model, path, partial(_float32_weight, module))
-    return _score(model, prompt, completion)
+    return model
 
 
 def dequantized_logprobs(checkpoint, tensors, prompt, completion):

@@ -4,6 +4,8 @@ The `run` fixture places each case once and records what happened. Each test che
 """
 
 import math
+import os
+import subprocess
 import sys
 from dataclasses import dataclass
 from functools import cache
@@ -13,6 +15,7 @@ from statistics import fmean
 import mlx.core as mx
 import pytest
 
+from exo_cli.engine.runner.blas import blas_environment
 from tests.models import reference
 from tests.models.model_cache import REPOS
 from tests.models.nodes import track_peak_memory
@@ -39,6 +42,8 @@ TENSOR_TYPES = {
 
 # Limits on the mean absolute logprob error, in nats.
 FLOAT32_TOLERANCE = 0.03
+# The CPU kernels round the activations of 4-bit matrices to 8 bits.
+INT8_TOLERANCE, INT8_VARIANTS = 0.15, ("Q4_0", "Q4_K_M", "converted")
 # llama.cpp rounds activations to 8 or 16 bits, and MLX computes in 16 bits on a GPU.
 LOW_PRECISION_TOLERANCE = 0.3
 
@@ -76,7 +81,10 @@ class Run:
 
 def pytest_generate_tests(metafunc):
     cases = [case for case in CASES if metafunc.config.getoption("models") in ("all", case.size)]
-    metafunc.parametrize("case", cases, ids=str, scope="module")
+    if "case" in metafunc.fixturenames:
+        metafunc.parametrize("case", cases, ids=str, scope="module")
+    else:
+        metafunc.parametrize("size", sorted({case.size for case in cases}))
 
 
 @cache
@@ -154,7 +162,8 @@ def test_logprobs_match_reference(case, run, model_cache, record_property):
     assert run.answer["usage"]["prompt_tokens"] == len(prompt)
     steps = run.answer["logprobs"]["content"]
     completion = tuple(step["token_id"] for step in steps)
-    tolerance = FLOAT32_TOLERANCE if case.engine == "mlx" and is_linux_cpu(run.backends) else LOW_PRECISION_TOLERANCE
+    cpu_tolerance = INT8_TOLERANCE if case.variant in INT8_VARIANTS else FLOAT32_TOLERANCE
+    tolerance = cpu_tolerance if case.engine == "mlx" and is_linux_cpu(run.backends) else LOW_PRECISION_TOLERANCE
     if case.engine == "llamacpp":
         expected = reference.llama_cpp_logprobs(model_cache.program("llama-server"), run.path, prompt, completion)
     elif case.variant in TENSOR_TYPES:
@@ -191,3 +200,15 @@ def test_runner_uses_tuned_cpu_path(case, run):
     required = {"mlx": ["libopenblas", "libllvmlite"], "llamacpp": ["xllamacpp"]}[case.engine]
     for libraries in run.libraries:
         assert [prefix for prefix in required if not any(name.startswith(prefix) for name in libraries)] == []
+
+
+def test_4bit_perplexity_is_within_one_percent_of_mlx_lm(size, model_cache, get_cluster, tmp_path, record_property):
+    [node] = get_cluster(size, "mlx", 1)
+    if not is_linux_cpu(node.backends):
+        pytest.skip("the int8 kernels are for Linux nodes without a GPU")
+    _, path = prepare_model(Case(size, "converted"), model_cache, node)
+    command = [sys.executable, "-m", "tests.models.perplexity", path]
+    output = subprocess.check_output(command, env=os.environ | blas_environment(tmp_path, 1))
+    expected, actual = map(float, output.split())
+    record_property("perplexity", f"{actual:.3f}, mlx-lm {expected:.3f}")
+    assert actual == pytest.approx(expected, rel=0.01)

@@ -241,10 +241,14 @@ class MlxEngine:
         compute_mode = "float32" if precision.float32 else "stored"
         if not precision.float32_activations or not device.has_cpu_kernels():
             return False, compute_mode
+        from exo_cli.engine.inference.mlx.cpu.fused_decoder import fuse_layers
         from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
         device.set_blas_threads(1)
-        return install_matmul_kernels(model, self._kernel_thread_count()), f"{compute_mode}, by kernels"
+        eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
+        if precision.fast_kernels and hasattr(model, "model"):
+            fuse_layers(model.model)
+        return eager, f"{compute_mode}, by kernels"
 
     def _quantize_kv_cache(self, model: object, bits: int) -> None:
         from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache

@@ -40,12 +40,14 @@ class Precision:
     """The precision of weights and activations, with a human-readable reason in `note`.
 
     `float32` upcasts the weights, which takes two to eight times the memory and bandwidth. `float32_activations`
-    computes in float32 regardless of the weight dtype.
+    computes in float32 regardless of the weight dtype. `fast_kernels` allows int8 activations and a float16 KV cache
+    on a CPU.
     """
 
     float32: bool
     note: str
     float32_activations: bool = True
+    fast_kernels: bool = False
 
 
 def select_precision(requested: Literal["auto", "stored", "float32"]) -> Precision:
@@ -57,7 +59,7 @@ def select_precision(requested: Literal["auto", "stored", "float32"]) -> Precisi
     if on_gpu():
         return Precision(False, "weights as stored: on a GPU")
     if has_cpu_kernels():
-        return Precision(False, "weights as stored, computed in float32")
+        return Precision(False, "weights as stored, computed by the CPU kernels", fast_kernels=True)
     return Precision(False, "weights as stored, computed by mlx: install exo-cli[cpu] to run several times faster")
 
 

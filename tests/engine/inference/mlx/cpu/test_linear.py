@@ -20,9 +20,9 @@ import mlx.core as mx
 import mlx.nn as nn
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.mlx.loader import to_float32
-from exo_cli.engine.inference.mlx.cpu import linear
+from exo_cli.engine.inference.mlx.cpu import linear, matmul
 
-linear._MIN_TASK_MULTIPLIES = 1 << 12  # Split even small matrices across threads.
+matmul._MIN_TASK_MULTIPLIES = 1 << 12  # Split even small matrices across threads.
 switch_layers = import_model_module("switch_layers")
 
 class Model(nn.Module):
