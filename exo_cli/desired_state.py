@@ -12,6 +12,7 @@ import typer
 
 from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name, parse_keep_alive
 from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.client.placement import call_place
 from exo_cli.input_files import load_toml
 from exo_cli.kv_bits import require_kv_bits_support
 from exo_cli.ui import views
@@ -124,7 +125,7 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
     for spec in specs:
         # Force the dry run, since deletions may free the memory it needs.
         try:
-            plan = client.call("place", deadline_seconds=60, **spec.params, dry_run=True, force=True)["item"]
+            plan = call_place(client, **spec.params, dry_run=True, force=True)["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
         require_kv_bits_support(spec.params, plan)

@@ -9,6 +9,7 @@ import typer
 from exo_cli.api import Client, EndpointOption, Host, InfeasibleError, NotFoundError, OutputOption
 from exo_cli.desired_state import CHANGE, FileOption, InstanceChange, PruneOption, load_model_specs, plan_changes
 from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.client.placement import call_place
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -85,8 +86,8 @@ class ChangeApplier:
         return self._place(change)
 
     def _place(self, change: InstanceChange) -> Message:
-        item: Message = self._client.call(
-            "place", deadline_seconds=60, **change.to_node_request, **self._host.command_metadata()
+        item: Message = call_place(
+            self._client, self._host.console.info, **change.to_node_request, **self._host.command_metadata()
         )["item"]
         return item
 

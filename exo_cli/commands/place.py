@@ -19,6 +19,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.input_files import load_json
 from exo_cli.kv_bits import KvBitsOption, require_kv_bits_support
@@ -241,9 +242,9 @@ def place(
     with host.connect() as client:
         if params.get("kv_bits"):
             probe = {**params, "dry_run": True, "all": False, "force": True}
-            require_kv_bits_support(params, client.call("place", deadline_seconds=60, **probe)["item"])
+            require_kv_bits_support(params, call_place(client, host.console.info, **probe)["item"])
         if dry_run:
-            _show_plans(host, client.call("place", deadline_seconds=60, **params))
+            _show_plans(host, call_place(client, host.console.info, **params))
         else:
             reply = client.call("place", deadline_seconds=60, **params, **host.command_metadata())
             _report_and_wait(host, client, reply, timeout, wait=wait)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.models.weight_files import LayerRanges
     from exo_cli.engine.core.protocol.log_format import SegmentFooter, SegmentHeader
     from exo_cli.engine.core.protocol.secret import Secret
+    from exo_cli.engine.core.shards import Instance
     from exo_cli.engine.runner.protocol import Assign, Report, RunnerCommand
 
 Handler = Callable[[bytes], Awaitable[bytes]]
@@ -214,4 +215,14 @@ class Store(Protocol):
         Raises:
             ExoError: as for `resolve`; `details["permanent"]` is true if retrying cannot help.
         """
+        ...
+
+    async def check_files(
+        self, card: "ModelCard", on_progress: Callable[[int, int], None], layers: range | None = None
+    ) -> None:
+        """Verify the files present for `layers`, discarding damaged downloads. Raises ExoError for other damage."""
+        ...
+
+    async def compare_ranks(self, instance: "Instance") -> None:
+        """Raise ExoError if this node's files differ from those of the instance's other ranks."""
         ...

@@ -24,6 +24,8 @@ class ModelCard(FrozenModel):
     (None for 16). `group_size` is the quantization group size and `inner_size` the MLP intermediate size (the GCD if
     layers differ); older cards lack both. `own_code` is true if the model requires remote code, else None.
 
+    A local model has no commit. `digest` identifies its files by content, and `origin` is the node that supplied them.
+
     The card of a GGUF model placed on the mlx engine has the sizes of the converted weights. Values are bounded because
     cards come from untrusted files and peers.
     """
@@ -46,6 +48,8 @@ class ModelCard(FrozenModel):
     path: str | None = None
     commit: Identifier | None = None
     own_code: bool | None = None
+    digest: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$", exclude_if=lambda value: value is None)
+    origin: Identifier | None = Field(default=None, exclude_if=lambda value: value is None)
     splittable: bool | None = Field(default=None, exclude_if=lambda value: value is None)
     """Whether the MLX engine can split the model. GGUF cards and those of 0.1.0 lack this and `tensor_sizes`."""
     tensor_sizes: tuple[int, ...] | None = Field(
@@ -60,6 +64,15 @@ class ModelCard(FrozenModel):
         if self.layout is not None and len(self.layout.pattern) != self.n_layers:
             raise ValueError(f"the layout must have {self.n_layers} layers")
         return self
+
+    @property
+    def revision(self) -> str | None:
+        """The digest or commit by which peers request the model's files."""
+        return self.digest or self.commit
+
+    def unpinned(self) -> "ModelCard":
+        """Return the card without its digest, so that it matches files by path or name alone."""
+        return self.model_copy(update={"digest": None})
 
     @property
     def layer_bytes(self) -> int:

@@ -14,11 +14,10 @@ from exo_cli.engine.core.protocol.messages import (
     ControlRequest,
     Envelope,
     ErrorResponse,
-    GetFileChunk,
-    GetModelInventory,
     Hello,
     InvalidMessageError,
     Message,
+    ModelRequest,
     PollRequest,
     PollResponse,
     StartGeneration,
@@ -102,6 +101,6 @@ class RequestDispatcher:
             return PollResponse(unknown=tuple(body.after))
         if envelope.cluster != cluster_id:
             return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
-        if isinstance(body, GetModelInventory | GetFileChunk) and isinstance(self._store, SharingStore):
+        if isinstance(body, ModelRequest) and isinstance(self._store, SharingStore):
             return await self._store.handle_request(envelope.source, body)
         return await self._requests.handle_peer_request(body)

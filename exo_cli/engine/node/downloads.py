@@ -28,8 +28,9 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _ActiveDownload:
-    """A running download, shared by all instances that need the model."""
+    """A running download, shared by all instances that need the model. `path` is set if it succeeds."""
 
+    path: Path | None = None
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     finished: trio.Event = field(default_factory=trio.Event)
 
@@ -46,29 +47,40 @@ class DownloadManager:
         """Return the path of the local shard's files (the script, for a scripted engine), or None if missing."""
         if instance.engine.startswith("scripted:"):
             return Path(instance.engine.removeprefix("scripted:"))
-        return await trio.to_thread.run_sync(self._store.find, instance.model_card, self._shard_layers(instance))
+        card = instance.model_card
+        # A sole rank has no other to agree with, so restarting it picks up the user's edits to the original.
+        is_sole_original = card.digest and instance.node_ids == (card.origin,)
+        if is_sole_original and (path := await trio.to_thread.run_sync(self._store.find, card.unpinned())):
+            return path
+        return await trio.to_thread.run_sync(self._store.find, card, self._shard_layers(instance))
 
     async def ensure_downloaded(self, instance: Instance, nursery: trio.Nursery) -> Path | None:
-        """Return the model's path, downloading again if its files were deleted. Return None on failure."""
+        """Return the path to load, checking the files and fetching any that changed or vanished; None on failure."""
         try:
-            if (path := await self.find(instance)) is None:
-                await self.start(instance, nursery).wait()
-                path = await self.find(instance)
+            if not self._is_split(instance) and (path := await self.find(instance)):
+                return path
         except Exception:
             _LOG.exception("cannot locate the files of %a", instance.model_card.model_id)
             return None
-        return path
+        # A running download may be for another instance, with other layers or another revision.
+        while running := self._active.get(instance.model_card.model_id):
+            await running.finished.wait()
+            if running.scope.cancelled_caught:
+                return None
+        self.start(instance, nursery)
+        download = self._active[instance.model_card.model_id]
+        await download.finished.wait()
+        return download.path
 
-    def start(self, instance: Instance, nursery: trio.Nursery) -> trio.Event:
-        """Start or join the model's download and return an event that is set when it ends.
+    def start(self, instance: Instance, nursery: trio.Nursery) -> None:
+        """Start the model's download unless one is running.
 
         It can be cancelled even before its task first runs. A cancelled download keeps its data and becomes pending.
         """
         model_id = instance.model_card.model_id
-        if (download := self._active.get(model_id)) is None:
+        if model_id not in self._active:
             download = self._active[model_id] = _ActiveDownload()
             nursery.start_soon(self._run, instance, download)
-        return download.finished
 
     async def report_spare_copies(self, get_state: Callable[[], State], nursery: trio.Nursery) -> None:
         """Keep the master informed of local copies of models that run elsewhere, so that rescheduling prefers them."""
@@ -110,19 +122,26 @@ class DownloadManager:
         tracker = DownloadTracker(self._node_id, model_id)
         try:
             with download.scope:
-                await self._download(instance, tracker)
+                download.path = await self._download(instance, tracker)
         finally:
             del self._active[model_id]
             download.finished.set()
         if download.scope.cancelled_caught:
             await self._enqueue(DownloadChanged(tracker.pending_progress()))
 
-    async def _download(self, instance: Instance, tracker: "DownloadTracker") -> None:
+    async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
         try:
+            if self._is_split(instance) or (instance.model_card.digest and await self.find(instance) is None):
+                await self._check_files(instance)
             await self._load_existing_progress(instance, tracker)
             if await self.find(instance) is None:
                 await self._fetch(instance, tracker)
                 tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, instance.model_card)
+            if self._is_split(instance):
+                layers, tracker.layers = tracker.layers, None  # A mismatch leaves no usable layers.
+                await self._store.compare_ranks(instance)
+                tracker.layers = layers
+            path = await self.find(instance)
             await self._enqueue(DownloadChanged(tracker.complete()))
         except ExoError as error:
             permanent = error.details.get("permanent") is True
@@ -135,6 +154,9 @@ class DownloadManager:
             _LOG.exception("the download of %a failed unexpectedly", instance.model_card.model_id)
             message = f"{type(error).__name__}: {error}"
             await self._enqueue(DownloadChanged(tracker.failed_progress(message, permanent=False)))
+        else:
+            return path
+        return None
 
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
@@ -150,19 +172,31 @@ class DownloadManager:
         shard = instance.shard_on_node(self._node_id)
         return shard.partial_layers if shard else None
 
+    async def _check_files(self, instance: Instance) -> None:
+        """Verify the files on disk, reporting progress only if hashing takes a while."""
+        tracker = DownloadTracker(self._node_id, instance.model_card.model_id)
+        tracker.poll()
+        await run_with_background(
+            partial(self._store.check_files, instance.model_card, tracker.update, self._shard_layers(instance)),
+            partial(self._report_progress, tracker),
+        )
+
     async def _fetch(self, instance: Instance, tracker: "DownloadTracker") -> None:
-        """Fetch the files, reporting progress at most once per second."""
-
-        async def report_progress() -> None:
-            while True:
-                if (progress := tracker.poll()) is not None:
-                    await self._enqueue(DownloadChanged(progress))
-                await trio.sleep(PROGRESS_SECONDS)
-
         await run_with_background(
             partial(self._store.fetch, instance.model_card, tracker.update, self._shard_layers(instance)),
-            report_progress,
+            partial(self._report_progress, tracker),
         )
+
+    async def _report_progress(self, tracker: "DownloadTracker") -> None:
+        while True:
+            if (progress := tracker.poll()) is not None:
+                await self._enqueue(DownloadChanged(progress))
+            await trio.sleep(PROGRESS_SECONDS)
+
+    def _is_split(self, instance: Instance) -> bool:
+        """Return whether this node runs one of several ranks that load model files."""
+        has_files = not instance.engine.startswith("scripted:")
+        return has_files and len(instance.shards) > 1 and self._node_id in instance.node_ids
 
 
 class DownloadTracker:

@@ -244,9 +244,12 @@ class ActionExecutor:
         instance, process = self._state().instances.get(instance_id), self._processes.get(runner_id)
         if instance is None or process is None:
             return
-        path = await self._downloads.ensure_downloaded(instance, self._nursery)
-        # If the download failed, let the runner fail with its own error. The next attempt waits for the download.
-        process.enqueue(Load(model_path=str(path or instance.model_card.path or instance.model_card.model_id)))
+        if path := await self._downloads.ensure_downloaded(instance, self._nursery):
+            process.enqueue(Load(model_path=str(path)))
+        elif self._processes.get(runner_id) is process and instance_id in self._state().instances:
+            # The download's report has the cause, and the next attempt waits for the download.
+            process.error = f"the files of {instance.model_card.model_id} are missing or failed verification"
+            await self.shut_down(runner_id)
 
     def _start_download(self, instance_id: str) -> None:
         if (instance := self._state().instances.get(instance_id)) is not None:

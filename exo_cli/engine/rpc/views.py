@@ -8,7 +8,7 @@ import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.protocol.views import Item, instance_items
+from exo_cli.engine.core.protocol.views import Item, instance_items, needed_downloads
 from exo_cli.engine.core.scheduler.decider import reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.state import State
@@ -158,8 +158,8 @@ def _active_download_items(node: ClusterView) -> list[Item]:
             "downloaded_bytes": download.downloaded_bytes,
             "total_bytes": download.total_bytes,
         }
-        for node_id, models in node.state.downloads.items()
-        for download in models.values()
+        for node_id in node.state.downloads
+        for download in needed_downloads(node.state, node_id).values()
         if download.kind in _ACTIVE_DOWNLOAD_KINDS
     ]
 

@@ -136,6 +136,7 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         candidates.append(card_from_headers(card.model_id, headers[:1]))
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
     ignored = {"path", "layout", *(("n_heads", "n_kv_heads", "head_dim") if has_per_layer_heads else ())}
+    ignored |= {"digest", "origin"}
     return any(candidate.model_dump(exclude=ignored) == card.model_dump(exclude=ignored) for candidate in candidates)
 
 

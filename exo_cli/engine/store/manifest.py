@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges, is_code_file, to_layer_ranges
+from exo_cli.engine.store.checksums import record_download
 from exo_cli.engine.store.files import INDEX, MANIFEST, missing_files, weight_files
 from exo_cli.engine.system.files import atomic_write, exclusive_lock, read_json
 
@@ -280,6 +281,8 @@ class PartialFile:
         if self.offset == self.size and (self._digest is None or self._digest.hexdigest() == self._hash):
             self.flush()
             self._partial.replace(self._path)
+            if self._digest is not None and len(checksum := self._digest.hexdigest()) == 64:
+                record_download(self._path, checksum)
             return True
         self._partial.unlink()
         return False

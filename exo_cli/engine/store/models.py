@@ -5,8 +5,10 @@ path, or an absolute or ./relative path to an mlx-lm directory or GGUF file. Mod
 Hub requests run in a subprocess so that a hung download can be killed.
 """
 
+import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 from typing import cast
@@ -31,8 +33,10 @@ from exo_cli.engine.core.models.weight_files import (
     LayerRanges,
     format_remote_code_error,
 )
-from exo_cli.engine.store import inventory, legacy_imports
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.store import integrity, inventory, legacy_imports
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
+from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.hub import client
@@ -46,11 +50,20 @@ from exo_cli.engine.store.locations import (
     read_commit,
     writable_folders,
 )
-from exo_cli.engine.store.manifest import count_downloaded_bytes, read_manifest, runnable_layers, total_weight_bytes
-from exo_cli.engine.store.peer_transfer import TransferSource
+from exo_cli.engine.store.manifest import (
+    Manifest,
+    count_downloaded_bytes,
+    read_manifest,
+    runnable_layers,
+    total_weight_bytes,
+)
+from exo_cli.engine.store.pinned import PinnedModels, stored_name
 from exo_cli.engine.store.presets import PresetStore
+from exo_cli.engine.system.files import quote_path
 
 OFFLINE_VARIABLES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
+HASH_WAIT_SECONDS = 10.0
+_LOG = logging.getLogger(__name__)
 _MAX_PATH_LENGTH = 4096
 _PERMANENT: dict[str, object] = {"permanent": True}
 
@@ -78,6 +91,8 @@ class ModelStore:
         self._locations = model_locations(models, self._environment)
         self.presets = PresetStore(models / ".presets")
         self.conversions = ConversionCache(conversions)
+        self.checksums = ChecksumCache(models / ".checksums")
+        self.pinned = PinnedModels(self._locations, self.checksums)
         self._last_hub_lookup: tuple[ModelCard, list[Header]] | None = None
 
     # Store interface
@@ -93,12 +108,27 @@ class ModelStore:
         if _is_path(name):
             return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))
         self._check_name(name)
-        if file := await trio.to_thread.run_sync(find_gguf_file, self._locations, name):
-            return await trio.to_thread.run_sync(inventory.card_from_gguf_file, file, name)
+        if card := await trio.to_thread.run_sync(self.stored_card, name):
+            return card
         # Catalogs may differ between nodes, so the cluster always uses the full repository name.
         name = resolve_short_name(name)
-        if card := await trio.to_thread.run_sync(self._local_card, name):
-            return card
+        try:
+            return await self._remote_card(name)
+        except (AuthError, NotFoundError, UnavailableError) as error:
+            # A replica is the last resort, because its original may have changed.
+            if error.code != "hashing" and (card := await trio.to_thread.run_sync(self.pinned.replica_card, name)):
+                return card
+            raise
+
+    def stored_card(self, name: str) -> ModelCard | None:
+        """Return the card of the model that this machine stores as `name`, if any. Blocks on disk I/O."""
+        if name in self.pinned.list_replicas(name):
+            return self.pinned.replica_card(name)
+        if file := find_gguf_file(self._locations, name):
+            return inventory.card_from_gguf_file(file, name)
+        return self._local_card(resolve_short_name(name))
+
+    async def _remote_card(self, name: str) -> ModelCard:
         if "/" not in name:
             raise await trio.to_thread.run_sync(self._unknown_model_error, name)
         return (await self._look_up_on_hub(name, name))[0]
@@ -113,6 +143,9 @@ class ModelStore:
         """Return the headers of a GGUF model's parts, downloaded or not, or an empty list for any other model."""
         if card.source != "gguf":
             return []
+        if card.digest:
+            await self.check_files(card, lambda _read_bytes, _total_bytes: None)
+            card = card.model_copy(update={"path": str(await trio.to_thread.run_sync(self.model_path, card))})
         if file := card.path or await trio.to_thread.run_sync(self.find, card):
             return (await trio.to_thread.run_sync(inventory.read_gguf, Path(file), card.model_id))[1]
         if self._last_hub_lookup and self._last_hub_lookup[0] == card:
@@ -121,6 +154,8 @@ class ModelStore:
 
     def find(self, card: ModelCard, layers: range | None = None) -> Path | None:
         """Return the path with all files needed for `layers` (default: all), or None. Blocks on disk I/O."""
+        if card.digest:
+            return self.pinned.find(card, file_selection(card, layers))
         if is_hub_model(card):
             paths, selection = self._find_folders(card.model_id, card.commit), file_selection(card, layers)
             return next(
@@ -151,17 +186,15 @@ class ModelStore:
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of a partial download, or None for a complete model. Blocks on disk I/O."""
+        if card.digest:
+            return None if self.find(card) else self.pinned.replica_layers(card)
         return runnable_layers(self.download_folder(card)) if is_hub_model(card) and self.find(card) is None else None
 
     def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
         """Return the downloaded and total bytes of the files needed for `layers`. Blocks on disk I/O."""
         complete = self.find(card, layers)
-        folder = complete or (
-            choose_download_folder(self._locations, resolve_short_name(card.model_id), 0)
-            if is_hub_model(card)
-            else None
-        )
-        if folder and (manifest := read_manifest(folder)) and manifest.commit == card.commit:
+        folder = complete or (self.download_folder(card) if card.revision else None)
+        if folder and (manifest := read_manifest(folder)) and manifest.commit == card.revision:
             required = manifest.select(file_selection(card, layers))
             return count_downloaded_bytes(folder, required), required.total_bytes
         return (card.storage_bytes, card.storage_bytes) if complete else (0, 0)
@@ -174,6 +207,8 @@ class ModelStore:
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             on_progress(*await trio.to_thread.run_sync(self.download_progress, card, layers))
             return path
+        if card.digest:
+            return await self._fetch_pinned(card, on_progress, layers)
         if is_hub_model(card):
             name = resolve_short_name(card.model_id)
             import_hint = f"exo models import PATH {name}  # on this machine too"
@@ -208,19 +243,128 @@ class ModelStore:
                 raise BadDataError(message, "copy the directory to each machine and place its path", details=_PERMANENT)
         return await trio.to_thread.run_sync(self.model_path, card, layers)
 
+    async def _fetch_pinned(
+        self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None
+    ) -> Path:
+        """Try the hub for a pinned model that no peer supplied: it may be another program's copy of a repository."""
+        has_replica = (await trio.to_thread.run_sync(self.pinned.replica, card))[1] is not None
+        if card.source == "hub" and "/" in card.model_id and not has_replica:
+            try:
+                await self.fetch(card.unpinned(), on_progress)
+            except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
+                _LOG.info("the hub cannot supply %s: %s", card.model_id, error.message)
+        await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
+        if path := await trio.to_thread.run_sync(self.find, card, layers):
+            return path
+        differing = next(iter(await trio.to_thread.run_sync(self.pinned.candidates, card)), None)
+        problem = f"{differing} differs from the model that was placed" if differing else f"{card.model_id} is missing"
+        reason, hint, permanent = await self._explain_no_source(card)
+        raise UnavailableError(f"{problem}, and {reason}", hint, details={"permanent": permanent})
+
+    async def _explain_no_source(self, card: ModelCard) -> tuple[str, str, bool]:
+        """Return why peers did not supply a pinned model, a hint, and whether retrying is pointless."""
+        return "this node was started with --no-share", manual_copy_hint(card), True
+
+    # Integrity
+
+    async def pin(self, card: ModelCard) -> ModelCard:
+        """Return the card of a local model with the digest of its files, and any other card unchanged.
+
+        Raises:
+            UnavailableError: with code `hashing` after `HASH_WAIT_SECONDS`. Hashing continues, so call again.
+            BadDataError: a file is unreadable or is being written.
+        """
+        if card.revision:
+            return card
+        path, percent = await trio.to_thread.run_sync(self.model_path, card), 0
+
+        def on_progress(read_bytes: int, total_bytes: int) -> None:
+            nonlocal percent
+            percent = 100 * read_bytes // max(1, total_bytes)
+
+        hint = f"ls -l {quote_path(path)}"
+        try:
+            files = await trio.to_thread.run_sync(lambda: integrity.list_model_files(path, code=bool(card.own_code)))
+            with trio.fail_after(HASH_WAIT_SECONDS):
+                await integrity.hash_files(self.checksums, files.values(), on_progress)
+        except trio.TooSlowError:
+            raise hashing_error(f"hashing {card.model_id}: {percent} %") from None
+        except (OSError, ValueError) as error:
+            raise BadDataError(f"cannot hash {card.model_id}: {error}", hint) from None
+        if (manifest := await trio.to_thread.run_sync(self.pinned.describe, card, files)) is None:
+            raise BadDataError(f"{path} changed while it was read", hint)
+        return card.model_copy(update={"digest": manifest.commit})
+
+    async def check_files(
+        self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
+    ) -> None:
+        """Hash the files for `layers` that are new or changed, and delete the damaged ones that exo downloaded.
+
+        Raises:
+            BadDataError: a file in another program's directory is damaged.
+        """
+        if card.digest:
+            if await trio.to_thread.run_sync(self.find, card, layers):
+                return
+            if await self._hash_originals(card, on_progress):
+                return
+        if (copy := await trio.to_thread.run_sync(self.describe_copy, card, layers)) is None:
+            return
+        folder, manifest = copy
+        names = manifest.select(file_selection(card, layers)).files
+        # Users do edit the config of a hub model, which is fine if they do so on every rank.
+        files = [folder / name for name in names if card.digest or integrity.is_weight_file(name)]
+        await integrity.hash_files(self.checksums, files, on_progress)
+
+        def repair() -> None:
+            damaged = integrity.find_damaged(self.checksums, manifest, files)
+            if folder in self.own_folders(stored_name(card)) and read_manifest(folder):
+                integrity.discard_damaged(damaged)
+                integrity.fill_checksums(self.checksums, folder, manifest, save=True)
+            elif damaged:
+                hint = f"delete {quote_path(damaged[0].resolve())} and place the model again"
+                raise BadDataError(f"{damaged[0]} does not match its checksum", hint, details=_PERMANENT)
+
+        await trio.to_thread.run_sync(repair)
+
+    async def _hash_originals(self, card: ModelCard, on_progress: Callable[[int, int], None]) -> bool:
+        """Hash the possible originals of a pinned model until one matches, and return whether one did."""
+        for path, files in (await trio.to_thread.run_sync(self.pinned.candidates, card)).items():
+            with suppress(PermissionError):
+                await integrity.hash_files(self.checksums, files.values(), on_progress)
+            if await trio.to_thread.run_sync(self.pinned.find_original, card):
+                return True
+            _LOG.warning("not using %s: it differs from the model that was placed", path)
+        return False
+
+    async def compare_ranks(self, instance: Instance) -> None:
+        """Check this node's files against those of the other ranks. A store that does not share has no peers to ask."""
+
+    def describe_copy(self, card: ModelCard, layers: range | None) -> tuple[Path, Manifest] | None:
+        """Return the directory that `layers` are loaded from or downloaded to, and its manifest. Blocks on disk I/O."""
+        if card.digest:
+            folder, manifest = self.pinned.replica(card)
+        elif (path := self.find(card, layers)) and path.is_dir():
+            return path, integrity.describe_folder(path, card.model_id, card.commit or "")
+        else:
+            manifest = read_manifest(folder := path.parent if path else self.download_folder(card))
+        return (folder, manifest) if manifest and manifest.commit == card.revision else None
+
     # Peer transfer (blocking)
 
-    def transfer_source(self, name: str, commit: str) -> TransferSource | None:
-        """Return a reader that serves a model's files to peers, or None if no download of `commit` was started."""
-        folders = (
-            folder for folder in writable_folders(self._locations, resolve_short_name(name)) if not folder.is_symlink()
-        )
-        sources = (TransferSource(folder, manifest) for folder in folders if (manifest := read_manifest(folder)))
-        return next((source for source in sources if source.manifest.commit == commit), None)
+    def own_folders(self, name: str) -> list[Path]:
+        """Return the directories that exo may have downloaded a model to."""
+        folders = writable_folders(self._locations, resolve_short_name(name))
+        return [folder for folder in folders if not folder.is_symlink()]
+
+    def complete_folder(self, name: str, commit: str) -> Path | None:
+        """Return a directory in any location that has all files of a hub commit."""
+        folders = self._find_folders(name, commit)
+        return next((folder for folder in folders if read_commit(folder) == commit and not missing_files(folder)), None)
 
     def download_folder(self, card: ModelCard) -> Path:
         """Return the directory that a model is downloaded to."""
-        return choose_download_folder(self._locations, resolve_short_name(card.model_id), card.storage_bytes)
+        return choose_download_folder(self._locations, resolve_short_name(stored_name(card)), card.storage_bytes)
 
     @property
     def is_offline(self) -> bool:
@@ -253,6 +397,8 @@ class ModelStore:
             return [inventory.inspect_path(Path(name))] if Path(name).exists() else []
         stored = inventory.scan_models(self._locations)
         paths = None if name is None else {find_gguf_file(self._locations, name), *self._find_folders(name)}
+        if name and paths == {None}:
+            paths = {*self.pinned.list_replicas(name).values()}
         matches = (model for model in stored if paths is None or model.folder in paths)
         return list(matches) if name is None else sorted(matches, key=inventory.precedence_key)
 
@@ -327,6 +473,8 @@ class ModelStore:
         )
         if deleted := inventory.remove_model(self._locations, resolve_short_name(name)):
             return deleted + [folder for conversion in cached for folder in self.conversions.remove(conversion)]
+        if replicas := self.pinned.list_replicas(name):
+            return [folder for replica in replicas for folder in self.remove(replica)]
         raise inventory.not_stored_error(name, self.models(name))
 
     # Helpers
@@ -401,6 +549,16 @@ def is_hub_model(card: ModelCard) -> bool:
 def file_selection(card: ModelCard, layers: range | None = None) -> FileSelection:
     """Return the selection of files needed to run `layers` of a model (default: all)."""
     return FileSelection(layers, code=bool(card.own_code))
+
+
+def hashing_error(message: str) -> UnavailableError:
+    """Build the error that asks a client to repeat its request while a model is hashed."""
+    return UnavailableError(message, "run the command again; hashing continues in the background", code="hashing")
+
+
+def manual_copy_hint(card: ModelCard) -> str:
+    """Return the hint for a local model that peers cannot transfer."""
+    return f"copy the model to that machine and run there: exo models import PATH {card.model_id}"
 
 
 def _folder_matches_card(folder: Path, card: ModelCard) -> bool:

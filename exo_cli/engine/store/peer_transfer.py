@@ -1,26 +1,30 @@
 """Disk I/O for peer-to-peer model transfers.
 
-A file name from a peer must be in the manifest, and symlinks are not followed. The last byte of a file is served only
-after its hash is verified, so a peer never completes a file that the source might still discard.
+A file name from a peer must be in the manifest, and symlinks in the store are not followed. The last byte of a file is
+served only after its hash is verified, so a peer never completes a file that the source might still discard.
 
 Call this code in a trio worker thread. Long operations, such as hashing existing data, can be cancelled.
 """
 
+import errno
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import trio
 
-from exo_cli.engine.core.models.weight_files import FileSelection
+from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file
+from exo_cli.engine.store.checksums import stat_signature
 from exo_cli.engine.store.files import FULL_MODEL
+from exo_cli.engine.store.integrity import blob_checksum, is_weight_file
 from exo_cli.engine.store.manifest import (
     Manifest,
     PartialFile,
     file_size,
+    is_checksum,
     lock_model_folder,
     partial_path,
     prepare_download,
@@ -54,15 +58,45 @@ class TransferSource:
         if start >= end:
             return b""
         try:
-            with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb", buffering=0) as source:
+            with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as source:
+                if not self._may_serve(file, os.fstat(source.fileno())):
+                    return b""
                 source.seek(start)
                 return source.read(min(TRANSFER_CHUNK_BYTES, end - start))
         except OSError:
             return b""
 
+    def _may_serve(self, file: str, _stat: os.stat_result, /) -> bool:
+        return not is_code_file(file)
+
     def _readable_extent(self, file: str) -> tuple[Path, int]:
         size, complete, partial = self.manifest.files[file], self.folder / file, partial_path(self.folder, file)
         return (complete, size) if file_size(complete) == size else (partial, max(0, min(file_size(partial), size - 1)))
+
+
+class ExternalSource(TransferSource):
+    """A reader for a complete model that exo did not download. It serves a file only while that is unchanged.
+
+    A symlink must lead to weights, whose format was checked, to a Hugging Face blob or to a file of the same name.
+    A cloned repository therefore cannot expose a private file as its `merges.txt`.
+    """
+
+    def __init__(self, folder: Path, manifest: Manifest, files: Mapping[str, Path]) -> None:
+        """`files` maps the manifest's names to paths. Raises OSError."""
+        super().__init__(folder, manifest)
+        self._targets = {
+            name: file.resolve()
+            for name, file in files.items()
+            if is_weight_file(name) or blob_checksum(file) or file.resolve().name == name
+            if not is_code_file(name)
+        }
+        self._signatures = {name: stat_signature(target.stat()) for name, target in self._targets.items()}
+
+    def _may_serve(self, file: str, stat: os.stat_result, /) -> bool:
+        return stat_signature(stat) == self._signatures[file]
+
+    def _readable_extent(self, file: str) -> tuple[Path, int]:
+        return (self._targets[file], self.manifest.files[file]) if file in self._targets else (self.folder, 0)
 
 
 class TransferSink:
@@ -71,8 +105,16 @@ class TransferSink:
     `offsets` has the bytes received for each file.
     """
 
-    def __init__(self, folder: Path, full_manifest: Manifest, selection: FileSelection = FULL_MODEL) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        full_manifest: Manifest,
+        selection: FileSelection = FULL_MODEL,
+        seed: Callable[[Path, Manifest], None] | None = None,
+    ) -> None:
         """Lock the directory and start or resume the download of the selected files.
+
+        `seed(folder, manifest)` may add verified files from elsewhere on this machine.
 
         Raises:
             OSError: the directory is locked or unwritable, or the disk lacks space.
@@ -87,9 +129,13 @@ class TransferSink:
             cleanup.callback(self._close_files)
             if (previous := read_manifest(folder)) is None or previous.commit != full_manifest.commit:
                 prepare_download(full_manifest, folder, _check_cancelled)
+            else:
+                adopt_checksums(full_manifest, previous, previous.files).write(folder)
+            if seed is not None:
+                seed(folder, manifest)
             self.offsets = resume_offsets(folder, manifest)
             if manifest.total_bytes - sum(self.offsets.values()) > shutil.disk_usage(folder).free:
-                raise OSError(f"not enough disk space in {folder}")
+                raise OSError(errno.ENOSPC, f"not enough disk space in {folder}")
             for file, size in manifest.files.items():
                 if self.offsets[file] == size != file_size(folder / file) or not size:
                     self.open(file)
@@ -136,6 +182,18 @@ def resume_offsets(folder: Path, manifest: Manifest) -> dict[str, int]:
         file: size if file_size(folder / file) == size else partial_size if partial_size <= size else 0
         for file, (size, partial_size) in sizes.items()
     }
+
+
+def adopt_checksums(manifest: Manifest, other: Manifest, files: Iterable[str]) -> Manifest:
+    """Return `manifest` with the checksums that only `other`, a manifest of the same commit, has for `files`."""
+    adopted = {
+        file: checksum
+        for file in files
+        if is_checksum(checksum := other.hashes.get(file, ""))
+        and not is_checksum(manifest.hashes.get(file, ""))
+        and other.files.get(file) == manifest.files.get(file)
+    }
+    return replace(manifest, hashes=manifest.hashes | adopted)
 
 
 def usable_peer_bytes(manifest: Manifest, peer_manifest: Manifest, available: Mapping[str, int]) -> dict[str, int]:

@@ -38,6 +38,12 @@ class FailingStore:
     def download_progress(self, card, layers):
         return 0, 0
 
+    async def check_files(self, card, on_progress, layers):
+        pass
+
+    async def compare_ranks(self, instance):
+        pass
+
     def local_layers(self, card):
         return None
 

@@ -18,7 +18,7 @@ from exo_cli.engine.core.protocol.messages import (
     encode_envelope,
 )
 from exo_cli.engine.core.state import Node, State
-from exo_cli.engine.node import model_sharing
+from exo_cli.engine.node import peer_download
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.metadata import fetch_manifest
@@ -102,7 +102,7 @@ def hub():
 
 @pytest.fixture
 def cluster(hub, tmp_path, monkeypatch):
-    monkeypatch.setattr(model_sharing, "_QUERIES_PER_SECOND", 100)
+    monkeypatch.setattr(peer_download, "_QUERIES_PER_SECOND", 100)
     return Cluster(hub, tmp_path)
 
 
@@ -297,16 +297,14 @@ async def test_last_byte_is_withheld_until_checksum_is_verified(cluster):
     assert response.here[WEIGHTS_FILE] == len(WEIGHTS) - 1
 
 
-@pytest.mark.parametrize(("megabits", "min_seconds"), [(None, 0.1), (8, 2 * 4 / 3)])
-async def test_upload_rate_limit_is_shared_across_peers(cluster, monkeypatch, megabits, min_seconds):
-    monkeypatch.setattr(model_sharing, "MAX_UPLOAD_BYTES_PER_SECOND", 20 * len(WEIGHTS))
+@pytest.mark.parametrize("megabits", [None, 8, 1000, 40_000])
+async def test_uploads_share_three_quarters_of_link_speed(cluster, mock_clock, megabits):
     cluster.join_with_files("a")
     cluster.state.nodes["a"] = Node(facts=make_node_facts("a", link_megabits=megabits))
     request = GetFileChunk(model_id="org/tiny", commit=COMMIT, file=WEIGHTS_FILE, start=0)
-    start = trio.current_time()
-    for number, node_id in enumerate("bc", 1):
-        response = await cluster.nodes["a"].handle_request(node_id, request)
-        assert trio.current_time() + response.wait_seconds >= start + number * min_seconds / 2
+    delays = [(await cluster.nodes["a"].handle_request(node_id, request)).wait_seconds for node_id in "bc"]
+    seconds = len(WEIGHTS) * 8 / (0.75e6 * megabits) if megabits else 0
+    assert delays == pytest.approx([seconds, 2 * seconds])
 
 
 async def test_fetch_waits_for_locked_model_directory(cluster, hub):

@@ -408,6 +408,8 @@ class _NodePreference:
 def downloaded_fraction(state: State, node_id: str, card: ModelCard) -> float:
     """Return the fraction of a model that a node has downloaded. A failed download counts as 0."""
     progress = state.downloads.get(node_id, {}).get(card.model_id)
+    if progress is None and node_id == card.origin:
+        return 1.0
     if progress is None or progress.kind == DownloadKind.FAILED:
         return 0.0
     if progress.kind == DownloadKind.COMPLETED:

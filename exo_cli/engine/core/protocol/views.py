@@ -3,7 +3,7 @@
 from datetime import datetime
 
 from exo_cli.engine.core.desired_state import describe_pending, desired_instances
-from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
 from exo_cli.engine.core.shards import Instance
@@ -126,6 +126,16 @@ def deleting_instance_items(state: State) -> list[Item]:
     return [
         deleting_instance_item(state, instance_id) for instance_id in instance_ids if instance_id not in desired_ids
     ]
+
+
+def needed_downloads(state: State, node_id: str) -> dict[str, DownloadProgress]:
+    """Return a node's downloads by model, without the entries that deleted instances leave in the state."""
+    needed = {instance.model_card.model_id for instance in state.instances.values() if node_id in instance.node_ids}
+    return {
+        model_id: entry
+        for model_id, entry in state.downloads.get(node_id, {}).items()
+        if model_id in needed or entry.kind == DownloadKind.ONGOING
+    }
 
 
 def _download_error(state: State, node_id: str, model_id: str) -> str | None:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.views import Item, needed_downloads
 from exo_cli.engine.rpc.context import ClusterModelContext
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.rpc.peers import gather_items
@@ -41,7 +41,7 @@ class ClusterModelHandlers:
         state, items = self._node.state, list[Item]()
         for node in nodes:
             node_id = str(node["node_id"])
-            node_models = merge_downloads(items_by_node.get(node_id, []), state.downloads.get(node_id, {}))
+            node_models = merge_downloads(items_by_node.get(node_id, []), needed_downloads(state, node_id))
             items += [{"node_id": node_id, "node": node["name"], **item} for item in node_models]
         unresponsive = [node["name"] for node in nodes if node["node_id"] not in items_by_node]
         return {"revision": state.index, "items": items, "silent": unresponsive}

@@ -307,6 +307,9 @@ class InstanceHandlers:
             if params.get("all"):
                 return {"revision": state.index, "items": plan_alternative_items(state, requested)}
             return self._item_response(plan_item(state, command, name) | warning)
+        if card.origin and not card.digest and not find_existing_instance(state, command):
+            requested = await self._pin_model(requested)
+            command = select_context(state := self._node.state, requested)
         shortfall, evicted = (
             memory_shortfall_bytes(state, command),
             plan_with_evictions(state, command)[0] if command.evict else (),
@@ -343,6 +346,16 @@ class InstanceHandlers:
             for node_id, name in names.items()
             if node_id in pinned and node_id not in state.nodes and missing & {node_id, name}
         ]
+
+    async def _pin_model(self, command: PlaceInstance) -> PlaceInstance:
+        """Add the digest of a local model to a command."""
+        try:
+            return command.model_copy(update={"model_card": await self._node.store.pin(command.model_card)})
+        except UnavailableError:
+            # Do not make the user wait for the digest of a model that does not fit.
+            if isinstance(plan := plan_with_evictions(self._node.state, command)[1], Rejection):
+                raise rejection_to_error(plan) from None
+            raise
 
     async def _submit_placement(
         self, requested: PlaceInstance, command: PlaceInstance, params: Params
@@ -389,7 +402,10 @@ class InstanceHandlers:
             if error := validate_model_name(name):
                 raise UsageError(error, "exo place smollm2")
             return scripted_card(name)
-        return await self._node.store.resolve(name)
+        card = await self._node.store.resolve(name)
+        if card.revision or self._node.options.solo:
+            return card
+        return card.model_copy(update={"origin": self._node.node_id})
 
     async def delete(self, params: Params, _emit: Emit) -> Item:
         """Delete `instance_id` and return the instance with status `deleting`."""

@@ -31,6 +31,7 @@ from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.inventory import not_stored_error
 from exo_cli.engine.store.models import ModelStore, file_selection, is_hub_model
+from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.concurrency import run_with_background
 from exo_cli.engine.system.files import clean_up_partial
 from exo_cli.engine.system.paths import find_paths
@@ -139,7 +140,8 @@ class LocalModelHandlers:
             instance.instance_id
             for instance in self._node.state.instances.values()
             if instance.shard_on_node(self._node.node_id)
-            and resolve_short_name(instance.model_card.model_id) == resolve_short_name(name)
+            and resolve_short_name(name)
+            in (resolve_short_name(instance.model_card.model_id), stored_name(instance.model_card))
         ]
 
     async def _instances_using_conversion(self, name: str) -> list[str]:

@@ -39,7 +39,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         return None
 
     store = SimpleNamespace(presets={}, resolve=resolve, corruption_warning=no_warning)
-    options = SimpleNamespace(keep_alive_seconds=None)
+    options = SimpleNamespace(solo=True, keep_alive_seconds=None)
     handlers = instances.InstanceHandlers(SimpleNamespace(state=state, store=store, options=options, engine_name=str))
     monkeypatch.setattr(handlers, "submit", submit)
     monkeypatch.setattr(instances, "node_items", lambda _node: [])

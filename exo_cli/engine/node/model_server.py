@@ -1,0 +1,185 @@
+"""The serving side of peer-to-peer model transfer: cards, inventories, checksums and file chunks.
+
+Peers name a model and a revision, never a path. Only stored models and placed local models are served.
+"""
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.protocol.messages import (
+    MAX_THROTTLE_SECONDS,
+    Checksums,
+    FileChunk,
+    GetChecksums,
+    GetFileChunk,
+    GetModelCard,
+    GetModelInventory,
+    Message,
+    ModelCardResponse,
+    ModelInventory,
+    ModelRequest,
+)
+from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.store import integrity
+from exo_cli.engine.store.catalogue import resolve_short_name
+from exo_cli.engine.store.files import CONFIG
+from exo_cli.engine.store.manifest import is_checksum, read_manifest
+from exo_cli.engine.store.models import ModelStore
+from exo_cli.engine.store.peer_transfer import (
+    ExternalSource,
+    TransferSource,
+)
+
+MAX_LINK_FRACTION = 0.75
+_INVENTORY_WAIT_SECONDS = 1.0
+_LOG = logging.getLogger(__name__)
+
+ModelKey = tuple[str, str]
+"""A model ID and a commit or digest."""
+
+
+class ModelServer:
+    """Answers peers' requests for model files. `coordinators` holds this node's running downloads."""
+
+    def __init__(
+        self,
+        store: ModelStore,
+        node_id: str,
+        state: Callable[[], State],
+        coordinators: Mapping[ModelKey, DownloadCoordinator],
+    ) -> None:
+        self._store, self._node_id, self._state, self._coordinators = store, node_id, state, coordinators
+        self._offered = dict[str, ModelCard]()
+        self._sources = dict[ModelKey, TransferSource]()
+        self._next_upload_at = 0.0
+
+    def offer(self, card: ModelCard) -> None:
+        """Serve a model that this node has pinned. A peer may learn of its placement before this node does."""
+        self._offered[card.model_id] = card
+
+    async def handle_request(self, source: str, body: ModelRequest) -> Message:
+        """Answer a request from the node `source`."""
+        match body:
+            case GetModelCard():
+                return await self._get_card(body.model_id)
+            case GetChecksums():
+                instance = self._state().instances.get(body.instance_id)
+                return Checksums(files=await trio.to_thread.run_sync(self.rank_checksums, instance) if instance else {})
+            case GetModelInventory():
+                return await self._get_inventory(source, body)
+            case GetFileChunk():
+                return await self._get_chunk(body)
+
+    def rank_checksums(self, instance: Instance) -> dict[str, str]:
+        """Return the SHA-256 of the config and weight files as this rank knows them, including those it lacks."""
+        shard, checksums = instance.shard_on_node(self._node_id), dict[str, str]()
+        with suppress(OSError, ValueError):
+            if shard and (copy := self._store.describe_copy(instance.model_card, shard.partial_layers)):
+                folder, manifest = copy
+                for name in (CONFIG, *filter(integrity.is_weight_file, manifest.files)):
+                    expected = manifest.hashes.get(name, "")
+                    if name != CONFIG and is_checksum(expected) and len(expected) == 64:
+                        checksums[name] = expected
+                    elif actual := self._store.checksums.get(folder / name):
+                        checksums[name] = actual
+        return checksums
+
+    async def _get_card(self, name: str) -> ModelCardResponse:
+        try:
+            card = await trio.to_thread.run_sync(self._store.stored_card, name)
+            if card and not card.commit:
+                card = await self._store.pin(card.model_copy(update={"origin": self._node_id}))
+        except (ExoError, OSError) as error:
+            if isinstance(error, ExoError) and error.code == "hashing":
+                return ModelCardResponse(hashing=error.message)
+            _LOG.warning("cannot share %s: %s", name, error)
+            return ModelCardResponse()
+        return ModelCardResponse(card=card)
+
+    async def _get_inventory(self, source: str, request: GetModelInventory) -> ModelInventory:
+        coordinator = self._coordinators.get(key := (request.model_id, request.commit))
+        activity, layers = (coordinator.status, coordinator.layers) if coordinator else ("nothing", None)
+        layer_range = (layers.start, layers.stop) if layers else None
+        if coordinator and request.waits:
+            coordinator.record_request(source)
+        hashed_bytes = 0
+
+        def on_progress(read_bytes: int, _total_bytes: int) -> None:
+            nonlocal hashed_bytes
+            hashed_bytes = read_bytes
+
+        reader, unhashed = await self._open(key)
+        if unhashed:
+            with suppress(OSError), trio.move_on_after(_INVENTORY_WAIT_SECONDS) as scope:
+                await integrity.hash_files(self._store.checksums, unhashed, on_progress)
+            if scope.cancelled_caught:
+                return ModelInventory(doing="fetching", hashed_bytes=hashed_bytes)
+            reader, _ = await self._open(key)
+        if reader is None:
+            return ModelInventory(doing=activity, layers=layer_range)
+        sizes = await trio.to_thread.run_sync(reader.available_bytes)
+        return ModelInventory(doing=activity, layers=layer_range, manifest=reader.manifest_json, here=sizes)
+
+    async def _get_chunk(self, request: GetFileChunk) -> FileChunk:
+        """Read a chunk. Its delay keeps all uploads together within a fraction of the link speed, if that is known."""
+        received_at, key = trio.current_time(), (request.model_id, request.commit)
+        if (reader := self._sources.get(key) or (await self._open(key))[0]) is None:
+            return FileChunk()
+        content = await trio.to_thread.run_sync(reader.read, request.file, request.start)
+        local_node = self._state().nodes.get(self._node_id)
+        if local_node and (megabits := local_node.facts.link_megabits):
+            bytes_per_second = megabits * 1e6 / 8 * MAX_LINK_FRACTION
+            self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / bytes_per_second
+        delay_seconds = self._next_upload_at - trio.current_time()
+        return FileChunk(content=content, wait_seconds=min(MAX_THROTTLE_SECONDS, max(0.0, delay_seconds)))
+
+    async def _open(self, key: ModelKey) -> tuple[TransferSource | None, list[Path]]:
+        """Return a reader for this node's copy of a model, and the files that it could offer after hashing them."""
+        cards = [*self._offered.values(), *(instance.model_card for instance in self._state().instances.values())]
+        card = next((card for card in cards if (card.model_id, card.digest) == key), None)
+        self._sources.pop(key, None)
+        try:
+            reader, unhashed = await trio.to_thread.run_sync(
+                partial(self._open_pinned, card) if card else partial(self._open_commit, *key)
+            )
+        except (OSError, ValueError) as error:
+            _LOG.warning("cannot share %s: %s", key[0], error)
+            return None, []
+        if reader is not None:
+            self._sources[key] = reader
+        return reader, unhashed
+
+    def _open_pinned(self, card: ModelCard) -> tuple[TransferSource | None, list[Path]]:
+        pinned = self._store.pinned
+        if original := pinned.find_original(card):
+            return ExternalSource(*original), []
+        folder, manifest = pinned.replica(card)
+        files = [file for candidate in pinned.candidates(card).values() for file in candidate.values()]
+        is_hashed = all(map(self._store.checksums.get, files))
+        return TransferSource(folder, manifest) if manifest else None, [] if is_hashed else files
+
+    def _open_commit(self, name: str, commit: str) -> tuple[TransferSource | None, list[Path]]:
+        checksums, own_folders = self._store.checksums, self._store.own_folders(name)
+        if (folder := self._store.complete_folder(name, commit)) and folder not in own_folders:
+            repository = resolve_short_name(name).partition("@")[0]
+            external = integrity.describe_folder(folder, repository, commit, code=True)
+            files = {file: folder / file for file in external.files}
+            metadata = [path for file, path in files.items() if not integrity.is_weight_file(file)]
+            # An edited file would put a size in the manifest that the hub's file does not have.
+            if not integrity.find_damaged(checksums, external, metadata):
+                external = integrity.fill_checksums(checksums, folder, external, save=False)
+                return ExternalSource(folder, external, files), integrity.unhashed_files(folder, external)
+        for folder in own_folders:
+            if (manifest := read_manifest(folder)) and manifest.commit == commit:
+                manifest = integrity.fill_checksums(checksums, folder, manifest, save=True)
+                return TransferSource(folder, manifest), integrity.unhashed_files(folder, manifest)
+        return None, []

@@ -1,0 +1,259 @@
+"""The receiving side of peer-to-peer model transfer.
+
+Files move in chunks over the data sockets and are verified by size and hash. The manifest of a local model must match
+the card's digest; that of a hub commit is trusted. `core.protocol.model_sharing` selects the sources.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import FailedError
+from exo_cli.engine.core.gguf import Header, ShortHeaderError, parse_header
+from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file
+from exo_cli.engine.core.protocol.messages import (
+    FileChunk,
+    GetFileChunk,
+    GetModelInventory,
+    Message,
+    ModelInventory,
+)
+from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator, PeerInventory
+from exo_cli.engine.store.catalogue import resolve_short_name
+from exo_cli.engine.store.gguf_reader import MAX_HEADER_BYTES
+from exo_cli.engine.store.manifest import Manifest, parse_manifest, read_manifest
+from exo_cli.engine.store.models import ModelStore
+from exo_cli.engine.store.peer_transfer import (
+    TRANSFER_CHUNK_BYTES,
+    TransferSink,
+    adopt_checksums,
+    resume_offsets,
+    usable_peer_bytes,
+)
+from exo_cli.engine.store.pinned import has_digest
+from exo_cli.engine.system.files import quote_path
+
+QUERY_TIMEOUT_SECONDS = 5.0
+PIECE_TIMEOUT_SECONDS = 15.0
+_QUERIES_PER_SECOND = 10
+_LOG = logging.getLogger(__name__)
+
+RequestPeer = Callable[[str, Message, float], Awaitable[Message]]
+
+
+async def query_peers(
+    request_peer: RequestPeer, addresses: Mapping[str, str], request: Message, seconds: float = QUERY_TIMEOUT_SECONDS
+) -> dict[str, Message]:
+    """Send a request to peers concurrently and return the responses of the reachable ones, by node ID."""
+    responses = dict[str, Message]()
+
+    async def query(node_id: str, address: str) -> None:
+        with suppress(trio.BrokenResourceError, trio.TooSlowError):
+            responses[node_id] = await request_peer(address, request, seconds)
+
+    async with trio.open_nursery() as nursery:
+        for node_id, address in addresses.items():
+            nursery.start_soon(query, node_id, address)
+    return dict(sorted(responses.items()))
+
+
+async def read_peer_headers(request_peer: RequestPeer, address: str, model_id: str, manifest: Manifest) -> list[Header]:
+    """Read the headers of a GGUF model's parts from a peer. Raises ValueError or a transport error."""
+
+    async def read_header(file: str) -> Header:
+        head = b""
+        while len(head) < MAX_HEADER_BYTES:
+            request = GetFileChunk(model_id=model_id, commit=manifest.commit, file=file, start=len(head))
+            response = await request_peer(address, request, PIECE_TIMEOUT_SECONDS)
+            if not isinstance(response, FileChunk) or not response.content:
+                break
+            head += response.content
+            with suppress(ShortHeaderError):
+                return await trio.to_thread.run_sync(parse_header, head, manifest.files[file])
+        raise ValueError(f"the header of {file} is incomplete")
+
+    return [await read_header(file) for file in sorted(manifest.files) if file.endswith(".gguf")]
+
+
+@dataclass(slots=True)
+class PeerDownloader:
+    """Downloads the needed files of a model from peers. `addresses()` maps their node IDs to addresses."""
+
+    store: ModelStore
+    card: ModelCard
+    need: FileSelection
+    coordinator: DownloadCoordinator
+    request_peer: RequestPeer
+    addresses: Callable[[], Mapping[str, str]]
+    on_progress: Callable[[int, int], None]
+    _full_manifest: Manifest | None = None
+    _needed_manifest: Manifest | None = None
+    _transfer: TransferSink | None = None
+
+    async def run(self) -> None:
+        """Query peers and download in rounds, until done or until it is this node's turn to use the hub.
+
+        Failures only cost time: received data is kept, and the hub supplies the rest.
+
+        Raises:
+            FailedError: a local model, which the hub cannot supply, cannot be stored.
+        """
+        try:
+            await self._run_rounds()
+        except OSError as error:
+            if self.card.digest:
+                folder = await trio.to_thread.run_sync(self.store.download_folder, self.card)
+                raise FailedError(
+                    f"cannot store {self.card.model_id}: {error.strerror or error}",
+                    f"df -h {quote_path(folder.parent)}",
+                    details={"permanent": not isinstance(error, BlockingIOError)},
+                ) from None
+            # The hub download will hit the same error and report it properly.
+            _LOG.info("stopped downloading %s from peers: %s", self.card.model_id, error)
+        finally:
+            self._close_transfer()
+
+    def _close_transfer(self) -> None:
+        if self._transfer is not None:
+            self._transfer.close()
+            self._transfer = None
+
+    async def _run_rounds(self) -> None:
+        while addresses := self.addresses():
+            local_sizes = await trio.to_thread.run_sync(self._local_sizes)
+            if self._needed_manifest is not None and not self._missing_files(local_sizes):
+                return
+            self.coordinator.begin_round()
+            responses = await self._query_peers(addresses)
+            if not responses:
+                return
+            # No await between here and the decision, so that it reflects these responses.
+            now = trio.current_time()
+            self.coordinator.update_inventories(
+                {node_id: self._parse_offer(response, local_sizes) for node_id, response in responses.items()}, now
+            )
+            if self._select_sources(local_sizes):
+                local_sizes = await self._download_files(addresses)
+            elif self.coordinator.should_fetch_from_hub(
+                now, self._missing_files(local_sizes) if self._needed_manifest else ()
+            ):
+                return
+            if self._needed_manifest is None or self._missing_files(local_sizes):
+                await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)
+
+    def _local_sizes(self) -> Mapping[str, int]:
+        """Return the downloaded bytes per file; empty until the manifest is known."""
+        if self._transfer is not None:
+            return self._transfer.offsets
+        directory = self.store.download_folder(self.card)
+        if manifest := read_manifest(directory):
+            self._accept_manifest(manifest)
+        return resume_offsets(directory, self._needed_manifest) if self._needed_manifest else {}
+
+    def _accept_manifest(self, manifest: Manifest) -> bool:
+        """Return whether a manifest matches the card's revision, adopting the first one that does."""
+        repository = resolve_short_name(self.card.model_id).partition("@")[0]
+        if (resolve_short_name(manifest.repository), manifest.commit) != (repository, self.card.revision):
+            return False
+        if self.card.digest and not has_digest(manifest, self.card.digest):
+            return False
+        if self._full_manifest is None:
+            self._full_manifest, self._needed_manifest = manifest, manifest.select(self.need)
+        return True
+
+    def _missing_files(self, local_sizes: Mapping[str, int]) -> list[str]:
+        """Return the incomplete files that peers may supply. Code comes only from the hub."""
+        assert self._needed_manifest is not None, "the manifest must be known"
+        files = self._needed_manifest.files.items()
+        return [file for file, size in files if local_sizes.get(file, 0) < size and not is_code_file(file)]
+
+    # Peer queries
+
+    async def _query_peers(self, addresses: Mapping[str, str]) -> dict[str, ModelInventory]:
+        """Return the inventory of each reachable peer that shares models, by node ID."""
+        assert self.card.revision is not None, "only models with a commit or digest are shared"
+        request = GetModelInventory(
+            model_id=self.card.model_id, commit=self.card.revision, waits=self.coordinator.status == "waiting"
+        )
+        responses = await query_peers(self.request_peer, addresses, request)
+        return {node_id: response for node_id, response in responses.items() if isinstance(response, ModelInventory)}
+
+    def _parse_offer(self, response: ModelInventory, local_sizes: Mapping[str, int]) -> PeerInventory:
+        """Convert a peer's inventory to an offer. Unneeded files are included, as their growth shows progress."""
+        peer_manifest = parse_manifest(response.manifest)
+        if peer_manifest is None or not self._accept_manifest(peer_manifest):
+            return PeerInventory(response.doing, {}, progress_bytes=response.hashed_bytes or 0)
+        assert self._full_manifest is not None, "a manifest was accepted"
+        # If a mirror gives no checksums, the peer's manifest gains them as it completes files.
+        merged = adopt_checksums(self._full_manifest, peer_manifest, self._missing_files(local_sizes))
+        if merged != self._full_manifest:
+            self._full_manifest, self._needed_manifest = merged, merged.select(self.need)
+            self._close_transfer()
+        needed_files = None
+        if response.doing != "nothing":  # a peer's needs are unknown until it starts
+            needed_files = frozenset(
+                self._full_manifest.select(FileSelection(range(*response.layers) if response.layers else None)).files
+            )
+        return PeerInventory(
+            response.doing,
+            usable_peer_bytes(self._full_manifest, peer_manifest, response.here),
+            needed_files,
+            sum(response.here.values()) + (response.hashed_bytes or 0),
+        )
+
+    # Transfer
+
+    def _select_sources(self, local_sizes: Mapping[str, int]) -> dict[str, tuple[str, int]]:
+        """Map each missing file, smallest first, to a source node ID and the bytes available there."""
+        if self._needed_manifest is None:
+            return {}
+        files = sorted(self._missing_files(local_sizes), key=self._needed_manifest.files.__getitem__)
+        return {
+            file: source for file in files if (source := self.coordinator.select_source(file, local_sizes.get(file, 0)))
+        }
+
+    async def _download_files(self, addresses: Mapping[str, str]) -> Mapping[str, int]:
+        """Download the offered files and return the new local sizes."""
+        assert self._full_manifest is not None, "sources imply a manifest"
+        assert self._needed_manifest is not None, "sources imply a manifest"
+        if self._transfer is None:
+            directory = self.store.download_folder(self.card)
+            seed = self.store.pinned.link_unchanged_files if self.card.digest else None
+            self._transfer = await trio.to_thread.run_sync(
+                TransferSink, directory, self._full_manifest, self.need, seed
+            )
+            _LOG.info("downloading available files of %s from peers", self.card.model_id)
+        for file, (node_id, offered_bytes) in self._select_sources(self._transfer.offsets).items():
+            if not await self._download_file(
+                self._transfer, self._needed_manifest, file, addresses[node_id], offered_bytes
+            ):
+                _LOG.warning("node %s did not supply a valid %s of %s", node_id, file, self.card.model_id)
+                self.coordinator.record_failure(node_id, file)
+        return self._transfer.offsets
+
+    async def _download_file(
+        self, transfer: TransferSink, manifest: Manifest, file: str, address: str, offered_bytes: int
+    ) -> bool:
+        """Download a file up to `offered_bytes`. Return False if the peer sent no data or bad data."""
+        await trio.to_thread.run_sync(transfer.open, file)
+        initial_bytes = transfer.offsets[file]
+        while (start := transfer.offsets[file]) < offered_bytes:
+            request = GetFileChunk(model_id=self.card.model_id, commit=manifest.commit, file=file, start=start)
+            try:
+                response = await self.request_peer(address, request, PIECE_TIMEOUT_SECONDS)
+            except (trio.BrokenResourceError, trio.TooSlowError):
+                return start > initial_bytes
+            received_at = trio.current_time()
+            if not isinstance(response, FileChunk) or len(response.content) < min(
+                TRANSFER_CHUNK_BYTES, offered_bytes - start
+            ):
+                return False
+            if not await trio.to_thread.run_sync(transfer.append, file, response.content):
+                return False
+            self.on_progress(sum(transfer.offsets.values()), manifest.total_bytes)
+            await trio.sleep_until(received_at + response.wait_seconds)
+        return True

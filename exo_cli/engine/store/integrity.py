@@ -1,0 +1,148 @@
+"""Check model files against their expected checksums, and build manifests for copies that exo did not download.
+
+Only `hash_files` reads large files. The other functions use the checksums that it cached, and block on disk I/O.
+"""
+
+import logging
+import re
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from exo_cli.engine.core.models.weight_files import (
+    has_native_weights,
+    is_code_file,
+    is_known_architecture,
+    layers_by_file,
+)
+from exo_cli.engine.store.checksums import ChecksumCache
+from exo_cli.engine.store.files import CONFIG, INDEX, gguf_parts, weight_files
+from exo_cli.engine.store.manifest import (
+    Manifest,
+    file_size,
+    is_checksum,
+    is_intact,
+    is_safe_filename,
+    lock_model_folder,
+    read_manifest,
+)
+from exo_cli.engine.system.files import read_json
+
+# An allowlist, because a user's directory may also hold training data, notes or credentials.
+_METADATA_FILE = re.compile(
+    r"((generation|tokenizer|hf_quant|quantize|quantization|processor|preprocessor)_)?config\.json"
+    r"|(tokenizer|vocab|tekken|added_tokens|special_tokens_map|chat_template|model\.safetensors\.index)\.json"
+    r"|(vocab|merges)\.txt|(tokenizer|tiktoken|spiece|sentencepiece\.bpe)\.model|chat_template\.jinja|.*\.tiktoken"
+)
+_POLL_SECONDS = 0.05
+_LOG = logging.getLogger(__name__)
+
+
+async def hash_files(
+    checksums: ChecksumCache, files: Collection[Path], on_progress: Callable[[int, int], None]
+) -> None:
+    """Wait until the checksums of `files` are cached. Cancellation ends the wait, not the work. Raises OSError."""
+    jobs = await trio.to_thread.run_sync(checksums.start, files)
+    total_bytes = await trio.to_thread.run_sync(lambda: sum(map(file_size, files)))
+    while any(job.result is None for job in jobs):
+        on_progress(max(0, total_bytes - sum(job.total_bytes - job.read_bytes for job in jobs)), total_bytes)
+        await trio.sleep(_POLL_SECONDS)
+    for job in jobs:
+        if isinstance(job.result, OSError):
+            raise job.result
+
+
+def is_weight_file(name: str) -> bool:
+    """Return whether a file name is that of safetensors or GGUF weights."""
+    return name.endswith((".safetensors", ".gguf"))
+
+
+def list_model_files(path: Path, *, code: bool = False) -> dict[str, Path]:
+    """Return the files that a runner reads from a model directory or GGUF file, by their name in a manifest.
+
+    GGUF parts get standard names, so that a renamed copy is the same model.
+
+    Raises:
+        OSError, ValueError: the directory or its index cannot be read.
+    """
+    if path.is_file():
+        if len(parts := gguf_parts(path)) == 1:
+            return {"model.gguf": path}
+        return {f"model-{i:05}-of-{len(parts):05}.gguf": part for i, part in enumerate(parts, 1)}
+    metadata = (
+        file
+        for file in path.iterdir()
+        if _METADATA_FILE.fullmatch(file.name) or (code and is_code_file(file.name))
+        if is_safe_filename(file.name) and file.is_file()
+    )
+    return {file.name: file for file in sorted([*metadata, *weight_files(path)])}
+
+
+def build_manifest(repository: str, commit: str, files: Mapping[str, Path], hashes: Mapping[str, str]) -> Manifest:
+    """Build the manifest of a complete model from its files and their checksums. Raises OSError or ValueError."""
+    layers = dict[str, list[int]]()
+    if INDEX in files and isinstance(weight_map := read_json(files[INDEX]).get("weight_map"), dict):
+        config = read_json(files[CONFIG])
+        if is_known_architecture(config) and has_native_weights(config, files.__contains__):
+            layers = layers_by_file({str(weight): str(file) for weight, file in weight_map.items()})
+    is_index_usable = len(layers) > 1 and layers.keys() == set(filter(is_weight_file, files))
+    sizes = {name: file.stat().st_size for name, file in files.items()}
+    return Manifest(repository, commit, sizes, dict(hashes), layers if is_index_usable else {})
+
+
+def blob_checksum(file: Path) -> str:
+    """Return the checksum that names a Hugging Face cache entry's blob; empty for any other file."""
+    target = file.resolve()
+    return target.name if target.parent.name == "blobs" and is_checksum(target.name) else ""
+
+
+def describe_folder(folder: Path, repository: str, commit: str, *, code: bool = False) -> Manifest:
+    """Return a directory's manifest, or derive one whose unknown checksums are empty. Raises OSError or ValueError."""
+    if manifest := read_manifest(folder):
+        return manifest
+    files = list_model_files(folder, code=code)
+    return build_manifest(repository, commit, files, {name: blob_checksum(file) for name, file in files.items()})
+
+
+def unhashed_files(folder: Path, manifest: Manifest) -> list[Path]:
+    """Return the complete files for which `manifest` has no checksum."""
+    return [
+        folder / name
+        for name, size in manifest.files.items()
+        if not is_checksum(manifest.hashes.get(name, "")) and file_size(folder / name) == size
+    ]
+
+
+def fill_checksums(checksums: ChecksumCache, folder: Path, manifest: Manifest, *, save: bool) -> Manifest:
+    """Add cached checksums where `manifest` has none. `save` also updates it on disk, unless a download is running."""
+    computed = {file.name: sha256 for file in unhashed_files(folder, manifest) if (sha256 := checksums.get(file))}
+    filled = replace(manifest, hashes=manifest.hashes | computed)
+    if computed and save:
+        with suppress(OSError), lock_model_folder(folder):
+            if read_manifest(folder) == manifest:
+                filled.write(folder)
+    return filled
+
+
+def find_damaged(checksums: ChecksumCache, manifest: Manifest, files: Collection[Path]) -> list[Path]:
+    """Return the files that are known to differ from their checksum in `manifest`."""
+
+    def is_damaged(file: Path, expected: str) -> bool:
+        # Only small files have git blob IDs.
+        return checksums.get(file) not in (None, expected) if len(expected) == 64 else not is_intact(file, expected)
+
+    return [
+        file
+        for file in files
+        if file.is_file() and is_checksum(expected := manifest.hashes.get(file.name, "")) and is_damaged(file, expected)
+    ]
+
+
+def discard_damaged(files: Collection[Path]) -> None:
+    """Delete damaged files from the store, so that they are fetched again. Raises OSError."""
+    for file in files:
+        _LOG.warning("%s does not match its checksum; fetching it again", file)
+        file.unlink(missing_ok=True)

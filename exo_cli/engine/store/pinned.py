@@ -1,0 +1,144 @@
+"""Content addressing for local models: folders, GGUF files, imports and conversions, which have no hub commit.
+
+Placing such a model pins it by putting a digest of its files in the card. A node then runs either an *original* with
+that digest, which it never modifies, or a *replica* that peers transferred to `NAME@local-DIGEST` in its store.
+Everything here blocks on disk I/O and uses only cached checksums.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges
+from exo_cli.engine.store import inventory
+from exo_cli.engine.store.checksums import ChecksumCache, record_download
+from exo_cli.engine.store.files import missing_files
+from exo_cli.engine.store.integrity import build_manifest, list_model_files
+from exo_cli.engine.store.locations import (
+    ModelLocation,
+    choose_download_folder,
+    find_gguf_file,
+    find_model_folders,
+    load_path,
+)
+from exo_cli.engine.store.manifest import Manifest, read_manifest, total_weight_bytes
+
+_REPLICA_NAME = re.compile(r"([^@]+)@local-[0-9a-f]{12}")
+
+
+def content_digest(hashes: Mapping[str, str]) -> str:
+    """Return the digest of a model, given the SHA-256 of each file by name."""
+    return hashlib.sha256(json.dumps(sorted(hashes.items())).encode()).hexdigest()
+
+
+def has_digest(manifest: Manifest, digest: str) -> bool:
+    """Return whether a manifest lists exactly the files that `digest` covers."""
+    return manifest.files.keys() == manifest.hashes.keys() and content_digest(manifest.hashes) == digest
+
+
+def stored_name(card: ModelCard) -> str:
+    """Return the name under which a node stores its download of a model."""
+    return f"{card.model_id.partition('@')[0]}@local-{card.digest[:12]}" if card.digest else card.model_id
+
+
+class PinnedModels:
+    """Finds the originals and replicas of pinned models."""
+
+    def __init__(self, locations: Sequence[ModelLocation], checksums: ChecksumCache) -> None:
+        self._locations, self._checksums = locations, checksums
+
+    def find(self, card: ModelCard, selection: FileSelection) -> Path | None:
+        """Return the path of a copy whose selected files are known to match the card's digest."""
+        if original := self.find_original(card):
+            return original[0]
+        folder, manifest = self.replica(card)
+        if manifest is None or self._unverified_files(folder, manifest.select(selection)):
+            return None
+        return load_path(folder)
+
+    # Originals
+
+    def candidates(self, card: ModelCard) -> dict[Path, dict[str, Path]]:
+        """Return the files of each complete copy that has the card's size and its path or name."""
+        paths = [
+            Path(card.path) if card.path and card.path.startswith("/") else None,
+            find_gguf_file(self._locations, card.model_id),
+            *find_model_folders(self._locations, card.model_id),
+        ]
+        candidates = dict[Path, dict[str, Path]]()
+        for path in filter(None, paths):
+            with suppress(OSError, ValueError):
+                if card.source == "gguf":
+                    matches = path.is_file() and inventory.gguf_matches_card(path, card)
+                else:
+                    matches = not missing_files(path) and total_weight_bytes(path) == card.storage_bytes
+                if matches:
+                    candidates[path] = list_model_files(path, code=bool(card.own_code))
+        return candidates
+
+    def describe(self, card: ModelCard, files: Mapping[str, Path]) -> Manifest | None:
+        """Return the manifest of a copy, with its digest as the commit; None if a checksum is unknown."""
+        hashes = {name: sha256 for name, file in files.items() if (sha256 := self._checksums.get(file))}
+        if len(hashes) == len(files):
+            with suppress(OSError, ValueError):
+                return build_manifest(card.model_id.partition("@")[0], content_digest(hashes), files, hashes)
+        return None
+
+    def find_original(self, card: ModelCard) -> tuple[Path, Manifest, dict[str, Path]] | None:
+        """Return the path, manifest and files of the first candidate that has the card's digest."""
+        for path, files in self.candidates(card).items():
+            if (manifest := self.describe(card, files)) and manifest.commit == card.digest:
+                return path, manifest, files
+        return None
+
+    # Replicas
+
+    def replica(self, card: ModelCard) -> tuple[Path, Manifest | None]:
+        """Return the directory of a model's replica, and its manifest if a transfer has started."""
+        folder = choose_download_folder(self._locations, stored_name(card), card.storage_bytes)
+        manifest = None if folder.is_symlink() else read_manifest(folder)
+        return folder, manifest if manifest and has_digest(manifest, card.digest or "") else None
+
+    def replica_layers(self, card: ModelCard) -> LayerRanges:
+        """Return the layers whose files in the replica are complete and verified."""
+        folder, manifest = self.replica(card)
+        return manifest.layers_without(self._unverified_files(folder, manifest)) if manifest else ()
+
+    def list_replicas(self, name: str) -> dict[str, Path]:
+        """Return the directories of the replicas that `name` or `name@local-DIGEST` refers to, by stored name."""
+        return {
+            stored: folder
+            for location in self._locations
+            if location.is_writable
+            for stored, folder in location.models()
+            if (match := _REPLICA_NAME.fullmatch(stored)) and name in (stored, match[1])
+        }
+
+    def replica_card(self, name: str) -> ModelCard | None:
+        """Build the card of the most recently transferred replica of `name` that is complete."""
+        for folder in sorted(self.list_replicas(name).values(), key=lambda path: -path.stat().st_mtime_ns):
+            if (
+                (manifest := read_manifest(folder))
+                and has_digest(manifest, manifest.commit)
+                and not missing_files(folder)
+            ):
+                card = inventory.card_from_folder(folder, name, "hub")
+                return card.model_copy(update={"commit": None, "digest": manifest.commit})
+        return None
+
+    def link_unchanged_files(self, folder: Path, manifest: Manifest) -> None:
+        """Hard-link files from earlier replicas, so that editing a model's config does not transfer its weights."""
+        for other in self.list_replicas(manifest.repository).values():
+            for name in manifest.files:
+                if not (folder / name).exists() and self._checksums.get(other / name) == manifest.hashes[name]:
+                    with suppress(OSError):
+                        (folder / name).hardlink_to(other / name)
+                        for file in (folder / name, other / name):  # Linking changes the ctime.
+                            record_download(file, manifest.hashes[name])
+
+    def _unverified_files(self, folder: Path, manifest: Manifest) -> list[str]:
+        return [name for name in manifest.files if self._checksums.get(folder / name) != manifest.hashes[name]]
