@@ -220,7 +220,7 @@ class Soak:
 
     def _check_durability(self) -> str:
         for home in self.homes:
-            instance_ids = {str(instance["instance_id"]) for instance in home.call("instances")["items"]}
+            instance_ids = {str(instance["placement_id"]) for instance in home.call("instances")["items"]}
             if resurrected := instance_ids & self.deleted:
                 return f"{home.path.name} resurrected deleted instances: {resurrected}"
             for instance_id in self.placed - instance_ids:

@@ -247,6 +247,8 @@ def place(
             _show_plans(host, call_place(client, host.console.info, **params))
         else:
             reply = client.call("place", deadline_seconds=60, **params, **host.command_metadata())
+            if not reschedule and reply["item"].get("reschedule"):
+                host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")
             _report_and_wait(host, client, reply, timeout, wait=wait)
 
 

@@ -112,7 +112,7 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     first.start(engine=script("token here"), name="first")
     second.start(engine=script("on load sleep 600"), name="second", peer=first)
     wait_until(lambda: len(first.nodes()) == 2, "two nodes")
-    second.exo("place", "m", "--nodes", "second", "--keep-alive", "1h", "--no-wait").ok()
+    second.exo("place", "m", "--nodes", "second", "--keep-alive", "1h", "--no-wait", "--no-reschedule").ok()
     wait_until(lambda: first.call("instances")["items"], "the instance")
     no_place_chat = first.spawn("chat", "-m", "m", "hello", "--no-place")
     chat = first.spawn("chat", "-m", "m", "hello", "--timeout", 60)

@@ -82,7 +82,7 @@ def _probe_protocol(address: str, port_offset: int, secret: Secret | None) -> tu
     )
     try:
         with closing(BlockingRequester(address, secret)) as requester:
-            response = messages.decode_envelope(
+            response = messages.decode_peer_envelope(
                 requester.request(request, TCP_CONNECT_SECONDS, port_offset == DATA_PORT_OFFSET)
             )
             start = time.monotonic()

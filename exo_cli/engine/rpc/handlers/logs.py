@@ -9,9 +9,8 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.errors import UnavailableError
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.views import Item, runner_items
 from exo_cli.engine.rpc.context import LogFileContext
-from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.params import resolve_item, resolve_node, str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
@@ -39,7 +38,7 @@ class LogFileHandlers:
             {"runner_id": path.stem, "node_id": self._node.node_id}
             for path in sorted(self._node.runner_log_dir.glob("*.log"))
         ]
-        runners = {str(item["runner_id"]): item for item in [*on_disk, *runner_items_with_logs(self._node)]}
+        runners = {str(item["runner_id"]): item for item in [*on_disk, *runner_items(self._node.state)]}
         query = str_param(params, "runner_id") or ""
         item = resolve_item(query, list(runners.values()), ("runner_id",), "runner", "exo runners")
         return await self._stream_lines(str(item["runner_id"]), str(item["node_id"]), params, emit)
