@@ -1,7 +1,8 @@
 """The built-in catalog of popular MLX models, with the metadata needed before a download.
 
 Each row of `catalogue.json` has a repository, its short name (unsuffixed for the 4-bit variant), its tensor bytes and
-the config keys that determine them. A downloaded model gets its card from its own files.
+the config keys that determine them. `extra_bytes` covers what uniform quantization of the language model does not: a
+vision tower, or layers at higher precision. A downloaded model gets its card from its own files.
 """
 
 import json
@@ -12,6 +13,7 @@ from importlib.resources import files
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
+from exo_cli.engine.core.models.weight_files import get_text_config
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,16 +32,18 @@ class CatalogEntry:
     @property
     def active_fraction(self) -> float:
         """The fraction of a layer's weights used per token; below 1 for a mixture of experts."""
-        match self.config:
-            case {
-                "num_experts": int(n_experts),
-                "num_experts_per_tok": int(n_active),
-                "moe_intermediate_size": int(width),
-            }:
-                attention = 2 * self.card.head_dim * (self.card.n_heads + self.card.n_kv_heads)
-                return (attention + 3 * width * n_active) / (attention + 3 * width * n_experts)
-            case _:
-                return 1.0
+        config = get_text_config(self.config)
+
+        def first_of(*keys: str) -> int:
+            return next((value for key in keys if isinstance(value := config.get(key), int)), 0)
+
+        if not (n_experts := first_of("num_experts", "n_routed_experts", "num_local_experts")):
+            return 1.0
+        expert = 3 * first_of("moe_intermediate_size", "intermediate_size")
+        dense = 2 * self.card.head_dim * (self.card.n_heads + self.card.n_kv_heads) + expert * first_of(
+            "n_shared_experts"
+        )
+        return (dense + expert * first_of("num_experts_per_tok", "top_k_experts")) / (dense + expert * n_experts)
 
 
 @lru_cache(maxsize=1)
@@ -48,7 +52,9 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
     rows = json.loads((files(__package__) / "catalogue.json").read_bytes())
     return {
         row["name"]: CatalogEntry(
-            row["name"], card_from_config(row["repository"], row["config"], row["bytes"]), row["config"]
+            row["name"],
+            card_from_config(row["repository"], row["config"], row["bytes"] + row.get("extra_bytes", 0)),
+            row["config"],
         )
         for row in rows
     }

@@ -111,7 +111,7 @@ class ModelStore:
         if card := await trio.to_thread.run_sync(self.stored_card, name):
             return card
         # Catalogs may differ between nodes, so the cluster always uses the full repository name.
-        name = resolve_short_name(name)
+        name = self._expand_name(name)
         try:
             return await self._remote_card(name)
         except (AuthError, NotFoundError, UnavailableError) as error:
@@ -126,7 +126,7 @@ class ModelStore:
             return self.pinned.replica_card(name)
         if file := find_gguf_file(self._locations, name):
             return inventory.card_from_gguf_file(file, name)
-        return self._local_card(resolve_short_name(name))
+        return self._local_card(self._expand_name(name))
 
     async def _remote_card(self, name: str) -> ModelCard:
         if "/" not in name:
@@ -210,7 +210,7 @@ class ModelStore:
         if card.digest:
             return await self._fetch_pinned(card, on_progress, layers)
         if is_hub_model(card):
-            name = resolve_short_name(card.model_id)
+            name = self._expand_name(card.model_id)
             import_hint = f"exo models import PATH {name}  # on this machine too"
             if card.commit is None and "/" not in name:
                 message = f"{name} is a local model of another machine"
@@ -354,7 +354,7 @@ class ModelStore:
 
     def own_folders(self, name: str) -> list[Path]:
         """Return the directories that exo may have downloaded a model to."""
-        folders = writable_folders(self._locations, resolve_short_name(name))
+        folders = writable_folders(self._locations, self._expand_name(name))
         return [folder for folder in folders if not folder.is_symlink()]
 
     def complete_folder(self, name: str, commit: str) -> Path | None:
@@ -364,7 +364,7 @@ class ModelStore:
 
     def download_folder(self, card: ModelCard) -> Path:
         """Return the directory that a model is downloaded to."""
-        return choose_download_folder(self._locations, resolve_short_name(stored_name(card)), card.storage_bytes)
+        return choose_download_folder(self._locations, self._expand_name(stored_name(card)), card.storage_bytes)
 
     @property
     def is_offline(self) -> bool:
@@ -467,11 +467,11 @@ class ModelStore:
             return deleted
         self._check_name(name)
         writable = [location for location in self._locations if location.is_writable]
-        paths = map(load_path, writable_folders(writable, resolve_short_name(name)))
+        paths = map(load_path, writable_folders(writable, self._expand_name(name)))
         cached = conversion_names(
-            find_gguf_file(writable, resolve_short_name(name)) or next(filter(Path.is_file, paths), None)
+            find_gguf_file(writable, self._expand_name(name)) or next(filter(Path.is_file, paths), None)
         )
-        if deleted := inventory.remove_model(self._locations, resolve_short_name(name)):
+        if deleted := inventory.remove_model(self._locations, self._expand_name(name)):
             return deleted + [folder for conversion in cached for folder in self.conversions.remove(conversion)]
         if replicas := self.pinned.list_replicas(name):
             return [folder for replica in replicas for folder in self.remove(replica)]
@@ -483,6 +483,12 @@ class ModelStore:
         """Return the model of the preset called `name`, else `name` with any hub URL or tag normalized."""
         preset = self.presets.get(name)
         return preset.model if preset else normalize_hub_name(name)
+
+    def _expand_name(self, name: str) -> str:
+        """Expand a short name, unless a local model had that name before the catalog did."""
+        expanded = resolve_short_name(name)
+        flat = [location for location in self._locations if location.layout == "flat"]
+        return name if expanded != name and "/" not in name and any(find_model_folders(flat, name)) else expanded
 
     def _check_name(self, name: str) -> None:
         """Raise UsageError for an invalid model name. Valid names cannot traverse out of a directory."""
@@ -512,7 +518,7 @@ class ModelStore:
 
     def _find_folders(self, name: str, commit: str | None = None) -> Iterator[Path]:
         self._check_name(name)
-        return find_model_folders(self._locations, resolve_short_name(name), commit)
+        return find_model_folders(self._locations, self._expand_name(name), commit)
 
     def _local_card(self, name: str) -> ModelCard | None:
         """Build a card from a complete local copy, else from a partial one whose layers can be placed offline."""
@@ -533,7 +539,7 @@ class ModelStore:
     def _require_online(self, name: str) -> None:
         if (variable := self._offline_variable()) is None:
             return
-        folder = choose_download_folder(self._locations, resolve_short_name(name), 0)
+        folder = choose_download_folder(self._locations, self._expand_name(name), 0)
         missing = ", ".join(missing_files(folder)[:3])
         reason = (
             f"{folder} is missing {missing}" if folder.is_dir() else f"{name} is not in {self._format_search_paths()}"

@@ -1,21 +1,36 @@
 """Catalog entries match mlx-lm's weight sizes and resolve by unique short names."""
 
+import json
+import re
 from collections import Counter
+from importlib.resources import files
 
 import pytest
 
 from exo_cli.engine.core.ids import validate_model_name
-from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.mlx_lm_imports import build_model
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from tests.engine.store.test_locations import write_model
 
 # Fields that mlx-lm requires but that do not affect size.
-_CONFIG_DEFAULTS = {"rms_norm_eps": 1e-5, "rope_theta": 10000.0}
+_CONFIG_DEFAULTS = {
+    "rms_norm_eps": 1e-5,
+    "rope_theta": 10000.0,
+    "rope_scaling": None,
+    "partial_rotary_factor": 1.0,
+    "norm_topk_prob": True,
+    "n_group": 1,
+    "topk_group": 1,
+}
+_UNIFORM_LAYERS = {"gemma2", "gemma3_text", "llama", "mistral", "phi3", "qwen2", "qwen3", "qwen3_moe"}
+ROWS = json.loads((files("exo_cli.engine.store") / "catalogue.json").read_bytes())
 
 
 def tensor_bytes(config):
-    """Return the weight size in mlx-lm, extrapolated from one- and two-layer models."""
+    """Return the weight size in mlx-lm, extrapolated from one- and two-layer models if all layers are alike."""
+    if config["model_type"] not in _UNIFORM_LAYERS:
+        return _parameter_bytes(config)
     one_layer, two_layers = (_parameter_bytes(config | {"num_hidden_layers": count}) for count in (1, 2))
     return one_layer + (config["num_hidden_layers"] - 1) * (two_layers - one_layer)
 
@@ -25,26 +40,26 @@ def _parameter_bytes(config):
     from mlx import core, nn
     from mlx.utils import tree_flatten
 
-    architecture = str(config["model_type"])
-    module = import_model_module({"mistral": "llama"}.get(architecture, architecture))
-    model = module.Model(module.ModelArgs.from_dict(_CONFIG_DEFAULTS | config))
+    model = build_model(_CONFIG_DEFAULTS | config)
     model.set_dtype(core.bfloat16)
     if "quantization" in config:
-        nn.quantize(model, group_size=64, bits=config["quantization"]["bits"])
+        nn.quantize(model, **{"group_size": 64} | config["quantization"])
     return sum(array.nbytes for _, array in tree_flatten(model.parameters()))
 
 
-@pytest.mark.parametrize("name", [*load_catalog()])
-def test_catalog_entry_is_consistent_with_mlx_lm(name):
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row["name"])
+def test_catalog_entry_is_consistent_with_mlx_lm(row):
+    name = row["name"]
     card = load_catalog()[name].card
-    assert card.storage_bytes == tensor_bytes(load_catalog()[name].config)
+    assert card.storage_bytes == tensor_bytes(row["config"]) + row.get("extra_bytes", 0) < 1.1 * row["bytes"]
     assert card.n_heads % card.n_kv_heads == 0
-    assert (card.hidden_size % 64, card.head_dim % 32) == (0, 0)
+    assert (card.hidden_size % 64, row["config"].get("head_dim", 0) % 32) == (0, 0)
     assert 0 < card.embedding_bytes < card.storage_bytes
     assert not validate_model_name(name)
     assert not validate_model_name(card.model_id)
-    assert ("bit" in card.model_id) == (card.bits is not None)
-    assert str(card.bits or "") in card.model_id
+    precision = re.search(r"(\d)bit|mxfp(\d)", card.model_id.lower())
+    # Kimi K2.5 was released with 4-bit experts, so its name has no suffix.
+    assert card.bits == (int(precision[1] or precision[2]) if precision else 4 if name == "kimi-k2.5" else None)
 
 
 def test_names_are_unique():
@@ -65,6 +80,13 @@ def test_names_are_unique():
 )
 def test_short_name_resolves_to_repository(name, repository):
     assert resolve_short_name(name) == repository
+
+
+async def test_model_imported_before_its_name_entered_the_catalog_keeps_it(tmp_path):
+    folder = write_model(tmp_path / "models/gpt-oss-20b")
+    store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path), "EXO_OFFLINE": "1"})
+    assert store.find(await store.resolve("gpt-oss-20b")) == folder
+    assert store.remove("gpt-oss-20b") == [folder]
 
 
 async def test_local_copy_takes_precedence_over_catalog_card(tmp_path):

@@ -37,7 +37,7 @@ async def test_fitting_models_are_listed_with_their_placement():
 async def test_query_also_lists_models_that_do_not_fit():
     [small, *large] = await fit_models({"a": {"memory_bytes": 48 * GIB, "backends": ("mlx_metal",)}}, "llama3.3")
     assert (small["name"], small["why_not"]) == ("llama3.3-70b", None)
-    assert [item["why_not"] for item in large] == ["needs 23.1 GiB more memory"]
+    assert [item["why_not"] for item in large] == ["needs 23.5 GiB more memory"]
 
 
 async def test_fit_fails_without_backend():
@@ -48,3 +48,4 @@ async def test_fit_fails_without_backend():
 def test_moe_model_has_small_active_fraction():
     assert load_catalog()["qwen3-8b"].active_fraction == 1
     assert 0.05 < load_catalog()["qwen3-30b-a3b"].active_fraction < 0.15
+    assert load_catalog()["deepseek-v3.1"].active_fraction == pytest.approx(37 / 671, rel=0.1)
