@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ExoError, NotFoundError, UsageError, normalize_model_name
+from exo_cli.api import ExoError, NotFoundError, UnavailableError, UsageError, normalize_model_name
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import EVENTS_METHOD, ChoiceDelta, ChoiceResult, Generation, JsonObject, NodeRequest
@@ -72,9 +72,12 @@ async def handle_ollama_load(
     context: ServerContext, exchange: Exchange, body: ollama.ChatRequest | ollama.GenerateRequest
 ) -> None:
     """Handle Ollama's empty-prompt request: confirm a load if the model is placed, and reject an unload."""
-    await find_instance(context, context.aliases.get(body.model, body.model))
+    instance = await find_instance(context, context.aliases.get(body.model, body.model))
     if str(body.keep_alive).rstrip("smh") in {"0", "0.0"}:
         raise UsageError(f"cannot unload {body.model}: it stays loaded until deleted", f"exo delete {body.model}")
+    if instance.get("pending_reason"):
+        message = f"{instance['model']} is pending: {instance['progress']}"
+        raise UnavailableError(message, "exo status", code="placement_pending")
     await exchange.reply(200, ollama.format_load_response(body))
 
 

@@ -26,6 +26,8 @@ from exo_serve.http import ClientDisconnectedError, Exchange
 
 KEEP_ALIVE_SECONDS = 10.0
 RETRY_AFTER_SECONDS = 1
+PENDING_RETRY_AFTER_SECONDS = 10
+"""A pending placement needs a node to return and the model to load."""
 _RETRYABLE_STATUSES = frozenset({429, 503})
 _STREAM_HEADERS = {"cache-control": "no-cache", "x-accel-buffering": "no"}
 # Error codes take precedence over exit codes. Clients retry 429 and 5xx automatically.
@@ -116,7 +118,8 @@ def merge_content_blocks(deltas: Sequence[ChoiceDelta]) -> list[JsonObject]:
 async def send_error(exchange: Exchange, error: ExoError, format_error: ErrorFormatter) -> None:
     """Send an error response, with Retry-After and Allow headers where they apply."""
     status = get_http_status(error)
-    headers = {"retry-after": str(RETRY_AFTER_SECONDS)} if status in _RETRYABLE_STATUSES else {}
+    seconds = PENDING_RETRY_AFTER_SECONDS if error.code == "placement_pending" else RETRY_AFTER_SECONDS
+    headers = {"retry-after": str(seconds)} if status in _RETRYABLE_STATUSES else {}
     if methods := error.details.get("allow"):
         headers["allow"] = str(methods)
     await exchange.reply(status, format_error(status, error), headers)

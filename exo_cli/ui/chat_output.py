@@ -74,6 +74,12 @@ class AnswerWriter(AliasOverrides):
             self._write_chunk({"role": "assistant", "tool_calls": [call]}, {"finish_reason": None})
         self.calls.append({name: event[name] for name in ("id", "name", "arguments")})
 
+    def pause(self) -> None:
+        """Start a new line on a terminal, so that a progress line does not overwrite the response."""
+        self._end_reasoning()
+        if self.console.out.isatty():
+            self._end_line()
+
     def end(self) -> None:
         """Terminate any partial output line. Call this on both success and failure."""
         self._end_reasoning()

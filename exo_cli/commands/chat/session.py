@@ -239,7 +239,10 @@ def _consume_stream(host: Host, stream: ResponseStream, writer: AnswerWriter, co
             return result
         match event.get("type"):
             case "waiting":
+                writer.pause()
                 host.console.progress(str(event.get("text", "")))
+            case "started" if writer.has_output:  # The request migrated. Its chunks keep their ID.
+                host.console.end_progress()
             case "started":
                 host.console.end_progress()
                 if event.get("warning"):

@@ -60,7 +60,8 @@ class RemoteRequests:
         try:
             return await self._send_request(address, request, 10.0)
         except (trio.BrokenResourceError, trio.TooSlowError):
-            raise UnavailableError(f"rank 0's node at {address} cannot be reached", "exo node list") from None
+            message = f"rank 0's node at {address} cannot be reached"
+            raise UnavailableError(message, "exo node list", code="node_lost") from None
 
     async def cancel(self, task_id: str, address: str) -> None:
         """Cancel a remote task. Raises UnavailableError if the cancellation is not confirmed."""
@@ -161,7 +162,8 @@ class _PollGroup:
         """Deliver a poll response to its streams, and drop those that finished or failed."""
         self.last_contact_at = trio.current_time()
         for task_id in response.unknown:
-            self._fail_stream(task_id, FailedError("the stream was lost: the serving node restarted", "exo runners"))
+            message = "the stream was lost: the serving node restarted"
+            self._fail_stream(task_id, FailedError(message, "exo runners", code="node_lost"))
         for task_id, frames in response.frames.items():
             if (stream := self.streams.get(task_id)) is None:
                 continue

@@ -25,7 +25,7 @@ from exo_cli.engine.core.protocol.messages import (
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, TaskStatus
+from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, Migration, TaskStatus
 from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests
 from exo_cli.engine.dataplane.streams import Stream, StreamRegistry, coalesce_frames, collect_frames
 from exo_cli.engine.runner.protocol import Done, Step, StepImage, StepText
@@ -39,6 +39,7 @@ _STATUS_BY_FINISH_REASON: dict[FinishReason, TaskStatus] = {
 
 _INFRASTRUCTURE_ERROR_CODES = frozenset({"runner_failed", "group_lost", "node_lost"})
 """Failures not caused by the request or its client. Their messages name the phase that was interrupted."""
+_READER_LOST = "lost contact with the node that accepted the request"
 
 InputSink = Callable[[Input], Awaitable[None]]
 
@@ -58,12 +59,20 @@ class RequestManager:
         self.streams = StreamRegistry()
         self.params: dict[str, GenerationParams] = {}
         self._tasks: dict[str, GenerationTask] = {}
+        self._abandoned: set[str] = set()
         self._node_id, self._submit_input, self._send_request, self._state = node_id, submit_input, send_request, state
         self.remote = RemoteRequests(send_request, nursery)
 
     # Admission ---------------------------------------------------------------------------------------------------
 
-    async def admit(self, task_id: str, instance_id: str, params: GenerationParams, client: str | None) -> Stream:
+    async def admit(
+        self,
+        task_id: str,
+        instance_id: str,
+        params: GenerationParams,
+        client: str | None,
+        migration: Migration | None = None,
+    ) -> Stream:
         """Admit a request as rank 0 and return its output stream.
 
         Raises:
@@ -78,7 +87,9 @@ class RequestManager:
         stream = self.streams.open(task_id, instance_id)
         stream.started_at = trio.current_time()
         kind = GENERATION_TYPES_BY_KIND[params.kind]
-        task = kind(task_id=task_id, instance_id=instance_id, client=client, sampling=params.sampling)
+        task = kind(
+            task_id=task_id, instance_id=instance_id, client=client, sampling=params.sampling, migration=migration
+        )
         self.params[task_id], self._tasks[task_id] = params, task
         try:
             await self._submit_input(TaskAdmitted(task, is_owner=True))
@@ -128,7 +139,7 @@ class RequestManager:
                 if output.prompt_usage is not None:
                     stream.put_prompt_usage(output.prompt_usage)
                 stream.count_tokens(output.tokens, trio.current_time())
-                stream.put_text(output.text, output.kind, output.logprobs)
+                stream.put_text(output.text, output.kind, output.logprobs, output.generated)
                 if output.call is not None:
                     stream.put_tool_call(output.call)
             else:
@@ -138,7 +149,11 @@ class RequestManager:
 
     async def handle_done(self, done: Done, rank: int) -> None:
         """Handle a runner's completion of a task. Only rank 0 finishes the stream."""
-        if rank == 0:
+        stream = self.streams.find(done.task_id)
+        if rank == 0 and done.reason == "cancelled" and stream is not None and stream.canceled_at is None:
+            # Nobody cancelled the task, so the runner was told to stop.
+            await self.abort(EndTask(done.task_id, "runner_failed", "the runner was shut down"))
+        elif rank == 0:
             # An engine error may quote the prompt, so the client gets the message and the log only the code.
             await self._finish_task(done, done.code)
         elif (task := self._tasks.pop(done.task_id, None)) is not None:
@@ -151,6 +166,9 @@ class RequestManager:
 
     async def _finish_task(self, done: Done, logged_error: str | None) -> None:
         task, _ = self._tasks.pop(done.task_id, None), self.params.pop(done.task_id, None)
+        if done.task_id in self._abandoned:
+            self._abandoned.remove(done.task_id)
+            done, logged_error = done.model_copy(update={"reason": "error"}), _READER_LOST
         usage, error = done.usage, done.error
         if (stream := self.streams.find(done.task_id)) is not None:
             if (
@@ -168,7 +186,8 @@ class RequestManager:
             )
         if task is None:
             return
-        status = TaskStatus.CANCELLED if done.code == "instance_deleted" else _STATUS_BY_FINISH_REASON[done.reason]
+        is_deleted = done.code == "instance_deleted" and not self._state().was_deleted_automatically(task.instance_id)
+        status = TaskStatus.CANCELLED if is_deleted else _STATUS_BY_FINISH_REASON[done.reason]
         finished_task = task.model_copy(
             update={
                 "task_status": status,
@@ -198,6 +217,10 @@ class RequestManager:
     async def clean_up(self) -> None:
         """Cancel abandoned tasks, finish overdue cancellations and remove expired streams."""
         for task_id in self.streams.abandoned_ids(trio.current_time()):
+            if (stream := self.streams.find(task_id)) is not None and stream.is_open and stream.canceled_at is None:
+                # If the reader returns, it resumes the request.
+                stream.finish(trio.current_time(), "error", error=_READER_LOST, code="node_lost")
+                self._abandoned.add(task_id)
             await self.cancel(task_id)
         self.streams.finish_canceled(trio.current_time())
         self.streams.remove_expired(trio.current_time())
@@ -209,7 +232,7 @@ class RequestManager:
         match body:
             case StartGeneration():
                 try:
-                    stream = await self.admit(body.task_id, body.instance_id, body.params, body.client)
+                    stream = await self.admit(body.task_id, body.instance_id, body.params, body.client, body.migration)
                     stream.polled_at = trio.current_time()
                 except BadStateError as error:
                     return ErrorResponse(code=error.code, reason=error.message, exit_code=int(error.exit_code))

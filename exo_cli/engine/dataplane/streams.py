@@ -16,6 +16,7 @@ from exo_cli.engine.core.chunks import (
     Finish,
     FinishReason,
     Frame,
+    GeneratedToken,
     ImageChunk,
     PromptChunk,
     SampledTokenLogprob,
@@ -31,7 +32,8 @@ from exo_cli.engine.core.tools import ToolCall
 MAX_JSON_BYTES_PER_CHAR = 6
 # The size of a logprob entry's keys and numbers, excluding its text.
 LOGPROB_OVERHEAD_BYTES = 80
-# The limit on characters plus logprobs in a coalesced frame, since each merge copies them.
+GENERATED_TOKEN_OVERHEAD_BYTES = 24
+# The limit on characters, logprobs and tokens in a coalesced frame, since each merge copies them.
 MAX_COALESCED_LENGTH = 4096
 
 
@@ -51,16 +53,21 @@ def merge_chunks(previous: Frame | None, chunk: TokenChunk, sequence: int) -> To
     """Concatenate two text chunks. Return None if their kinds differ or `previous` is full."""
     if not isinstance(previous, TokenChunk) or previous.kind != chunk.kind:
         return None
-    if len(previous.text) + len(previous.logprobs) >= MAX_COALESCED_LENGTH:
+    if len(previous.text) + len(previous.logprobs) + len(previous.generated) >= MAX_COALESCED_LENGTH:
         return None
     text, logprobs = previous.text + chunk.text, previous.logprobs + chunk.logprobs
-    return copy_with(previous, {"text": text, "logprobs": logprobs, "sequence": sequence})
+    generated = previous.generated + chunk.generated
+    return copy_with(previous, {"text": text, "logprobs": logprobs, "generated": generated, "sequence": sequence})
 
 
 def estimate_frame_bytes(frame: Frame) -> int:
     """Estimate the serialized size of a frame's payload, erring high."""
     if isinstance(frame, TokenChunk):
-        return estimate_text_bytes(frame.text, frame.logprobs)
+        size = estimate_text_bytes(frame.text, frame.logprobs)
+        for token in frame.generated:
+            logprobs = () if token.logprob is None else (token.logprob,)
+            size += GENERATED_TOKEN_OVERHEAD_BYTES + estimate_text_bytes(token.text, logprobs)
+        return size
     if isinstance(frame, ImageChunk):
         return len(frame.image.data)
     if isinstance(frame, CallChunk):
@@ -135,11 +142,24 @@ class Stream:
             self.tokens += tokens
             self.first_token_at = self.first_token_at or now
 
-    def put_text(self, text: str, kind: TextKind = "text", logprobs: tuple[SampledTokenLogprob, ...] = ()) -> None:
+    def put_text(
+        self,
+        text: str,
+        kind: TextKind = "text",
+        logprobs: tuple[SampledTokenLogprob, ...] = (),
+        generated: tuple[GeneratedToken, ...] = (),
+    ) -> None:
         """Append generated text, merging it into the last undelivered frame if the reader is behind."""
-        if not self.is_open or not (text or logprobs):
+        if not self.is_open or not (text or logprobs or generated):
             return
-        chunk = TokenChunk(task_id=self.task_id, sequence=self._next_sequence, text=text, kind=kind, logprobs=logprobs)
+        chunk = TokenChunk(
+            task_id=self.task_id,
+            sequence=self._next_sequence,
+            text=text,
+            kind=kind,
+            logprobs=logprobs,
+            generated=generated,
+        )
         last = self._frames[-1] if len(self._frames) > COALESCE_THRESHOLD_FRAMES else None
         combined = (
             merge_chunks(last, chunk, last.sequence)
@@ -150,7 +170,7 @@ class Stream:
             self._put(chunk)
         else:
             self._frames[-1] = combined
-            self.buffered_bytes += estimate_text_bytes(text, logprobs)
+            self.buffered_bytes += estimate_frame_bytes(chunk)
         self._notify_readers()
 
     def put_prompt_usage(self, usage: Usage) -> None:

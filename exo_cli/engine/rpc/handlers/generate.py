@@ -1,5 +1,6 @@
 """RPC handlers for text and image generation."""
 
+import itertools
 import shlex
 from contextlib import aclosing
 
@@ -11,14 +12,16 @@ from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.scheduler.migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
 from exo_cli.engine.core.shards import Instance
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
-from exo_cli.engine.dataplane.forwarding import CATCH_UP_SECONDS
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams, Migration
+from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.handlers.presets import find_preset, warning_field
-from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
+from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.params import base64_param, str_param, timeout_param
 from exo_cli.engine.rpc.server import Emit, Params
+from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
 
 
@@ -34,9 +37,10 @@ class GenerationHandlers:
         Emits `waiting`, `started`, `chunk`, `reasoning` and `call`. Returns the usage, seed, finish reason and matched
         stop string (`stopped_by`). `timeout_seconds` bounds only the wait for a ready instance. With `place`, a model
         that has no instance is placed on demand. With `report_prompt`, a `prompt` event precedes the output.
+        If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
         """
         fields = {name: value for name in ChatParams.model_fields if (value := params.get(name)) is not None}
-        request = ChatParams.model_validate({"messages": None} | fields)
+        request = ChatParams.model_validate({"messages": None} | fields | {"checkpoint": None})
         return await self._generate(request, params, emit)
 
     async def image(self, params: Params, emit: Emit) -> Item:
@@ -54,50 +58,91 @@ class GenerationHandlers:
         if preset and isinstance(request, ChatParams):
             request = preset.apply_defaults(request)
         check_generation(request)
-        deadline, has_output = trio.current_time() + timeout_param(params, 600.0), False
-        auto_place_client = _client_name(params) if params.get("place") and isinstance(request, ChatParams) else None
-        min_context: int | None = None
+        return await _Generation(self._node, self._router, request, params, preset, emit).run()
 
-        async def forward_event(event: Item) -> None:
-            nonlocal has_output
-            has_output |= event["type"] not in {"waiting", "started"}
-            await emit(event)
 
+class _Generation:
+    """One client request, which runs as a new task after each interruption."""
+
+    def __init__(
+        self,
+        node: RequestHost,
+        router: RequestRouter,
+        request: GenerationParams,
+        params: Params,
+        preset: Preset | None,
+        emit: Emit,
+    ) -> None:
+        self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
+        self._model, self._client = str_param(params, "model"), _client_name(params)
+        self._auto_place_client = self._client if params.get("place") and isinstance(request, ChatParams) else None
+        self._deadline = trio.current_time() + timeout_param(params, 600.0)
+        self._min_context = preset.context_tokens if preset else None
+        self._migration: Migration | None = None
+        self._sequence = itertools.count()
+
+    async def run(self) -> Item:
+        """Stream the response and return its result."""
+        route = await self._route()
+        policy = MigrationPolicy(self._node.state, route.instance)
+        response = ResponseTracker(self._request, trio.current_time())
         while True:
-            with trio.move_on_at(deadline) as timeout_scope:
-                route = await self._router.route(
-                    model, request, emit, preset, context_tokens=min_context, auto_place_client=auto_place_client
-                )
-            if timeout_scope.cancelled_caught:
-                raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
             task_id = random_id("t")
             try:
                 with self._router.balancer.track_request(task_id, route.instance.instance_id):
-                    return await self._stream_request(task_id, route, request, _client_name(params), forward_event)
-            except BadStateError as error:
-                # Retry if the instance was unloaded just as the request started.
-                if has_output or not await self._was_auto_unloaded(route.instance.instance_id, error):
+                    return await self._stream_task(task_id, route, response)
+            except ExoError as error:
+                if not response.can_resume or (error.code == "node_stopping" and route.address is None):
                     raise
-            except UsageError as error:
-                # Only the runner knows the prompt's token count. On overflow, retry on an instance with a larger
-                # context.
-                min_context = self._router.next_larger_context(route.instance)
-                if has_output or error.code != "context_overflow" or min_context is None:
-                    raise
+                route = await self._recover(error, policy, response)
+            if policy.cause is not None:
+                self._migration = Migration(
+                    task_id=task_id,
+                    instance_id=policy.instance.instance_id,
+                    cause=policy.cause,
+                    tokens=response.n_tokens,
+                    pause_seconds=round(trio.current_time() - response.last_output_at, 3),
+                    attempt=policy.interruptions,
+                )
+            policy.start(self._node.state, route.instance)
 
-    async def _was_auto_unloaded(self, instance_id: str, error: BadStateError) -> bool:
-        """Return whether the request failed because its instance was removed without a user deleting it."""
-        if error.code not in {"instance_deleted", "node_lost", "not_ready"}:
-            return False
-        if error.code != "not_ready":  # the rank 0 node may be ahead of the local state
-            with trio.move_on_after(CATCH_UP_SECONDS):
-                while instance_id in self._node.state.instances:
-                    await self._node.wait_changed(0.5)
-        return self._node.state.was_deleted_automatically(instance_id)
+    async def _route(self) -> Route:
+        with trio.move_on_at(self._deadline):
+            return await self._router.route(
+                self._model,
+                self._request,
+                self._emit,
+                self._preset,
+                context_tokens=self._min_context,
+                auto_place_client=self._auto_place_client,
+            )
+        raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
 
-    async def _stream_request(
-        self, task_id: str, route: Route, request: GenerationParams, client: str, emit: Emit
-    ) -> Item:
+    async def _recover(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
+        """Return the route for the next attempt, or raise the error that ends the request."""
+        if error.code in CAUSE_BY_ERROR_CODE:
+            policy.interrupt(error.code, trio.current_time())
+        elif error.code != "context_overflow":
+            raise error
+        elif response.n_tokens:
+            self._min_context = policy.instance.context_tokens + 1
+        else:
+            # Only the runner knows the prompt's token count. Retry on an instance with a larger context.
+            self._min_context = self._router.next_larger_context(policy.instance)
+            if self._min_context is None:
+                raise error
+            return await self._route()
+        outcome = await self._router.reroute(policy, self._request, self._emit, self._min_context or 1)
+        if isinstance(outcome, Route):
+            return outcome
+        if outcome.is_deleted:
+            raise error if error.code == "instance_deleted" else instance_deleted_error(policy.instance.instance_id)
+        if outcome.is_unplaced and not response.n_tokens:
+            return await self._route()  # Any engine will do, and the model may be placed on demand.
+        message = f"{error.message}\nnot resumed: {outcome.reason}"
+        raise type(error)(message, *error.hints, code=error.code, details=error.details)
+
+    async def _stream_task(self, task_id: str, route: Route, response: ResponseTracker) -> Item:
         requests, instance = self._node.requests, route.instance
         task_info: Item = {
             "task_id": task_id,
@@ -105,23 +150,32 @@ class GenerationHandlers:
             "model": instance.model_card.model_id,
         }
         warning = await warning_field(self._node, instance.model_card)
-        is_finished = False
+        request, is_finished = response.start_attempt(instance.engine), False
         try:
             if route.address is None:
-                await requests.admit(task_id, instance.instance_id, request, client)
+                await requests.admit(task_id, instance.instance_id, request, self._client, self._migration)
             else:
                 open_message = StartGeneration(
-                    task_id=task_id, instance_id=instance.instance_id, params=request, client=client
+                    task_id=task_id,
+                    instance_id=instance.instance_id,
+                    params=request,
+                    client=self._client,
+                    migration=self._migration,
                 )
                 await requests.remote.open(route.address, open_message)
-            await emit({"type": "started", **task_info, "node_id": instance.shards[0].node_id, **warning})
+            await self._emit({"type": "started", **task_info, "node_id": instance.shards[0].node_id, **warning})
             has_images = isinstance(request, ImageParams)
             async with aclosing(requests.read_frames(task_id, route.address, dedicated=has_images)) as frames:
                 async for frame in frames:
                     if isinstance(frame, Finish):
                         is_finished = True
-                        return _result_or_raise(frame, task_info, instance)
-                    await emit(_chunk_event(frame))
+                        return _result_or_raise(response.finish(frame, trio.current_time()), task_info, instance)
+                    if (chunk := response.add_chunk(frame, trio.current_time())) is not None:
+                        await self._emit(_chunk_event(chunk, next(self._sequence)))
+        except ExoError as error:
+            # An unreachable node ends the task by itself, and must not log it as cancelled by the client.
+            is_finished |= error.code == "node_lost"
+            raise
         finally:
             if not is_finished:
                 self._node.abandon_request(task_id, route.address)
@@ -132,15 +186,15 @@ def _client_name(params: Params) -> str:
     return (str_param(params, "client") or "unknown")[:64]
 
 
-def _chunk_event(frame: Chunk) -> Item:
+def _chunk_event(frame: Chunk, sequence: int) -> Item:
     if isinstance(frame, ImageChunk):
-        return {"type": "image", "sequence": frame.sequence, **frame.image.model_dump()}
+        return {"type": "image", "sequence": sequence, **frame.image.model_dump()}
     if isinstance(frame, PromptChunk):
         return {"type": "prompt", **frame.usage.model_dump(include={"prompt_tokens", "cached_tokens"})}
     if isinstance(frame, CallChunk):
-        return {"type": "call", "sequence": frame.sequence, **frame.call.model_dump()}
+        return {"type": "call", "sequence": sequence, **frame.call.model_dump()}
     kind = "chunk" if frame.kind == "text" else frame.kind
-    event: Item = {"type": kind, "sequence": frame.sequence, "text": frame.text}
+    event: Item = {"type": kind, "sequence": sequence, "text": frame.text}
     if frame.logprobs:
         event["logprobs"] = [
             {**_logprob_item(logprob), "top_logprobs": list(map(_logprob_item, logprob.top))}

@@ -7,12 +7,24 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import cast
 
-from exo_cli.engine.core.errors import BadStateError, ExoError, InfeasibleError, NotFoundError, UsageError
+import trio
+
+from exo_cli.engine.core.desired_state import describe_pending
+from exo_cli.engine.core.errors import (
+    BadStateError,
+    ExoError,
+    InfeasibleError,
+    NotFoundError,
+    UnavailableError,
+    UsageError,
+)
+from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
 from exo_cli.engine.core.placement.engines import generates_images
 from exo_cli.engine.core.protocol.views import Item, instance_item, instance_status
+from exo_cli.engine.core.scheduler.migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.shards import Instance
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import CommandSubmitter
@@ -20,9 +32,10 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.presets import serves_model
 from exo_cli.engine.rpc.peers import peer_address
 from exo_cli.engine.rpc.server import Emit, discard_event
-from exo_cli.engine.rpc.views import no_master_error
+from exo_cli.engine.rpc.views import no_master_error, no_quorum_error
 from exo_cli.engine.store.presets import Preset
 
+MIGRATION_POLL_SECONDS = 0.25
 MAX_AFFINITY_ENTRIES = 4096
 MAX_LOAD_IMBALANCE = 2
 """Beyond this many extra requests, repeating the prefill elsewhere is faster than waiting for the cached prefix."""
@@ -128,23 +141,24 @@ class RequestRouter:
         requirements = (preset.model, context_tokens or preset.context_tokens) if preset else (model, context_tokens)
         while True:
             state = self._node.state
-            capable = [
-                instance
-                for instance in state.instances.values()
-                if isinstance(request, ChatParams) or generates_images(instance)
+            instances = [item for item in state.instances.values() if _can_serve(item, request, *requirements)]
+            pending = [
+                item for item in state.pending_placements.values() if _can_serve(item.instance, request, *requirements)
             ]
-            instances = [instance for instance in capable if serves_model(instance, *requirements)]
             ready = [instance for instance in instances if is_instance_ready(state, instance)]
             if model is None:
-                _require_single_model(ready or instances)
+                _require_single_model([*(ready or instances), *(item.instance for item in pending)])
             if ready:
-                return self._route_to(self.balancer.choose(prefer_not_draining(state, ready), request, state))
+                return self._choose(ready, request)
             starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
-            if not instances and awaited_id and not state.was_deleted_automatically(awaited_id):
+            if not instances and awaited_id and is_deleted_by_user(state, awaited_id):
                 raise instance_deleted_error(awaited_id)  # do not undo a user's deletion by placing it again
             if starting:
                 awaited_id = starting[0].instance_id
                 text = f"waiting for {awaited_id}: {instance_status(state, starting[0])[1]}"
+            elif pending:
+                awaited_id = _require_rescheduling(state, pending).instance_id
+                text = f"waiting for {awaited_id}: rescheduling"
             else:
                 placement = await self._place_on_demand(
                     self._no_instance_error(model, instances, request), model, auto_place_client
@@ -158,6 +172,26 @@ class RequestRouter:
                 last_message = text
                 await emit({"type": "waiting", "text": text})
             await self._node.wait_changed(1.0)
+
+    async def reroute(
+        self, policy: MigrationPolicy, request: GenerationParams, emit: Emit, min_context: int
+    ) -> Route | Abort:
+        """Wait until an interrupted request can resume or must fail, emitting `waiting` events meanwhile."""
+        last_reason = ""
+        while True:
+            has_quorum = no_quorum_error(self._node) is None
+            decision = policy.decide(
+                self._node.state, trio.current_time(), self._suspects(), min_context=min_context, has_quorum=has_quorum
+            )
+            if isinstance(decision, Abort):
+                return decision
+            if isinstance(decision, Resume):
+                return self._choose(decision.instances, request)
+            # A deletion is explained as soon as the local state catches up.
+            if decision.reason != last_reason and policy.cause != "instance_deleted":
+                last_reason = decision.reason
+                await emit({"type": "waiting", "text": decision.reason})
+            await self._node.wait_changed(MIGRATION_POLL_SECONDS)
 
     def next_larger_context(self, current: Instance) -> int | None:
         """Return the next larger context size among ready instances of the same model, or None."""
@@ -210,9 +244,35 @@ class RequestRouter:
             )
         return NotFoundError("no image engine on this cluster", "exo runners -o wide", code="no_image_engine")
 
-    def _route_to(self, instance: Instance) -> Route:
+    def _suspects(self) -> set[str]:
+        node, now = self._node, trio.current_time()
+        return {key for key in node.state.nodes if key != node.node_id and node.replica.membership.is_suspect(key, now)}
+
+    def _choose(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
+        state, suspects = self._node.state, self._suspects()
+        responsive = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)]
+        instance = self.balancer.choose(prefer_not_draining(state, responsive or ready), request, state)
         node_id = instance.shards[0].node_id
         return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id))
+
+
+def _can_serve(instance: Instance, request: GenerationParams, model: str | None, context_tokens: int | None) -> bool:
+    is_capable = isinstance(request, ChatParams) or generates_images(instance)
+    return is_capable and serves_model(instance, model, context_tokens)
+
+
+def _require_rescheduling(state: State, pending: Sequence[PendingPlacement]) -> Instance:
+    """Return a lost instance that the master is about to replace. Raises UnavailableError if all are blocked."""
+    for placement in pending:
+        if placement.reason is PendingReason.RESCHEDULING:
+            return placement.instance
+    instance = pending[0].instance
+    raise UnavailableError(
+        f"{instance.model_card.model_id} is pending: {describe_pending(state, pending[0])}",
+        "exo status",
+        f"exo delete {instance.instance_id}  # to place it differently",
+        code="placement_pending",
+    )
 
 
 def instance_deleted_error(instance_id: str) -> BadStateError:

@@ -1,0 +1,107 @@
+"""The in-memory record of a response, kept by the node that accepted the request so that it can resume elsewhere."""
+
+from io import StringIO
+
+from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, GeneratedToken, PromptChunk, TokenChunk, Usage
+from exo_cli.engine.core.errors import BadStateError
+from exo_cli.engine.core.placement.engines import ENGINES, engine_name
+from exo_cli.engine.core.runners import copy_with
+from exo_cli.engine.core.tasks import ChatParams, Checkpoint, GenerationParams
+from exo_cli.engine.system.random_ids import random_id, random_seed
+
+
+class ResponseTracker:
+    """Joins the streams of a request's attempts into one.
+
+    A resumed engine emits its whole output again. The part that the client has is compared and dropped, so a stream
+    may break between any two frames, and a faulty replay is an error and never repeated text.
+    """
+
+    def __init__(self, request: GenerationParams, now: float) -> None:
+        self.request = request
+        self.has_output = False
+        self.last_output_at = self._started_at = now
+        self._request_id, self._seed = random_id("q"), random_seed()
+        self._tokens: list[GeneratedToken] = []
+        self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "call")}
+        self._n_logprobs = 0
+        self._prompt_usage: Usage | None = None
+        self._first_token_seconds: float | None = None
+        self._is_resumed = False
+
+    @property
+    def n_tokens(self) -> int:
+        """The number of tokens in the checkpoint."""
+        return sum(token.n_tokens for token in self._tokens)
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether another attempt can continue the response. Plugins and image engines report no tokens."""
+        return not self.has_output or bool(self._tokens)
+
+    def start_attempt(self, engine: str) -> GenerationParams:
+        """Return the parameters for a new attempt on `engine`."""
+        self._is_resumed = bool(self._tokens)
+        for delivered in self._delivered.values():
+            delivered.seek(0)
+        if not isinstance(self.request, ChatParams) or self.request.count_only or engine_name(engine) not in ENGINES:
+            return self.request
+        for index, token in enumerate(self._tokens):
+            if self._n_logprobs and token.logprob is not None:
+                self._tokens[index] = token._replace(logprob=None)
+                self._n_logprobs -= 1
+        checkpoint = Checkpoint(
+            request_id=self._request_id,
+            seed=self._seed,
+            prompt_tokens=self._prompt_usage.prompt_tokens if self._prompt_usage else 0,
+            tokens=tuple(self._tokens),
+        )
+        return self.request.model_copy(update={"checkpoint": checkpoint, "report_prompt": True})
+
+    def add_chunk(self, chunk: Chunk, now: float) -> Chunk | None:
+        """Record a chunk and return the part to send to the client. Raises BadStateError if a replay differs."""
+        self.last_output_at = now
+        if isinstance(chunk, TokenChunk):
+            self._tokens += chunk.generated
+            self._n_logprobs += len(chunk.logprobs)
+            if self._first_token_seconds is None:
+                self._first_token_seconds = now - self._started_at
+            text = self._strip_delivered(chunk.kind, chunk.text)
+            if not text and not chunk.logprobs:
+                return None
+            chunk = chunk if text == chunk.text else copy_with(chunk, {"text": text})
+        elif isinstance(chunk, PromptChunk):
+            is_first, self._prompt_usage = self._prompt_usage is None, self._prompt_usage or chunk.usage
+            return chunk if is_first and isinstance(self.request, ChatParams) and self.request.report_prompt else None
+        elif isinstance(chunk, CallChunk) and not self._strip_delivered("call", chunk.call.model_dump_json()):
+            return None
+        self.has_output = True
+        return chunk
+
+    def finish(self, frame: Finish, now: float) -> Finish:
+        """Return the terminal frame with the usage of the whole request. Raises BadStateError if a replay is short."""
+        if not self._is_resumed or frame.reason not in {"stop", "length"}:
+            return frame
+        if any(delivered.read(1) for delivered in self._delivered.values()):
+            raise _divergence_error()
+        totals = {
+            "tokens": frame.usage.tokens,
+            "first_token_seconds": self._first_token_seconds,
+            "seconds": now - self._started_at,
+        }
+        return copy_with(frame, {"usage": copy_with(self._prompt_usage or frame.usage, totals)})
+
+    def _strip_delivered(self, kind: str, text: str) -> str:
+        delivered = self._delivered[kind]
+        if self._is_resumed:
+            repeated = delivered.read(len(text))
+            if not text.startswith(repeated):
+                raise _divergence_error()
+            text = text[len(repeated) :]
+        delivered.write(text)
+        return text
+
+
+def _divergence_error() -> BadStateError:
+    message = "the response was interrupted, and the instance that took over did not reproduce it"
+    return BadStateError(message, "exo replay", code="migration_failed")
