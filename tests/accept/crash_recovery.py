@@ -56,9 +56,14 @@ def test_node_recovers_from_repeated_runner_kills(new_home, scripts, record_metr
         [process] = home.runner_processes()
         process.kill()
         start = time.monotonic()
-        chat.wait(3).failed(7, "SIGKILL")
+        wait_until(lambda chat=chat: "waiting for" in chat.err or "SIGKILL" in chat.err, "the interruption", 3)
         seconds.append(time.monotonic() - start)
-        if number % 5 == 4:
+        if number % 5 < 4:
+            chat.wait_for_output(f"w{len(chat.out.split()) + 3} ", 30)
+            chat.process.terminate()
+            chat.wait()
+        else:
+            chat.wait(3).failed(7, "SIGKILL")
             # Five crashes within a minute fail the instance until it is restarted manually.
             wait_status(home, instance, "failed")
             assert home.runner_processes() == []
@@ -66,9 +71,9 @@ def test_node_recovers_from_repeated_runner_kills(new_home, scripts, record_metr
     wait_status(home, instance, "ready")
     assert len(home.runner_processes()) == 1
     assert home.exo("chat", "again", "--max-tokens", 2).ok().out == "w0 w1 \n"
-    assert len(home.records()) - before[0] <= REPETITIONS * 12
+    assert len(home.records()) - before[0] <= REPETITIONS * 16
     record_metric(f"log of {REPETITIONS} killed runners, each with a chat", format_log_growth(home, before))
-    record_metric("from kill -9 of a runner to the end of its chat", f"{max(seconds):.2f} s at most", "3 s")
+    record_metric("from kill -9 of a runner to the notice in its chat", f"{max(seconds):.2f} s at most", "3 s")
     replayed = replay(str(home.paths.log))
     assert replayed["item"]["state_hash"] == home.show()["state_hash"]
     assert home.stop().code == 0

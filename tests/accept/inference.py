@@ -154,12 +154,13 @@ def test_queued_chat_survives_runner_startup_fault(cluster, write_fault_script, 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("tokens", [0, 6])
-def test_generation_fault_fails_chat_and_next_chat_succeeds(cluster, write_fault_script, ranks, tokens, fault):
+def test_generation_fault_fails_chat_only_if_the_runner_survives(cluster, write_fault_script, ranks, tokens, fault):
     """Only rank 0 generates in the scripted engine. The MLX tests cover faults on other ranks."""
     engine = write_fault_script(0, f"repeat {tokens} token x\n{{}}", fault)
     cluster[0].place("m", engine, min_nodes=ranks)
-    result = cluster[0].exo("chat", "hello", seconds=RECOVERY_SECONDS).failed(7)
-    assert result.out.strip() == "x" * tokens
+    result = cluster[0].exo("chat", "hello", seconds=RECOVERY_SECONDS)
+    code, ending = (7, "") if fault.startswith("raise") else (0, "ok")
+    assert (result.code, result.out.strip()) == (code, "x" * tokens + ending)
     answer = cluster[0].exo("chat", "hello", seconds=RECOVERY_SECONDS).ok().out
     assert answer == "x" * tokens + "ok\n"
     cluster[0].clear()

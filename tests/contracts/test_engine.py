@@ -1,12 +1,15 @@
 """Contract tests for inference engines, each run inside a real runner process."""
 
 import json
+from copy import deepcopy
 
 import psutil
 import pytest
 
+from exo_cli.engine.core.chunks import CallChunk, PromptChunk, TokenChunk
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.core.tools import Tool
+from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.tiny_models import GGUF_VOCAB, TOOL_RESPONSE_TOKENS, write_gguf_model
@@ -357,3 +360,97 @@ def test_runner_exits_when_node_disconnects(start_runner, engine):
         child.wait_for_tokens(3)
         child.close_stdin()
         assert child.wait(10) == 0
+
+
+# Resuming from a checkpoint
+
+
+def run_attempt(child, tracker):
+    """Run a request's next attempt, and return its chunks and Done report."""
+    child.reports.clear()
+    task_id = f"after-{tracker.n_tokens}"
+    child.send(Generate(task_id=task_id, params=tracker.start_attempt("mlx")))
+    done, chunks, header = child.wait_for_done(task_id), [], {"task_id": task_id, "sequence": 0}
+    for text in (text for report in child.reports if isinstance(report, Step) for text in report.texts):
+        chunks += [PromptChunk(**header, usage=text.prompt_usage)] if text.prompt_usage else []
+        chunks.append(
+            TokenChunk(**header, text=text.text, kind=text.kind, logprobs=text.logprobs, generated=text.generated)
+        )
+        chunks += [CallChunk(**header, call=text.call)] if text.call else []
+    return chunks, done
+
+
+def deliver(tracker, chunks):
+    return [delivered for chunk in chunks if (delivered := tracker.add_chunk(chunk, 0))]
+
+
+def summarize(chunks, done):
+    texts = [chunk for chunk in chunks if isinstance(chunk, TokenChunk)]
+    return (
+        ["".join(chunk.text for chunk in texts if chunk.kind == kind) for kind in ("reasoning", "text")],
+        [entry.token for chunk in texts for entry in chunk.logprobs],
+        [chunk.call for chunk in chunks if isinstance(chunk, CallChunk)],
+        (done.error, done.reason, done.stopped_by, done.seed, done.usage.prompt_tokens, done.usage.tokens),
+    )
+
+
+def assert_resumes_anywhere(child, params, stride=1):
+    """Cut the stream after each chunk, cut the next attempt too, and compare with the undisturbed response."""
+    initial = ResponseTracker(params, 0)
+    chunks, done = run_attempt(child, initial)
+    assert done.error is None
+    expected = summarize(deliver(deepcopy(initial), chunks), done)
+    for cut in range(len(chunks), 0, -stride):
+        tracker = deepcopy(initial)
+        delivered = deliver(tracker, chunks[:cut])
+        if cut % 4 == 0:
+            delivered += deliver(tracker, run_attempt(child, tracker)[0][:4])
+        rest, done = run_attempt(child, tracker)
+        assert summarize(delivered + deliver(tracker, rest), done) == expected, cut
+    return expected
+
+
+STRICT_TOOL = Tool(name="go", parameters={"properties": {"n": {"const": 7}}, "required": ["n"]}, strict=True)
+RESUME_CASES = {
+    "greedy": {"sampling": {"repetition_penalty": 1.3}},
+    "seed": {"sampling": {"temperature": 1.5, "seed": 7}},
+    "drawn seed and penalties": {"sampling": {"temperature": 1.5, "frequency_penalty": 1.5}, "top_logprobs": 1},
+    "reasoning and call": {"tools": (LOOK_TOOL,), "sampling": {"max_tokens": 40}, "top_logprobs": 0},
+    "strict call": {"tools": (STRICT_TOOL,), "sampling": {"max_tokens": 150}},
+    "schema": {"json_schema": '{"enum": ["no", "yes"]}'},
+}
+
+
+@every_real_engine
+@pytest.mark.parametrize("case", RESUME_CASES)
+def test_response_resumes_from_any_point(child, case, monkeypatch):
+    monkeypatch.setattr("exo_cli.engine.dataplane.response.random_seed", lambda: 5)
+    sampling = {"temperature": 0, "max_tokens": 8, **RESUME_CASES[case].get("sampling", {})}
+    params = ChatParams(messages=HELLO, **RESUME_CASES[case] | {"sampling": sampling})
+    assert_resumes_anywhere(child, params, stride=5 if case == "strict call" else 1)
+
+
+@every_engine
+def test_response_resumes_inside_a_stop_string(child):
+    sampling = Sampling(temperature=1.5, seed=11, max_tokens=9)
+    text = "".join(part.text for part in generate(child, sampling=sampling.model_dump())[1])
+    params = ChatParams(messages=HELLO, sampling=sampling, stop=(text[4:8], text[:2] + "never"), top_logprobs=0)
+    assert assert_resumes_anywhere(child, params)[0] == ["", text[:4]]
+
+
+@every_real_engine
+def test_constrained_response_resumes_if_sampling_differs(child):
+    """Another machine may round differently, which a changed bias imitates."""
+
+    def make_params(favorite):
+        bias = ((GGUF_VOCAB.index(favorite), 90.0),)
+        sampling = Sampling(temperature=0, max_tokens=6)
+        return ChatParams(messages=HELLO, sampling=sampling, json_schema='{"type": "string"}', logit_bias=bias)
+
+    tracker = ResponseTracker(make_params("a"), 0)
+    chunks, _ = run_attempt(child, tracker)
+    cut = next(index for index, chunk in enumerate(chunks) if getattr(chunk, "text", "") == "a")
+    delivered = deliver(tracker, chunks[: cut + 1])
+    tracker.request = make_params("b")
+    rest, done = run_attempt(child, tracker)
+    assert summarize(delivered + deliver(tracker, rest), done)[0] == ["", '"abbbb']

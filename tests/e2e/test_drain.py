@@ -71,8 +71,9 @@ def test_interrupted_drain_leaves_node_cordoned(nodes):
     assert get_cordon_state(desk, "laptop") == "draining"
     desk.exo("node", "drain", "laptop", "--timeout", 0.5).failed(6, "is cordoned but not drained", "m", "--force")
     desk.exo("node", "drain", "laptop", "--timeout", 0, "--force").ok()
-    assert chat.wait().code != 0
     assert laptop.runner_processes() == []
+    chat.wait_for_output(f"w{len(chat.out.split()) + 20} ", 30)
+    chat.process.terminate()
 
 
 def test_drain_without_spare_capacity_keeps_instance_running(nodes):

@@ -39,6 +39,12 @@ def _delete_instances(home):
         home.clear()
 
 
+def wait_for_migration(chat):
+    """Wait until a chat has paused and then continued."""
+    wait_until(lambda: "waiting for" in chat.err, "the pause", 30)
+    chat.wait_for_output(f"w{len(chat.out.split()) + 5} ", 30)
+
+
 def start_chat(home, *argv):
     """Start an endless chat and wait for its first tokens."""
     chat = home.spawn("chat", "count", *argv, *UNLIMITED_TOKENS)
@@ -46,18 +52,20 @@ def start_chat(home, *argv):
     return chat
 
 
-def test_killed_runner_fails_chat_and_restarts(home, scripts):
+def test_chat_survives_one_runner_crash_but_not_two(home, scripts):
     instance = home.place("m", scripts["endless"])
     [process] = home.runner_processes()
     chat = start_chat(home)
     process.kill()
-    result = chat.wait(3).failed(7, "signal 9", "SIGKILL", f"{instance}-0")
-    assert result.out.startswith("w0 w1 ")
+    wait_for_migration(chat)
+    [process] = home.runner_processes()
+    process.kill()
+    result = chat.wait(3).failed(7, "signal 9", "SIGKILL", f"{instance}-0", "not resumed: a runner failed twice")
+    assert result.out.split() == [f"w{number}" for number in range(len(result.out.split()))]
     assert result.out.endswith("\n")
-    wait_until(lambda: "signal 9" in (home.runners()[0]["last_error"] or ""), "the reason in exo runners", 2)
+    wait_until(lambda: home.runners()[0]["failures"] == 2, "both failures in exo runners")
     runner = home.exo("runners", "-o", "json").ok().items[0]
     assert "signal 9" in runner["last_error"]
-    assert runner["failures"] == 1
     assert "signal 9" in home.exo("runners", "-o", "wide").ok().out
     # The next chat waits for the fresh runner.
     assert home.exo("chat", "again", "--max-tokens", 3).ok().out == "w0 w1 w2 \n"
@@ -74,10 +82,11 @@ def test_suspended_runner_times_out_and_restarts(new_home, scripts):
     [process] = home.runner_processes()
     chat = start_chat(home)
     process.suspend()
-    chat.wait(15).failed(7, "no progress for 5 s while decoding")
+    wait_for_migration(chat)
     assert not filter_alive([process])
-    wait_until(lambda: "no progress" in (home.runners()[0]["last_error"] or ""), "the reason in exo runners", 2)
-    start_chat(home)
+    wait_until(lambda: "no progress for 5 s while decoding" in (home.runners()[0]["last_error"] or ""), "the reason", 2)
+    home.clear()
+    chat.wait().failed(7, "was deleted")
 
 
 def test_delete_cancels_only_chats_on_deleted_instance(home, scripts):

@@ -21,19 +21,19 @@ def new_watchdog_home(new_home):
 
 
 @pytest.mark.long
+def read_task_errors(home):
+    return "\n".join(record["event"].get("error_message") or "" for record in home.records())
+
+
 def test_runner_stalled_in_prefill_is_reported_and_restarted(new_watchdog_home, script, tmp_path):
     home = new_watchdog_home()
     home.start()
     hang_once = script(f"once {tmp_path / 'was-here'} block hard", 'repeat 3 token "w{n} "')
     home.place("m", hang_once)
     [process] = home.runner_processes()
-    chat = home.exo("chat", "hello")
-    chat.failed(7, f"no progress for {STALL_SECONDS} s while prefilling")
-    assert STALL_SECONDS - 1 < chat.seconds < STALL_SECONDS + 5
+    assert home.exo("chat", "hello", seconds=60).ok().out == "w0 w1 w2 \n"
     assert not filter_alive([process])
-    wait_until(lambda: "no progress" in (home.runners()[0]["last_error"] or ""), "the reason in exo runners", 2)
-    assert home.runners()[0]["failures"] == 1
-    assert home.exo("chat", "hello").ok().out == "w0 w1 w2 \n"
+    assert f"no progress for {STALL_SECONDS} s while prefilling" in read_task_errors(home)
 
 
 @pytest.mark.long
@@ -43,8 +43,8 @@ def test_runner_suspended_while_idle_is_detected_on_next_request(new_watchdog_ho
     home.place("m", script('repeat 3 token "w{n} "'))
     [process] = home.runner_processes()
     process.suspend()
-    home.exo("chat", "hello").failed(7, f"no progress for {STALL_SECONDS} s while accepting a request")
-    assert home.exo("chat", "hello").ok().out == "w0 w1 w2 \n"
+    assert home.exo("chat", "hello", seconds=60).ok().out == "w0 w1 w2 \n"
+    assert f"no progress for {STALL_SECONDS} s while accepting a request" in read_task_errors(home)
 
 
 @pytest.mark.long
@@ -64,9 +64,9 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("rank", "message"),
-    [(0, f"-0 failed: no progress for {STALL_SECONDS} s"), (1, "rank 0 lost its connection to rank 1")],
+    [(0, f"-0 failed: no progress for {STALL_SECONDS} s"), (1, "group_lost")],
 )
-def test_suspended_rank_fails_chat_and_restarts_all_ranks(new_watchdog_home, rank, message):
+def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, rank, message):
     homes = new_watchdog_home(), new_watchdog_home()
     homes[0].start(name="first", core=0)
     homes[1].start(name="second", peer=homes[0], core=1)
@@ -79,6 +79,8 @@ def test_suspended_rank_fails_chat_and_restarts_all_ranks(new_watchdog_home, ran
     chat = homes[0].spawn("chat", "Tell a long story about a dragon.", "--temperature", 0, *UNLIMITED_TOKENS)
     chat.wait_for_output("dragon", 60)
     process.suspend()
-    chat.wait(30).failed(7, message, "while decoding")
-    assert homes[0].exo("chat", "hello", "--max-tokens", 2, seconds=100).ok().out
+    wait_until(lambda: message in read_task_errors(homes[0]), "the interruption", 30)
+    length = len(chat.out)
+    wait_until(lambda: len(chat.out) > length + 10, "more output", 100)
+    chat.process.terminate()
     assert not {runner.pid for home in homes for runner in home.runner_processes()} & set(old_pids)

@@ -8,6 +8,13 @@ from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas
 
 pytestmark = pytest.mark.long
 N_TOKENS = 160
+PENDING_REQUESTS = [
+    (CHAT_PATH, {"messages": MESSAGES}),
+    ("/v1/responses", {"input": "hi"}),
+    ("/v1/messages", {"messages": MESSAGES, "max_tokens": 1}),
+    ("/api/chat", {"messages": MESSAGES}),
+    ("/api/generate", {}),
+]
 
 
 @pytest.fixture(scope="module")
@@ -36,19 +43,24 @@ def socket_path(pair):
     return pair[1].paths.control_socket
 
 
-async def test_master_failure_interrupts_only_streams_running_on_master(pair, api):
+async def test_master_failure_interrupts_only_streams_running_on_master(pair, context, api):
     async with api.connect() as master_client, api.connect() as follower_client:
         for model, client in (("on-master", master_client), ("on-follower", follower_client)):
             await client.request("POST", CHAT_PATH, {"model": model, "messages": MESSAGES, "stream": True})
             await client.read_until('"w0 ')
         pair[0].kill()
         assert (await api.chat(model="on-follower", max_tokens=1)).status == 200
-        with trio.fail_after(30):
+        with trio.fail_after(60):
             interrupted = (await master_client.read_response()).events
             complete = (await follower_client.read_response()).events
-            rejected = await api.chat(model="on-master")
     assert interrupted[-1]["error"]["code"] == "node_lost"
-    assert (rejected.status, rejected.error["code"]) == (503, "unavailable")
+    assert "not resumed: lost " in interrupted[-1]["error"]["message"]
+    context.auto_place = True
+    for path, body in PENDING_REQUESTS:
+        rejected = await api.request("POST", path, {"model": "on-master", "stream": True, **body})
+        assert (rejected.status, rejected.headers["retry-after"]) == (503, "10"), path
+        assert b"on-master is pending" in rejected.data
+    assert sorted(item["status"] for item in pair[1].call("instances")["items"]) == ["pending", "ready"]
     text = join_deltas(complete)
     assert text
     assert "".join(f"w{number} " for number in range(N_TOKENS)).endswith(text)

@@ -68,6 +68,10 @@ def count_open_streams(home):
     return home.call("status")["item"]["open_streams"]
 
 
+def count_migrations(home):
+    return sum("migration" in record["event"].get("task", {}) for record in home.records())
+
+
 def is_idle(home):
     """Return whether all runners are ready. Cancelled requests stay queued until they reach the front."""
     return all(runner["status"] == "RunnerReady" for runner in home.runners())
@@ -191,10 +195,13 @@ async def test_server_shutdown_interrupts_every_phase(home, api):
         await api.wait_stopped()
 
 
-async def test_runner_crash_interrupts_every_phase(home, api):
+async def test_second_runner_crash_interrupts_every_phase(home, api):
     async with unaffected_stream(api), open_clients(home, api) as clients:
         spared, *others = home.runner_processes()
         for process in others:
+            process.kill()
+        await trio.to_thread.run_sync(wait_until, lambda: count_migrations(home) == len(PHASES) - 1, "migrations", 60)
+        for process in home.runner_processes()[1:]:
             process.kill()
         await assert_interrupted(clients, "runner_failed", 503)
         assert spared.is_running()

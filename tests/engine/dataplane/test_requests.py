@@ -8,6 +8,7 @@ import trio
 from exo_cli.engine.core.consensus.effects import TaskCancelled
 from exo_cli.engine.core.errors import FailedError, UnavailableError
 from exo_cli.engine.core.protocol.messages import Ack, ErrorResponse, PollRequest
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.dataplane.streams import (
     CANCEL_GRACE_SECONDS,
@@ -16,6 +17,7 @@ from exo_cli.engine.dataplane.streams import (
     READER_TIMEOUT_SECONDS,
     RETENTION_SECONDS,
 )
+from exo_cli.engine.runner.protocol import Done
 from tests.support.builders import make_instance, make_state, make_task
 
 
@@ -147,3 +149,24 @@ async def test_task_fails_unless_worker_rank_acknowledges(response, errors):
     stream = manager.streams.open("t", "i")
     assert await manager.notify_worker_ranks(make_task(), make_instance(node_ids="ab")) is (not errors)
     assert [frame.error for frame in stream.read_nowait(-1)] == errors
+
+
+@pytest.mark.parametrize(
+    ("code", "status"), [(None, "Cancelled"), ("node_lost", "Failed"), ("runner_failed", "Failed")]
+)
+async def test_only_a_client_cancellation_is_logged_as_one(code, status):
+    """A runner also cancels its tasks when it is stopped, or when their reader's node is lost."""
+    inputs, state = [], make_state(instances=[make_instance()], runners={"i-0": "Ready"})
+
+    async def submit_input(item):
+        inputs.append(item)
+
+    manager = RequestManager("a", submit_input, None, lambda: state, None)
+    stream = await manager.admit("t", "i", ChatParams(messages=[{"role": "user", "content": "hi"}]), None)
+    if code is None:
+        await manager.cancel("t")
+    elif code == "node_lost":
+        stream.polled_at = trio.current_time() - 2 * READER_TIMEOUT_SECONDS
+        await manager.clean_up()
+    await manager.handle_done(Done(task_id="t", reason="cancelled"), 0)
+    assert (stream.read_nowait(-1)[-1].code, inputs[-1].task.task_status) == (code, status)

@@ -14,6 +14,8 @@ MAX_MIGRATIONS = 3
 MAX_WAIT_SECONDS = 300.0
 SETTLE_SECONDS = 3.0
 """How long the local state and failure detector may lag behind an interruption."""
+CRASH_REPORT_SECONDS = 30.0
+"""How long a runner failure may take to reach the state, which can include an election."""
 QUORUM_WAIT_SECONDS = 10.0
 
 CAUSE_BY_ERROR_CODE: Mapping[str, MigrationCause | None] = {
@@ -98,8 +100,9 @@ class MigrationPolicy:
             return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
         if self.cause == "runner_failed" and _incarnations(state, self.instance) != self._incarnations:
             self.cause = "node_lost"  # The surviving ranks fail before a lost node is detected.
+        lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
         decision = self._check_cause(state, suspects, is_settled=is_settled) or self._select(
-            state, suspects, min_context, is_settled=is_settled
+            state, suspects, min_context, is_settled=now - self._interrupted_at >= lag_seconds
         )
         if isinstance(decision, Wait) and not has_quorum and now - self._paused_at >= QUORUM_WAIT_SECONDS:
             return Abort("the cluster has no quorum")
@@ -147,7 +150,7 @@ class MigrationPolicy:
         """Return whether an instance reads this request's tokens in the same way."""
         card, source_card = instance.model_card, self.instance.model_card
         return (
-            (card.model_id, card.commit) == (source_card.model_id, source_card.commit)
+            (card.model_id, card.revision) == (source_card.model_id, source_card.revision)
             and instance.engine == self.instance.engine
             and instance.context_tokens >= min_context
         )
@@ -160,9 +163,9 @@ class MigrationPolicy:
         status, progress = instance_status(state, instance)
         if status != "ready":
             return progress
-        # The state may not show the failure yet. Only after a network outage are the same processes still usable.
+        # The state may not show the failure yet. If it never does, the same processes are still usable.
         is_unchanged = _runner_attempts(state, instance) == self._runner_attempts
-        return "interrupted" if is_unchanged and (self.cause == "runner_failed" or not is_settled) else ""
+        return "interrupted" if is_unchanged and not is_settled else ""
 
 
 def is_deleted_by_user(state: State, instance_id: str) -> bool:

@@ -4,11 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.chunks import Finish, TokenChunk
+from exo_cli.engine.core.chunks import Finish, GeneratedToken, TokenChunk
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UsageError
-from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
+from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, RunnerStatusUpdated
 from exo_cli.engine.core.protocol.messages import Ack, ErrorResponse, StartGeneration
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.forwarding import RemoteRequests
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
@@ -41,8 +42,12 @@ class FakeNode:
     async def wait_changed(self, _seconds):
         apply(self.state, make_record(self._events.pop(0), self.state.index + 1))
 
-    async def admit(self, _task_id, instance_id, _params, _client):
+    async def admit(self, _task_id, instance_id, params, _client, migration):
+        self.params, self.migration = params, migration
         self.admitted.append(instance_id)
+
+    def abandon_request(self, task_id, _address):
+        self.abandoned.append(task_id)
 
     async def read_frames(self, _task_id, _address, **_):
         for frame in self._streams.pop(0):
@@ -130,7 +135,7 @@ async def test_context_overflow_retries_on_instance_with_larger_context(context_
         (DeleteReason.NODE_LOST, [TokenChunk(task_id="t", sequence=0, text="so"), DELETED]),
     ],
 )
-async def test_request_is_not_retried_after_user_deletion_or_first_token(reason, frames):
+async def test_request_is_not_retried_after_user_deletion_or_output_without_checkpoint(reason, frames):
     node = FakeNode("Ready", InstanceDeleted(instance_id="i", reason=reason), streams=[frames])
     assert (await run_chat(node))[1] == "instance_deleted"
 
@@ -144,3 +149,30 @@ async def test_unsupported_feature_suggests_another_engine():
     first, second = caught.value.hints
     assert first == f"exo place {make_card().model_id} --engine mlx"
     assert second.startswith("exo delete i ")
+
+
+CRASHED = Finish(task_id="t", sequence=9, reason="error", error="killed", code="runner_failed")
+RESTARTED = RunnerStatusUpdated(runner_id="i-0", runner_status=RunnerReady(), attempt=2)
+
+
+def make_chunk(text, *token_ids):
+    return TokenChunk(task_id="t", sequence=0, text=text, generated=tuple(map(GeneratedToken, token_ids)))
+
+
+@pytest.mark.parametrize(
+    ("replay", "code"), [("so much", None), ("no more", "migration_failed"), ("s", "migration_failed")]
+)
+async def test_resumed_output_must_start_with_what_the_client_has(replay, code):
+    node = FakeNode("Ready", RESTARTED, streams=[[make_chunk("so", 7), CRASHED], [make_chunk(replay), SUCCESS]])
+    assert await run_chat(node) == (["started", "chunk", "waiting", "started"] + ([] if code else ["chunk"]), code)
+    assert node.params.checkpoint.tokens == (GeneratedToken(7),)
+    assert (node.migration.instance_id, node.migration.cause, node.migration.tokens) == ("i", "runner_failed", 1)
+
+
+@pytest.mark.parametrize(("output", "code"), [([], None), ([make_chunk("so")], "runner_failed")])
+async def test_plugin_engine_is_retried_only_before_its_first_output(output, code):
+    node = FakeNode("Ready", RESTARTED, streams=[[*output, CRASHED], [make_chunk("so"), SUCCESS]])
+    node.state.instances["i"] = make_instance("i", ("a",), engine="plugin")
+    events, error_code = await run_chat(node)
+    assert (events.count("chunk"), error_code) == (1, code)
+    assert node.params == ChatParams(messages=CHAT_PARAMS["messages"])

@@ -91,7 +91,7 @@ def test_affinity_table_is_bounded_and_stores_only_hashes(state, choose, monkeyp
 # On-demand placement
 
 
-async def no_warning(_card):
+async def return_none(_card):
     return None
 
 
@@ -99,14 +99,16 @@ class FakeNode:
     """A single-node master whose instances become ready on `wait_changed`."""
 
     node_id = "a"
-    options = SimpleNamespace(keep_alive_seconds=None)
+    options = SimpleNamespace(keep_alive_seconds=None, solo=True)
 
     def __init__(self, **events):
         self.state = make_state(nodes="a")
         self.replica = SimpleNamespace(
             is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
         )
-        self.store = SimpleNamespace(presets={}, resolve=self.resolve, corruption_warning=no_warning)
+        self.store = SimpleNamespace(
+            presets={}, resolve=self.resolve, corruption_warning=return_none, gguf_headers=return_none
+        )
         self.events, self.clients = events, []
 
     async def resolve(self, name):
