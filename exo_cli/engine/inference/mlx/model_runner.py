@@ -189,7 +189,10 @@ class Stage:
         self._norm = getattr(self._backbone, parts.architecture.norm_name) if stage_spec.is_first_rank else None
         setattr(self._backbone, parts.architecture.norm_name, _identity)
         self._head = _extract_lm_head(parts) if stage_spec.is_first_rank else None
-        self._input_layer = _InputLayer(self._backbone.layers[stage_spec.layers.start])
+        first_layer = self._backbone.layers[stage_spec.layers.start]
+        # A CPU stage sends float32, which would double the KV cache of a GPU stage after it.
+        self._input_dtype = _find_norm_dtype(first_layer) if stage_spec.layers.start and device.on_gpu() else None
+        self._input_layer = _InputLayer(first_layer)
         self._backbone.layers[stage_spec.layers.start] = self._input_layer
 
     def new_cache(self) -> list[Any]:
@@ -208,6 +211,9 @@ class Stage:
 
     def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
         """Run hidden states [B, L, D] from another rank through the local layers."""
+        if self._input_dtype is not None and hidden.dtype.size > self._input_dtype.size:
+            limit = mx.finfo(self._input_dtype).max
+            hidden = mx.clip(hidden, -limit, limit).astype(self._input_dtype)
         self._input_layer.incoming = hidden
         if isinstance(self._embedding, _PlaceholderEmbedding):
             self._embedding.dtype = hidden.dtype
@@ -240,6 +246,12 @@ def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
 
 def _identity(hidden: mx.array) -> mx.array:
     return hidden
+
+
+def _find_norm_dtype(layer: Any) -> mx.Dtype | None:
+    """Return the dtype of a layer's norms, which is that of its activations, or None if there is no single one."""
+    dtypes = {module.weight.dtype for name, module in layer.items() if name.endswith("norm") and "weight" in module}
+    return dtypes.pop() if len(dtypes) == 1 else None
 
 
 def _extract_lm_head(parts: ModelParts) -> Any:

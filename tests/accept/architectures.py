@@ -1,0 +1,40 @@
+"""Every architecture against mlx-lm in each weight format and layout, and a long batched pipeline run."""
+
+import numpy as np
+import pytest
+
+from exo_cli.engine.runner.blas import blas_environment
+from tests.engine.inference import leak_worker
+from tests.engine.inference.rank_groups import compute_sharded_logits
+from tests.engine.inference.reference_logits import TOLERANCE, WEIGHT_FORMATS, ReferenceModels, find_mismatches
+from tests.support.tiny_architectures import write_tiny_model
+
+STEPS = 10_000
+MAX_GROWTH_BYTES = 64 << 10
+"""The CPU attention kernel keeps its last mask, which grows with the context."""
+
+
+@pytest.fixture(scope="module", params=WEIGHT_FORMATS)
+def models(request, tmp_path_factory):
+    return ReferenceModels(tmp_path_factory.mktemp("models"), request.param)
+
+
+@pytest.mark.parametrize(("strategy", "size"), [("pipeline", 1), ("pipeline", 2), ("pipeline", 3), ("tensor", 2)])
+def test_logits_match_mlx_lm(models, strategy, size, record_metric, request):
+    errors = models.measure_errors(strategy, size)
+    label = f"logit error, {request.node.callspec.id}, {len(errors)} models"
+    record_metric(label, f"{max(errors.values()):.1e}", f"< {TOLERANCE:.0e}")
+    assert find_mismatches(errors) == {}
+
+
+@pytest.mark.parametrize("name", ["nemotron_h", "step3p5", "deepseek_v32"])
+def test_memory_and_graph_stay_flat_in_a_batched_pipeline(tmp_path, name, record_metric):
+    environment = {**blas_environment(tmp_path / "cache", 1), "STEPS_PER_ROUND": str(STEPS // leak_worker.ROUNDS)}
+    folder = write_tiny_model(tmp_path / name, name)
+    samples = compute_sharded_logits(2, [folder], module=leak_worker.__name__, seconds=3600, env=environment)[name]
+    edges, held_bytes = np.moveaxis(samples, -1, 0)
+    growth = (held_bytes - held_bytes[0]).max()
+    record_metric(f"{name}: pending graph edges in {STEPS:,} steps", str(edges.max()), "0")
+    record_metric(f"{name}: growth outside the KV cache", f"{growth} B", f"< {MAX_GROWTH_BYTES}")
+    assert edges.max() == 0
+    assert growth < MAX_GROWTH_BYTES
