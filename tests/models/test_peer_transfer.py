@@ -12,6 +12,7 @@ from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import REPOS
 
 SECONDS = 400
+pytestmark = pytest.mark.timeout(2 * SECONDS)
 
 
 @pytest.fixture(scope="module")

@@ -22,6 +22,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message, ResponseStream
+from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.system.files import open_atomic
 from exo_cli.engine.system.paths import ensure_dir
@@ -111,7 +112,7 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
     while True:
         try:
             params = {"model": model, "evict": True, "again": True, **host.command_metadata()}
-            item: Message = client.call("place", deadline_seconds=60, **params)["item"]
+            item: Message = call_place(client, host.console.info, **params)["item"]
         except InfeasibleError as rejection:
             in_use = rejection.details.get("in_use")
             if not isinstance(in_use, list):

@@ -214,6 +214,10 @@ class RequestRouter:
         params = {"model": model, "evict": True, "again": True, "client": client}
         try:
             return cast("Item", (await self._commands.place(params, discard_event))["item"])
+        except UnavailableError as error:
+            if error.code != "hashing":
+                raise
+            return error.message
         except InfeasibleError as error:
             in_use = error.details.get("in_use")
             if not isinstance(in_use, list):
