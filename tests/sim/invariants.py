@@ -40,6 +40,8 @@ def check_all(world: World, clients: Clients) -> None:
     check_no_stale_state(world)
     check_instances_settled(world, clients)
     check_no_pending_work(world)
+    if paused := {chat.name: chat.waiting_for for chat in clients.chats if chat.waiting_for}:
+        world.fail(f"requests neither resumed nor failed: {paused}")
 
 
 def is_quorum_permanently_lost(world: World) -> bool:

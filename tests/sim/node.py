@@ -75,6 +75,7 @@ class SimNode:
         self.address = f"{name}:7101"
         self.facts = make_node_facts(name, memory_bytes=world.rng.choice([2048, 2048, 4096]) * MIB)
         self.files: set[str] = set()
+        self.task_outcomes: dict[str, str] = {}
         self.deleted_placements: set[str] = set()
         self.incarnation, self.is_alive, self.is_frozen = 0, False, False
         self.has_moved = False
@@ -222,6 +223,7 @@ class SimNode:
         for action in effects.actions:
             if isinstance(action, EndTask):
                 self.world.log_trace(self.name, f"end {action.task_id}: {action.error}")
+                self.task_outcomes.setdefault(action.task_id, action.code)
                 self.end_chat(action.task_id, TaskStatus.CANCELLED if action.code == "cancelled" else TaskStatus.FAILED)
             else:
                 self.world.log_trace(self.name, "action", action)
@@ -301,6 +303,7 @@ class SimNode:
         self.executor.drop_task(task_id)
         if admission is None:
             return
+        self.task_outcomes.setdefault(task_id, status)
         finished_task = admission.task.model_copy(update={"task_status": status, "tokens": 3})
         self.deliver(TaskEnded(finished_task))
         if admission.is_owner and status != TaskStatus.COMPLETE:

@@ -17,6 +17,7 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
+from tests.sim.chats import SimChat
 from tests.sim.node import SimNode
 from tests.sim.world import World
 from tests.support.builders import MIB, make_card, make_place_command, make_task
@@ -34,6 +35,7 @@ class Clients:
     results: dict[str, CommandResult] = field(default_factory=dict)
     commands: dict[str, Command] = field(default_factory=dict)
     chat_count: int = 0
+    chats: list[SimChat] = field(default_factory=list)
 
     def run_random_operation(self) -> None:
         rng = self.world.rng
@@ -150,6 +152,9 @@ class Clients:
             return
         instance = self.world.rng.choice(ready)
         self.chat_count += 1
+        if self.world.has_placements:
+            self.chats.append(SimChat(node, f"t-{self.chat_count}", instance))
+            return
         task = make_task(f"t-{self.chat_count}", instance.instance_id, client="sim")
         target = self.world.nodes[instance.shards[0].node_id]
         if not self.world.is_partitioned(node.name, target.name):

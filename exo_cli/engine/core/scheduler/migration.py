@@ -132,9 +132,9 @@ class MigrationPolicy:
             item for item in state.pending_placements.values() if self._is_equivalent(item.instance, min_context)
         ]
         is_quarantined = self.cause == "runner_failed" or self._crashes > 0
-        if is_quarantined and list(blockers.values()).count("") < 2:
-            own = self._crashed_placement
-            blockers = {key: text for key, text in blockers.items() if state.instances[key].placement_id == own}
+        own = {key for key in blockers if state.instances[key].placement_id == self._crashed_placement}
+        if is_quarantined and sum(not blockers[key] for key in blockers.keys() - own) < 2:
+            blockers = {key: blocker for key, blocker in blockers.items() if key in own}
         if ready := [state.instances[key] for key, blocker in blockers.items() if not blocker]:
             full_length = [instance for instance in ready if instance.context_tokens >= self.instance.context_tokens]
             return Resume(tuple(full_length or ready))

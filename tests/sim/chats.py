@@ -1,0 +1,73 @@
+"""A simulated client request that migrates as it does on the accepting node."""
+
+from exo_cli.engine.core.scheduler.migration import CAUSE_BY_ERROR_CODE, MAX_MIGRATIONS, MigrationPolicy, Resume, Wait
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.dataplane.requests import is_instance_ready
+from tests.sim.node import SimNode
+from tests.support.builders import make_task
+
+POLL_SECONDS = 0.5
+
+
+class SimChat:
+    """Runs a request until it ends or `node` dies. `waiting_for` is set while it is paused."""
+
+    def __init__(self, node: SimNode, name: str, instance: Instance) -> None:
+        self.name, self.waiting_for = name, ""
+        self._node, self._world, self._incarnation = node, node.world, node.incarnation
+        self._policy = MigrationPolicy(node.replica.state, instance)
+        self._attempts = 0
+        self._admit(instance)
+        self._world.call_later(POLL_SECONDS, self._poll)
+
+    def _admit(self, instance: Instance) -> None:
+        target = self._target = self._world.nodes[instance.shards[0].node_id]
+        self._target_incarnation, self.waiting_for = target.incarnation, ""
+        if not self._is_target_reachable():
+            self._interrupt("node_lost")
+        elif instance.instance_id not in (state := target.replica.state).instances or not is_instance_ready(
+            state, instance
+        ):
+            self._interrupt("not_ready")
+        else:
+            self._attempts += 1
+            if self._attempts > 1 + MAX_MIGRATIONS:
+                self._world.fail(f"{self.name} ran {self._attempts} times")
+            self._task_id = f"{self.name}-{self._attempts}"
+            self._world.log_trace("cli", f"{self._task_id} on {instance.instance_id} at {target.name}")
+            target.open_chat(make_task(self._task_id, instance.instance_id, client="sim"))
+
+    def _is_target_reachable(self) -> bool:
+        target = self._target
+        is_running = target.is_alive and not target.is_frozen and target.incarnation == self._target_incarnation
+        return is_running and not self._world.is_partitioned(self._node.name, target.name)
+
+    def _interrupt(self, code: str) -> None:
+        self.waiting_for = code
+        self._policy.interrupt(code, self._world.now)
+
+    def _poll(self) -> None:
+        is_alive = self._node.is_alive and self._node.incarnation == self._incarnation
+        if is_alive and (self._node.is_frozen or self._advance()):
+            self._world.call_later(POLL_SECONDS, self._poll)
+        else:
+            self.waiting_for = ""
+
+    def _advance(self) -> bool:
+        """Take one step and return whether the request is still open."""
+        if not self.waiting_for:
+            code = self._target.task_outcomes.get(self._task_id) if self._is_target_reachable() else "node_lost"
+            if code not in CAUSE_BY_ERROR_CODE:
+                return code is None
+            self._interrupt(code)
+        node, state, now = self._node, self._node.replica.state, self._node.now().seconds
+        suspects = {name for name in state.nodes if name != node.name and node.replica.membership.is_suspect(name, now)}
+        decision = self._policy.decide(state, self._world.now, suspects)
+        if isinstance(decision, Wait):
+            self.waiting_for = decision.reason
+        elif isinstance(decision, Resume):
+            if state.ended_placements.get(self._policy.instance.placement_id) == "requested":
+                self._world.fail(f"{self.name} resumed after its placement was deleted")
+            self._policy.start(state, decision.instances[0])
+            self._admit(decision.instances[0])
+        return isinstance(decision, Wait | Resume)
