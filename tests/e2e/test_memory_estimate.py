@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from exo_cli.engine.core.placement.memory import RUNNER_MARGIN_BYTES
 from tests.engine.inference.tiny_models import write_model
 
 pytestmark = [
@@ -53,4 +54,5 @@ def test_peak_rss_matches_memory_estimate(home, tmp_path, architecture):
     home.clear()
     summary = f"planned {plan['needed_bytes'] // MIB} MiB, peak {peak // MIB} MiB"
     print(summary)
-    assert abs(plan["needed_bytes"] - peak) <= max(0.1 * peak, 40 * MIB), summary
+    assert peak <= plan["needed_bytes"], summary
+    assert abs(plan["needed_bytes"] - RUNNER_MARGIN_BYTES - peak) <= max(0.1 * peak, 40 * MIB), summary

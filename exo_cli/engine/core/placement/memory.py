@@ -22,8 +22,8 @@ from exo_cli.engine.core.topology import NodeFacts
 
 # Each node keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
 HEADROOM_DIVISOR, MAX_HEADROOM_BYTES = 32, 1 << 30
-_EXTRA_RUNNER_BYTES = 64 << 20
-"""The MLX profile allows 167 MiB for a CPU runner, which measures 210 MiB with its shared libraries and JIT kernels."""
+RUNNER_MARGIN_BYTES = 64 << 20
+"""Added to an MLX runner's expected peak. Its process overhead varies by 40 MiB between models and placements."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +109,7 @@ def _estimate_from_layout(
         embedding = 4 * _embedding_elements(card)
         weights = [int(size * 32 / _bits_per_weight(card)) for size in weights]
         load_bytes += max(weights)
-    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + _EXTRA_RUNNER_BYTES
+    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + RUNNER_MARGIN_BYTES
     costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weights, specs, strict=True)]
     return MemoryCost(
         runner + max(runtime.workspace_bytes, load_bytes),

@@ -18,7 +18,7 @@ MIN_CHUNK_TOKENS, MAX_CHUNK_TOKENS = 64, 2048
 """Prefill chunk sizes. A CPU always uses the smallest."""
 MIN_CPU_WORKSPACE_TOKENS = 4096
 """BLAS buffers and allocator slack do not shrink with the context, so a CPU's workspace covers at least this many."""
-# A GPU's workspace is capped at a fraction of the weights, within these bounds. Chunks shrink to fit it.
+# On a GPU, chunks above the minimum may add a fraction of the weights to the workspace, within these bounds.
 _WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES, _MAX_WORKSPACE_CAP_BYTES = 16, 1 << 30, 8 << 30
 _CPU_SCORE_COPIES, _GPU_SCORE_COPIES = 5, 2
 
@@ -31,7 +31,8 @@ class RuntimeMemory:
     ) -> None:
         self.layout = card.layout or _uniform_layout(card)
         self._context_tokens, self._on_cpu, self._tp_size, self._kv_bits = context_tokens, on_cpu, tp_size, kv_bits
-        self._element_bytes = 4 if on_cpu or card.bits == 32 else 2
+        is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tp_size > 1)
+        self._element_bytes = 4 if is_float32 else 2
         # Until the next step, each sliding window and convolution state also keeps the whole chunk alive.
         self._retained_bytes_per_token = sum(
             count * self._retained_bytes(self.layout.specs[index])

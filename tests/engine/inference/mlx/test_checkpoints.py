@@ -26,7 +26,7 @@ SYSTEM = "Answer briefly and politely."
 
 
 @pytest.fixture(autouse=True)
-def _disable_compile():
+def disable_compile():
     """On a CPU, `mx.compile` runs a C++ compiler for each function."""
     mx.disable_compile()
 
@@ -177,9 +177,9 @@ def check_split_reuse(tmp_path, name, ranks, kv_bits=None, **instance):
         group.stop()
 
 
-def test_pipeline_reuses_checkpoints_of_later_ranks(tmp_path):
-    check_split_reuse(tmp_path, "qwen3_5", 2, borders=(0, 1, 6))
-
-
-def test_quantized_cache_in_a_pipeline(tmp_path):
+def test_pipeline_reuses_checkpoints_and_quantized_caches_of_later_ranks(tmp_path):
     check_split_reuse(tmp_path, "gemma4", 2, kv_bits=8)
+
+
+def test_pipeline_whose_first_rank_has_only_recurrent_state(tmp_path):
+    check_split_reuse(tmp_path, "qwen3_5", 2, borders=(0, 1, 6))

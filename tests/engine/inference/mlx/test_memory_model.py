@@ -17,7 +17,7 @@ from tests.support.published_configs import PUBLISHED_CONFIGS
 TINY_CONFIGS = (
     tiny_models.CONFIGS | tiny_architectures.CONFIGS | tiny_architectures.VARIANTS | tiny_architectures.OTHER_CONFIGS
 )
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lazy_ops")]
 
 
 def weight_bytes(module):
@@ -44,8 +44,8 @@ def predict_cache(card, tokens, kv_bits=None):
     return CacheBudget(memory, [range(card.n_layers)]).sequence_bytes(tokens)[0]
 
 
-@pytest.fixture(autouse=True)
-def _stay_lazy(monkeypatch):
+@pytest.fixture
+def lazy_ops(monkeypatch):
     """Undo the eager CPU operations, if an earlier test installed them, and run one step of long recurrences."""
     from exo_cli.engine.inference.mlx.cpu import ops
 
@@ -71,8 +71,12 @@ def test_cache_size_of_every_architecture(name):
         assert predict_cache(card, tokens) == pytest.approx(measure_cache(model, tokens), rel=0.03)
 
 
-@pytest.mark.parametrize("name", PUBLISHED_CONFIGS)
+@pytest.mark.parametrize("name", ["zai-org/GLM-4.7-Flash", "google/gemma-4-26B-A4B"])
 def test_cache_and_layer_sizes_of_published_models(name):
+    check_published_model(name)
+
+
+def check_published_model(name):
     model, card = build(PUBLISHED_CONFIGS[name])
     for tokens in (1530, 4090):
         assert predict_cache(card, tokens) == pytest.approx(measure_cache(model, tokens), rel=0.01)

@@ -1,0 +1,31 @@
+"""Memory acceptance tests: predictions for published models, and prefix reuse in every split architecture."""
+
+import pytest
+
+from exo_cli.engine.core.strategies import tensor
+from tests.engine.inference.mlx.test_checkpoints import check_split_reuse, disable_compile
+from tests.engine.inference.mlx.test_memory_model import check_published_model, lazy_ops
+from tests.support.published_configs import PUBLISHED_CONFIGS
+from tests.support.tiny_architectures import CONFIGS
+
+__all__ = ["disable_compile", "lazy_ops"]
+
+
+@pytest.mark.usefixtures("lazy_ops")
+@pytest.mark.parametrize("name", PUBLISHED_CONFIGS)
+def test_published_model(name):
+    check_published_model(name)
+
+
+@pytest.mark.parametrize("name", CONFIGS)
+def test_pipeline_reuses_prefixes(tmp_path, name):
+    check_split_reuse(tmp_path, name, 3, borders=(0, 1, 4, 6))
+
+
+@pytest.mark.parametrize("name", sorted(tensor.architectures.intersection(CONFIGS)))
+def test_tensor_group_reuses_prefixes(tmp_path, name):
+    check_split_reuse(tmp_path, name, 2, strategy="tensor")
+
+
+def test_tensor_group_with_quantized_cache(tmp_path):
+    check_split_reuse(tmp_path, "qwen3_5", 2, kv_bits=8, strategy="tensor")
