@@ -157,9 +157,10 @@ class PeerDownloader:
     def _accept_manifest(self, manifest: Manifest) -> bool:
         """Return whether a manifest matches the card's revision, adopting the first one that does."""
         repository = resolve_short_name(self.card.model_id).partition("@")[0]
-        if (resolve_short_name(manifest.repository), manifest.commit) != (repository, self.card.revision):
-            return False
-        if self.card.digest and not has_digest(manifest, self.card.digest):
+        is_same_model = (
+            has_digest(manifest, self.card.digest) if self.card.digest else manifest.repository == repository
+        )
+        if not is_same_model or manifest.commit != self.card.revision:
             return False
         if self._full_manifest is None:
             self._full_manifest, self._needed_manifest = manifest, manifest.select(self.need)

@@ -68,5 +68,6 @@ def short_names(name: str) -> list[str]:
 def resolve_short_name(name: str) -> str:
     """Expand a short name or hub URL to its repository ID, keeping any revision. Other names are unchanged."""
     short, at, revision = name.partition("@")
-    entry = load_catalog().get(short)
+    # The replica of a local model keeps its name, even if the catalog has it too.
+    entry = None if revision.startswith("local-") else load_catalog().get(short)
     return f"{entry.repository}{at}{revision}" if entry else normalize_hub_name(name)

@@ -4,14 +4,17 @@ import os
 import shutil
 import threading
 from dataclasses import asdict, replace
+from unittest.mock import Mock
 
 import pytest
 import trio
 
+from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UnavailableError
-from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol import model_sharing as rules
 from exo_cli.engine.core.protocol.messages import ErrorResponse, GetFileChunk
+from exo_cli.engine.core.protocol.views import needed_downloads
 from exo_cli.engine.node import model_server, model_sharing, peer_download
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.store import checksums, models
@@ -341,3 +344,29 @@ async def test_ranks_without_reference_checksums_compare_files(cluster, manifest
     await cluster.load(order[0])
     assert await cluster.load(order[1]) is None
     assert f"{WEIGHTS_FILE} of org/tiny differs between" in cluster.reports[order[1]].error_message
+
+
+async def test_folder_named_like_catalog_model_is_transferred(cluster, tmp_path):
+    await cluster.place_path(write_files(tmp_path / "smollm2"))
+    replica = await cluster.load("b")
+    assert read_files(replica) == REQUIRED_FILES
+    assert cluster.nodes["b"].remove(replica.name) == [replica]
+
+
+@pytest.mark.parametrize("kind", [DownloadKind.PENDING, DownloadKind.FAILED])
+def test_download_of_deleted_instance_is_not_listed(cluster, kind):
+    downloads = cluster.state.downloads["b"] = {
+        "org/tiny": DownloadProgress(node_id="b", model_id="org/tiny", kind=kind)
+    }
+    cluster.place(CARD)
+    assert needed_downloads(cluster.state, "b") == downloads
+    cluster.state.instances.clear()
+    assert needed_downloads(cluster.state, "b") == {}
+
+
+def test_client_repeats_place_only_while_node_is_hashing():
+    client, progress = Mock(), []
+    client.call.side_effect = [models.hashing_error("50 %"), {"item": {}}, UnavailableError("no master")]
+    assert (call_place(client, progress.append, model="mine", client="cli"), progress) == ({"item": {}}, ["50 %"])
+    with pytest.raises(UnavailableError, match="no master"):
+        call_place(client, model="mine")
