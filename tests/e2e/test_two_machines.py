@@ -29,7 +29,11 @@ def test_init_join_place_and_chat_finish_within_a_minute(machines):
     assert join_argv[:3] == ["exo", "cluster", "join"]
     second.exo(*join_argv[1:]).ok()
     second.exo("place", "smollm2", "--min-nodes", 2, seconds=MINUTE).ok()
-    output = first.exo("chat", "What is the capital of France?", "--temperature", 0, seconds=MINUTE).ok().out
+    output = (
+        first.exo("chat", "What is the capital of France? Answer in one sentence.", "--temperature", 0, seconds=MINUTE)
+        .ok()
+        .out
+    )
     elapsed = time.monotonic() - started_at
     assert "Paris" in output
     assert {item["node_id"] for item in first.runners()} == {item["node_id"] for item in second.nodes()}

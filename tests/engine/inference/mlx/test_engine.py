@@ -233,7 +233,7 @@ def test_smollm_answers_factual_question(baseline):
     assert "Paris" in text
     assert done.usage.prompt_tokens == 42
     if sys.platform == "linux":
-        assert notes[0].note == "weights as stored, computed in float32"
+        assert notes[0].note == "weights as stored, computed by the CPU kernels"
     assert notes[0].model_bytes > 90_000_000
 
 

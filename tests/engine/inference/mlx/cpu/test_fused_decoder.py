@@ -14,7 +14,8 @@ from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_mo
 
 CACHE = import_model_module("cache")
 CONFIG = {
-    "model_type": "llama", "hidden_size": 128, "num_hidden_layers": 2, "intermediate_size": 96, "num_attention_heads": 4,
+    "model_type": "llama",
+    "hidden_size": 128, "num_hidden_layers": 2, "intermediate_size": 96, "num_attention_heads": 4,
     "num_key_value_heads": 2, "head_dim": 32, "rms_norm_eps": 1e-5, "vocab_size": 64, "rope_theta": 1e4,
     "max_position_embeddings": 512, "tie_word_embeddings": False,
 }  # fmt: skip
