@@ -166,7 +166,7 @@ def _parse_preset_document(document: object) -> Message:
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
 ModelArgument = Annotated[
-    str, typer.Argument(metavar="MODEL", help="Short name (qwen3-4b) or Hugging Face ID (org/name).")
+    str, typer.Argument(metavar="MODEL", help="Short name (qwen3-4b), or Hugging Face ID (org/name[:Q4_K_M]) or URL.")
 ]
 KeywordsArgument = Annotated[
     list[str] | None, typer.Argument(metavar="WORDS", help="Keywords that must all appear in the name.")

@@ -125,7 +125,7 @@ ModelArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="MODEL",
-        help="Short name (smollm2, qwen3-4b), directory, GGUF file or Hugging Face ID (org/name).",
+        help="Short name (smollm2, qwen3-4b), directory, GGUF file, or Hugging Face ID (org/name[:Q4_K_M]) or URL.",
         show_default="the model in --plan",
     ),
 ]

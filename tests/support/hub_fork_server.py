@@ -20,7 +20,13 @@ def run_hub() -> None:
 
 
 if __name__ == "__main__":
-    for module in ("exo_cli.engine.store.hub.download", "huggingface_hub.hf_api", "httpcore2", "tokenizers"):
+    for module in (
+        "exo_cli.engine.store.hub.download",
+        "huggingface_hub.hf_api",
+        "huggingface_hub.file_download",
+        "httpcore2",
+        "tokenizers",
+    ):
         importlib.import_module(module)
     for command in sys.stdin:
         if command == "start\n":

@@ -17,9 +17,10 @@ from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams, Migration
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RequestHost
+from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.presets import find_preset, warning_field
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
-from exo_cli.engine.rpc.params import base64_param, str_param, timeout_param
+from exo_cli.engine.rpc.params import base64_param, str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
@@ -76,7 +77,7 @@ class _Generation:
         self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
         self._model, self._client = str_param(params, "model"), _client_name(params)
         self._auto_place_client = self._client if params.get("place") and isinstance(request, ChatParams) else None
-        self._deadline = trio.current_time() + timeout_param(params, 600.0)
+        self._deadline = WaitDeadline(params)
         self._min_context = preset.context_tokens if preset else None
         self._migration: Migration | None = None
         self._sequence = itertools.count()
@@ -107,7 +108,7 @@ class _Generation:
             policy.start(self._node.state, route.instance)
 
     async def _route(self) -> Route:
-        with trio.move_on_at(self._deadline):
+        with self._deadline.cancel_scope():
             return await self._router.route(
                 self._model,
                 self._request,
@@ -115,6 +116,7 @@ class _Generation:
                 self._preset,
                 context_tokens=self._min_context,
                 auto_place_client=self._auto_place_client,
+                deadline=self._deadline,
             )
         raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
 

@@ -28,6 +28,7 @@ from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import CommandSubmitter
+from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.presets import serves_model
 from exo_cli.engine.rpc.peers import peer_address
@@ -128,11 +129,12 @@ class RequestRouter:
         *,
         context_tokens: int | None = None,
         auto_place_client: str | None = None,
+        deadline: WaitDeadline | None = None,
     ) -> Route:
         """Route a request to a ready instance, emitting `waiting` events while one is starting.
 
         `context_tokens` is the minimum context size and overrides the preset's. If `auto_place_client` is set, a
-        missing model is placed on that client's behalf. The caller sets the deadline.
+        missing model is placed on that client's behalf. The caller enforces `deadline`; progress extends it.
 
         Raises:
             ExoError: no instance can become ready.
@@ -153,6 +155,8 @@ class RequestRouter:
             starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
             if not instances and awaited_id and is_deleted_by_user(state, awaited_id):
                 raise instance_deleted_error(awaited_id)  # do not undo a user's deletion by placing it again
+            if deadline is not None:
+                deadline.observe(state, starting)
             if starting:
                 awaited_id = starting[0].instance_id
                 text = f"waiting for {awaited_id}: {instance_status(state, starting[0])[1]}"

@@ -500,8 +500,13 @@ def test_full_disk_fails_without_retry(hub, fetch, size, message):
 def fork_server(hub, fetch):
     """A function that starts, polls or kills the download subprocess and returns its exit code."""
     command = [sys.executable, "-P", hub_fork_server.__file__, "files", "org/tiny", "all", fetch.folder]
-    # Looking up macOS's proxy settings is not fork-safe.
-    environment = os.environ | {"HF_ENDPOINT": hub.url, "no_proxy": "*"}
+    # Looking up macOS's proxy settings is not fork-safe, and loading CA certificates is slow.
+    environment = os.environ | {
+        "HF_ENDPOINT": hub.url,
+        "no_proxy": "*",
+        "SSL_CERT_FILE": "",
+        "SSL_CERT_DIR": str(fetch.folder.parent),
+    }
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True) as server:
 
         def send(request):

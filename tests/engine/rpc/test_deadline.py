@@ -1,0 +1,54 @@
+"""Waits time out on lack of progress, unless the request sets a total."""
+
+import pytest
+import trio
+
+from exo_cli.engine.core.errors import WaitTimeoutError
+from exo_cli.engine.core.events import DownloadKind, DownloadProgress, NodeDownloadProgress
+from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.server import discard_event
+from tests.engine.rpc.handlers.test_watch import CREATED, INSTANCE, FakeNode, make_status_event, run_wait
+
+
+class SlowNode(FakeNode):
+    """Apply one batch of events every 100 seconds."""
+
+    async def wait_changed(self, _seconds):
+        await trio.sleep(100)
+        self.apply_events(*self.batches.pop(0) if self.batches else ())
+
+
+def downloaded(count, model_id=INSTANCE.model_card.model_id):
+    progress = DownloadProgress(
+        node_id="a", model_id=model_id, kind=DownloadKind.ONGOING, downloaded_bytes=count, total_bytes=1 << 40
+    )
+    return NodeDownloadProgress(download_progress=progress)
+
+
+async def wait(node, total):
+    await run_wait(node, "instance/i", within=total)
+
+
+async def chat(node, total):
+    params = {"messages": [{"role": "user", "content": "hi"}], "timeout_seconds": total}
+    await GenerationHandlers(node).chat(params, discard_event)
+
+
+@pytest.mark.parametrize("method", [wait, chat])
+@pytest.mark.parametrize(
+    ("make_event", "total", "expected_seconds"),
+    [
+        (downloaded, None, 3600),
+        (downloaded, 1000, 1000),
+        (lambda i: make_status_event("Loading", layers_loaded=i), None, 3600),
+        (lambda i: make_status_event("Loading", layers_loaded=i % 2), None, 800),
+        (lambda i: downloaded(i, "other"), None, 600),
+    ],
+    ids=["downloading", "total", "loading", "restarting", "other model"],
+)
+async def test_deadline_follows_progress(autojump_clock, method, make_event, total, expected_seconds):
+    node = SlowNode(*([make_event(i)] for i in range(30)))
+    node.apply_events(CREATED)
+    with pytest.raises(WaitTimeoutError):
+        await method(node, total)
+    assert trio.current_time() == expected_seconds
