@@ -150,6 +150,13 @@ class Incident:
         """Record interrupted requests, up to MAX_REQUESTS."""
         self.task_ids = list(dict.fromkeys([*self.task_ids, *task_ids]))[:MAX_REQUESTS]
 
+    def absorb(self, symptom: "Incident") -> None:
+        """Take over the start time and requests of an incident that turned out to be a symptom of this one."""
+        self.start = min(self.start, symptom.start, key=lambda position: position.index)
+        self.add_requests(symptom.task_ids)
+        self.n_migrated += symptom.n_migrated
+        self.pause_seconds = max(self.pause_seconds, symptom.pause_seconds)
+
 
 @dataclass(slots=True)
 class IncidentTracker:
@@ -207,6 +214,11 @@ class IncidentTracker:
             for task_id, position in instance.interrupted.items()
             if incident.start.is_within(REQUEST_LEAD_SECONDS, position)
         )
+        # A request can resume on a replica before the fault is logged.
+        for other in [other for other in self.incidents if other.kind == "request_migrated"]:
+            if other.runner_id in instance.runner_ids and incident.start.is_within(CORRELATION_SECONDS, other.start):
+                incident.absorb(other)
+                self.incidents.remove(other)
         instance.interrupted.clear()
         self.may_have_outages = True
 
@@ -239,9 +251,7 @@ class IncidentTracker:
                 incident.start = min(incident.start, down_since, key=lambda position: position.index)
                 for symptom in symptoms:
                     if symptom.start.index >= down_since.index:
-                        incident.add_requests(symptom.task_ids)
-                        incident.n_migrated += symptom.n_migrated
-                        incident.pause_seconds = max(incident.pause_seconds, symptom.pause_seconds)
+                        incident.absorb(symptom)
                         self.incidents.remove(symptom)
             self._open_outage(incident, instance_id, instance)
         self.lost_instance_ids.clear()
@@ -370,6 +380,7 @@ class IncidentTracker:
             incident = self._add_incident(Incident("request_migrated", now, "", signal.detail, now))
             if instance is not None:
                 incident.node_id, incident.model_id = instance.node_ids[0], instance.model_id
+                incident.runner_id = instance.runner_ids[0]
                 instance.interrupted.pop(signal.task_ids[0], None)
         incident.add_requests(signal.task_ids)
         incident.n_migrated += 1
@@ -406,15 +417,26 @@ class IncidentTracker:
             incident.count += 1
         elif signal.is_network or incident.kind != "connection_lost":
             return  # a second rank adds nothing, unless its crash is what broke the connection
+        elif incident.count == 1 and (earlier := self._find_runner_incident(signal.instance_id, kind, now, incident)):
+            earlier.absorb(incident)
+            earlier.count += 1
+            self.incidents.remove(incident)
+            incident = earlier
         incident.kind, incident.node_id, incident.cause = kind, signal.node_id, signal.detail
         incident.runner_id = signal.runner_ids[0]
         incident.outages.clear()
         self._open_outage(incident, signal.instance_id, instance)
 
-    def _find_runner_incident(self, instance_id: str, kind: IncidentKind, now: Position) -> Incident | None:
+    def _find_runner_incident(
+        self, instance_id: str, kind: IncidentKind, now: Position, excluded: Incident | None = None
+    ) -> Incident | None:
         """Return the incident that a runner failure continues: an open one, or a recent one of the same kind."""
         for incident in reversed(self.incidents):
-            if incident.kind in RUNNER_KINDS and incident.outages[0].instance_ids[0] == instance_id:
+            if (
+                incident is not excluded
+                and incident.kind in RUNNER_KINDS
+                and incident.outages[0].instance_ids[0] == instance_id
+            ):
                 end = incident.end
                 if end is None or (incident.kind == kind and now.is_within(CORRELATION_SECONDS, end)):
                     return incident

@@ -35,7 +35,7 @@ from exo_cli.engine.core.topology import NodeFacts
 
 MAX_ERROR_CHARS = 400
 # Format 1 logs mark a network error only by its message.
-_FORMAT_1_NETWORK_ERROR = re.compile(r"rank \d+ (lost|cannot join)")
+_FORMAT_1_NETWORK_ERROR = re.compile(r"rank \d+ (has lost|cannot join the ring|waited \S+ s for its group)")
 
 SignalKind = Literal[
     "snapshot",
@@ -162,7 +162,7 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
         state.node_of_runner(runner_id) or "",
         instance.instance_id,
         detail=summarize_error(status.error_message),
-        is_network=status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.match(status.error_message or "")),
+        is_network=status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(status.error_message or "")),
         is_repeat=any(runner is not None and type(runner.status) is RunnerFailed for runner in runners),
         runner_ids=(runner_id,),
         task_ids=_list_active_requests(state, instance.instance_id),

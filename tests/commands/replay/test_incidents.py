@@ -1,0 +1,289 @@
+"""Incidents, causes and names in `exo replay`. Records are 0.2 s apart."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+
+from bench.synthetic_logs import write_segments
+from exo_cli.engine.core import events
+from exo_cli.engine.core.replay import incidents
+from exo_cli.engine.core.shards import Placement
+from exo_cli.engine.core.tasks import Migration, TaskStatus
+from exo_cli.engine.log.segment import LogLimits
+from exo_cli.engine.replay import index, parallel, replay
+from exo_cli.engine.replay.incident_report import describe_incidents
+from exo_cli.engine.replay.query import ReplayQuery
+from exo_cli.engine.replay.source import LogSource
+from exo_cli.engine.store.catalogue import resolve_short_name
+from tests.support.builders import make_card, make_download, make_instance, make_node_facts, make_status, make_task
+
+MODEL = resolve_short_name("qwen3-4b")
+HOSTS = {"n-a": "studio", "n-b": "laptop.local", "n-c": "mini"}
+RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
+
+
+def join(node_id, incarnation=1, address="10.0.0.1:7000"):
+    facts = make_node_facts(HOSTS[node_id], addresses=(address,))
+    return events.NodeJoined(node_id=node_id, facts=facts, incarnation=incarnation)
+
+
+def place(instance_id="i-old", nodes=("n-a", "n-b"), placement_id="i-old"):
+    placement = placement_id and Placement(placement_id=placement_id, nodes=tuple(HOSTS))
+    return events.InstanceCreated(instance=make_instance(instance_id, nodes, make_card(MODEL), placement=placement))
+
+
+def report(runner_id, status, **fields):
+    return events.RunnerStatusUpdated(runner_id=runner_id, runner_status=make_status(status, **fields))
+
+
+def ready(instance_id="i-old"):
+    return [report(f"{instance_id}-{rank}", "Ready") for rank in range(2)]
+
+
+CLUSTER = [events.TermStarted(master="n-a", cluster_id="c-bench"), *map(join, HOSTS)]
+SERVING = [*CLUSTER, place(), *ready()]
+STOP = [report(f"i-old-{rank}", "Shutdown") for rank in range(2)]
+RESET = report("i-old-0", "Failed", error_message="connection reset", is_network_error=True)
+CRASH = report("i-old-1", "Failed", error_message="out of memory")
+LOSS = [*STOP, events.InstanceDeleted(instance_id="i-old", reason="node_lost"), events.NodeTimedOut(node_id="n-b")]
+BLOCKED = events.PlacementBlocked(placement_id="i-old", reason="insufficient_memory", missing_bytes=1 << 30)
+NEW_ADDRESS = events.NodeGatheredInfo(node_id="n-b", facts=join("n-b", address="10.0.0.9:7000").facts)
+DISK_FULL = events.NodeDownloadProgress(
+    download_progress=make_download("n-b", MODEL, "Failed", error_message="disk full", permanent=True)
+)
+MIGRATION = Migration(task_id="t-old", instance_id="i-old", cause="node_lost", tokens=9, pause_seconds=12, attempt=1)
+RESUME = events.TaskCreated(task_id="t-new", task=make_task("t-new", "i-new", TaskStatus.RUNNING, migration=MIGRATION))
+FAILOVER = [
+    *SERVING,
+    events.TaskCreated(task_id="t-old", task=make_task("t-old", "i-old", TaskStatus.RUNNING)),
+    events.TaskStatusUpdated(task_id="t-old", task_status=TaskStatus.FAILED),
+    events.TaskDeleted(task_id="t-old"),
+    RESET,
+    *LOSS,
+    BLOCKED,
+    place("i-new", ("n-a", "n-c")),
+    *ready("i-new"),
+    RESUME,
+]
+FORMAT_1_LOSS = [
+    *CLUSTER,
+    place(placement_id=None),
+    *ready(),
+    report("i-old-0", "Failed", error_message="rank 0 has lost rank 1: reset"),
+    *LOSS,
+]
+SCENARIOS = {
+    "failover": (
+        FAILOVER,
+        "node lost: laptop.local (qwen3-4b)  [recovered after 1.6 s]",
+        "1 request interrupted, 1 migrated after 12.0 s",
+    ),
+    "pending": ([*SERVING, *LOSS, BLOCKED], "[ongoing]", "is pending (needs 1.0 GiB more memory)"),
+    "other placement": ([*SERVING, *LOSS, place("i-2", ("n-a", "n-c"), "i-2"), *ready("i-2")], "[ongoing]", "pending"),
+    "pending deleted": (
+        [*SERVING, *LOSS, events.PlacementDeleted(placement_id="i-old")],
+        "(qwen3-4b)",
+        "until it was deleted",
+    ),
+    "partition": (
+        [*CLUSTER, events.PlacementRestored(instance=place().instance)],
+        "placement pending: qwen3-4b  [ongoing]",
+        "partition",
+    ),
+    "format 1": (FORMAT_1_LOSS, "[ongoing]", "remedy: exo place qwen3-4b"),
+    "placed by hand": (
+        [*FORMAT_1_LOSS, place("i-2", ("n-a", "n-c"), None), *ready("i-2")],
+        "[recovered after 1.4 s]",
+        "on studio, mini",
+    ),
+    "sleep": ([*CLUSTER, LOSS[-1], join("n-b")], "node lost: laptop.local  [recovered after 0.2 s]", "sleep"),
+    "reboot": ([*CLUSTER, LOSS[-1], join("n-b", 2)], "[recovered after 0.2 s]", "it restarted"),
+    "restart": ([*SERVING, *STOP, join("n-b", 2), *ready()], "[recovered after 0.8 s]", "node restarted: laptop"),
+    "address first": ([*SERVING, NEW_ADDRESS, *STOP, *ready()], "[recovered after 0.8 s]", "10.0.0.1 to 10.0.0.9"),
+    "address last": ([*SERVING, RESET, *STOP, NEW_ADDRESS, *ready()], "[recovered after 1.0 s]", "address changed"),
+    "crash": ([*SERVING, CRASH, RESET, *STOP, *ready()], "[recovered after 1.0 s]", "runner crashed: laptop"),
+    "symptom first": ([*SERVING, RESET, CRASH], "runner crashed: laptop.local (qwen3-4b)  [ongoing]", "out of memory"),
+    "crash loop": (
+        [*SERVING, *[CRASH, *STOP] * 4, CRASH],
+        "crash loop, 5 times: laptop.local (qwen3-4b)  [ongoing]",
+        "remedy: exo runners restart i-old",
+    ),
+    "loop with symptoms": (
+        [*SERVING, *[RESET, CRASH, *STOP, *ready()] * 3],
+        "[recovered after 3.4 s]",
+        "crash loop, 3 times: laptop",
+    ),
+    "resets": ([*SERVING, *[RESET, *STOP, *ready()] * 10], "[recovered after 9.8 s]", "connection lost, 10 times"),
+    "load": ([*CLUSTER, place(), CRASH], "placement failed: laptop.local (qwen3-4b)  [ongoing]", "out of memory"),
+    "download": ([*CLUSTER, place(), DISK_FULL], "download failed: laptop.local (qwen3-4b)  [ongoing]", "disk full"),
+    "election": (
+        [*SERVING, events.TermStarted(master="n-c", cluster_id="c-bench")],
+        "master changed: studio",
+        "mini became master",
+    ),
+    "migration": ([*SERVING, RESUME], "request migrated: studio (qwen3-4b)", "1 migrated"),
+    "migration to a replica": (
+        [*SERVING, RESUME, *LOSS],
+        "node lost: laptop.local (qwen3-4b)  [ongoing]",
+        "1 migrated",
+    ),
+}
+
+
+@pytest.fixture
+def write_log(tmp_path):
+    return lambda log_events, limits=None: str(write_segments(tmp_path / "my log", log_events, limits))
+
+
+def read_incidents(exo, *args):
+    return json.loads(exo("replay", *args, "-o", "json").out)["item"]["incidents"]
+
+
+def assert_runs(exo, command):
+    outcome = exo(*shlex.split(command)[1:])
+    assert (outcome.code, outcome.err) == (0, "")
+    assert outcome.out
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_each_fault_is_one_incident_with_a_working_command(exo, write_log, name):
+    log_events, headline, detail = SCENARIOS[name]
+    log = write_log(log_events)
+    text = exo("replay", log).out
+    assert text.startswith("1 incident, ")
+    assert text.splitlines()[2].endswith(headline)
+    assert detail in text
+    assert_runs(exo, read_incidents(exo, log)[0]["next"])
+
+
+def test_normal_operation_is_no_incident(exo, write_log):
+    leave = events.NodeTimedOut(node_id="n-c", reason="left")
+    log = write_log([*SERVING, *STOP, *ready(), leave, events.InstanceDeleted(instance_id="i-old"), CRASH, *STOP])
+    assert read_incidents(exo, log) == read_incidents(exo, str(RECORDINGS / "clean.bin")) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"), [("node-lost.bin.zst", "node_lost"), ("stale-after-crash.bin", "runner_crashed")]
+)
+def test_upstream_incidents(exo, name, kind):
+    [incident] = read_incidents(exo, str(RECORDINGS / name))
+    assert (incident["kind"], incident["host"], incident["at"], incident["remedy"]) == (kind, "host-b", None, None)
+    assert_runs(exo, incident["next"])
+
+
+def test_rejected_placement_comes_from_the_journal(exo):
+    [incident] = read_incidents(exo, str(RECORDINGS.parent / "compat" / "579156e" / "home"))
+    assert (incident["kind"], incident["cause"]) == ("placement_rejected", "the engine compat cannot split a model")
+    assert_runs(exo, incident["next"])
+
+
+def test_incidents_do_not_fail_the_check(exo, write_log):
+    outcome = exo("replay", write_log([*SERVING, *LOSS]), "--check")
+    assert (outcome.code, outcome.out.splitlines()[0]) == (0, "1 incident, 1 ongoing")
+
+
+@pytest.mark.parametrize(
+    ("scenario", "query", "expected"),
+    [
+        ("failover", "qwen3-4b", "qwen3-4b on studio, mini (i-new) is ready"),
+        ("failover", "i-old", "replaced by i-new on studio, mini"),
+        ("format 1", "laptop.local", "was deleted: node laptop.local was lost"),
+        ("pending", "qwen3-4b", "is pending: lost laptop.local; needs 1.0 GiB more memory"),
+        ("crash loop", "studio", "is not ready: its runner on laptop.local failed 5 times: out of memory"),
+        ("download", MODEL, "is not ready: the download on laptop.local failed: disk full"),
+        ("download", "mini", "mini (n-c) is idle"),
+    ],
+)
+def test_why_leads_with_the_cause(exo, write_log, scenario, query, expected):
+    assert expected in exo("replay", write_log(SCENARIOS[scenario][0]), "--why", query).out.splitlines()[0]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--explain {host}",
+        "--explain {model}",
+        "--explain {host}/{model}",
+        "--why {model} --node {host}",
+        "--filter id={host}",
+        "--filter id={model}",
+        "--show nodes.{host}.facts",
+        "--show downloads.{host}.{model}.kind",
+        "--bisect 'downloads.{host}.{model}.node_id == {host}'",
+    ],
+)
+def test_names_work_like_ids(exo, write_log, options):
+    log = write_log(SCENARIOS["download"][0])
+    by_id = exo("replay", log, *shlex.split(options.format(host="n-b", model=MODEL)))
+    by_name = exo("replay", log, *shlex.split(options.format(host="laptop.local", model="qwen3-4b")))
+    assert by_id.out
+    assert (by_name.code, by_name.out) == (0, by_id.out)
+    assert "n-b" not in by_name.out
+    assert MODEL not in by_name.out
+
+
+def test_shared_host_name_is_ambiguous(exo, write_log):
+    log = write_log([*CLUSTER, join("n-b").model_copy(update={"node_id": "n-d"}), LOSS[-1]])
+    assert exo("replay", log, "--explain", "laptop.local").code == 2
+    [incident] = read_incidents(exo, log)
+    assert incident["host"] == "laptop.local (n-b)"
+    assert_runs(exo, incident["next"])
+
+
+@pytest.mark.parametrize("option", ["--explain", "--why"])
+def test_failed_lookup_suggests_the_abandoned_log(exo, write_log, option):
+    log = write_log(CLUSTER)
+    assert "abandoned/" not in exo("replay", log, option, "qwen3-4b").err
+    write_segments(Path(log) / "abandoned" / "1", SERVING)
+    outcome = exo("replay", log, option, "qwen3-4b")
+    assert outcome.code == 3
+    assert "abandoned/" in outcome.err.splitlines()[0]
+    assert_runs(exo, outcome.err.splitlines()[-1].removeprefix("hint: "))
+
+
+def test_redacted_export_keeps_incidents_and_hides_names(exo, write_log, tmp_path):
+    log, export = write_log(FAILOVER, LogLimits(segment_bytes=1)), tmp_path / "export.jsonl"
+    assert exo("replay", log, "--export", str(export), "--redact").code == 0
+    assert [text for text in (*HOSTS, *HOSTS.values(), MODEL, "-old", "10.0.0") if text in export.read_text()] == []
+    assert exo("replay", str(export)).code == 0
+    [original], [redacted] = read_incidents(exo, log), read_incidents(exo, str(export))
+    assert all(original[key] == redacted[key] for key in ("kind", "at", "recovery_seconds", "migrated"))
+
+
+def test_outage_that_precedes_the_log_is_reported(exo, write_log, tmp_path):
+    export = str(tmp_path / "export.jsonl")
+    exo("replay", write_log(SCENARIOS["pending"][0]), "--export", export, "--from", "-1")
+    [incident] = read_incidents(exo, export)
+    assert (incident["kind"], incident["status"]) == ("placement_pending", "ongoing")
+    assert_runs(exo, incident["next"])
+
+
+def test_incident_spans_parallel_partitions(write_log, monkeypatch):
+    log = write_log(FAILOVER, LogLimits(segment_bytes=1))
+    expected = replay(log)["item"]["incidents"]
+    monkeypatch.setattr(parallel, "MIN_PARALLEL_BYTES", 0)
+    monkeypatch.setattr(parallel, "usable_cpu_count", lambda: 3)
+    with LogSource(log) as source:
+        assert describe_incidents(parallel.fold_in_parallel(source), log) == expected
+
+
+def test_sidecar_restores_incidents_and_names(write_log, monkeypatch, tmp_path):
+    for name, value in {"MIN_INDEXED_BYTES": 0, "QUIET_SECONDS": -60, "CHECKPOINT_INTERVAL": 1}.items():
+        monkeypatch.setattr(index, name, value)
+    log, cache = write_log(FAILOVER), tmp_path / "cache"
+    for at in range(len(FAILOVER)):
+        assert replay(log, at=at, cache=cache) == replay(log, at=at)
+    for query in ({"explain": "laptop.local"}, {"explain": "qwen3-4b"}, {"why": "i-old"}):
+        assert replay(log, query=ReplayQuery(**query), cache=cache) == replay(log, query=ReplayQuery(**query))
+    assert list(cache.glob("*.sqlite"))
+
+
+def test_old_incidents_are_dropped_before_ongoing_ones(exo, write_log):
+    restarts = [join("n-c", 2 + number) for number in range(incidents.MAX_INCIDENTS + 4)]
+    log = write_log([*SERVING, *LOSS, *restarts])
+    assert len(read_incidents(exo, log)) == incidents.MAX_INCIDENTS
+    lines = exo("replay", log).out.splitlines()
+    assert lines[0].startswith(f"{len(restarts) + 1} incidents, 1 ongoing")
+    assert "node lost" in lines[2]
