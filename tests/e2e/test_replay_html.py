@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.synthetic_logs import write_segments
 from exo_cli.ui import replay_timeline
+from tests.commands.replay.test_incidents import FAILOVER
 from tests.e2e.browser import CTRL, HEADLESS_FLAGS, PROGRAM, SHIFT, Browser
 
 RECORDINGS = Path(__file__).parents[1] / "data" / "recordings"
@@ -189,6 +191,21 @@ def test_mouse_and_keyboard_select_spans_and_zoom(open_page, export_html):
     assert page.evaluate(TICKS) != full_ticks
     page.click("#all")
     assert page.evaluate(TICKS) == full_ticks
+    assert page.problems == []
+
+
+@pytest.mark.system
+def test_incident_is_marked_on_a_time_axis_with_named_lanes(open_page, export_html, tmp_path):
+    page = open_page(export_html(write_segments(tmp_path / "log", FAILOVER)))
+    assert page.evaluate("document.querySelector('h2').textContent") == "1 incident, none ongoing"
+    names = page.evaluate("[...document.querySelectorAll('#names title')].map((name) => name.textContent)")
+    assert {"node lost", "laptop.local n-b", "qwen3-4b i-new", "mini i-new-1"} <= set(names)
+    assert {tick.count(":") for tick in page.evaluate(TICKS)} == {2}
+    page.click("#scale")
+    assert page.evaluate(TICKS)[0] == "0"
+    page.click("#incidents a")
+    assert page.evaluate("document.activeElement.dataset.outcome") == "recovered"
+    assert "recovered after 1.6 s" in page.evaluate(DETAIL)
     assert page.problems == []
 
 

@@ -19,7 +19,7 @@ def test_node_killed_mid_answer_is_one_incident(new_home, script):
     studio.exo("place", "tiny", "--min-nodes", 2, seconds=60).ok()
     node_ids = {runner["node_id"] for runner in studio.runners()}
     victim = next(name for name in ("laptop", "mini") if homes[name].show()["node_id"] in node_ids)
-    chat = studio.spawn("chat", "tiny", "hello", *UNLIMITED_TOKENS)
+    chat = studio.spawn("chat", "-m", "tiny", "hello", *UNLIMITED_TOKENS)
     chat.wait_for_output("w30 ", 60)
 
     homes[victim].kill()

@@ -70,7 +70,7 @@ def run_stepper(args: ReplayArgs) -> int:
     index, _, _ = resolve_negative_indexes(args.path, args.stop_point, None, None)
     if isinstance(index, str):
         raise UsageError("--step requires --at to be an index, not a timestamp", "exo replay LOG --step --at 97")
-    log, names = experiments.load_log(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
+    log, names = experiments.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
     if not log.placed:
         raise BadDataError(f"{args.path} contains no records", "exo replay --help")
     cursor = LogCursor(log, log.check_invariants(log.placed).sorted_by_index())

@@ -228,8 +228,13 @@ def test_no_{name}():
 """
 
 
-def load_log(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> tuple[InMemoryLog, Names]:
-    """Load all events of a log into memory, with its names. Raises NotFoundError or BadDataError."""
+def load_log(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> InMemoryLog:
+    """Load all events of a log into memory. Raises NotFoundError or BadDataError."""
+    return load_log_with_names(path, skip_bad=skip_bad, skip_unknown=skip_unknown)[0]
+
+
+def load_log_with_names(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> tuple[InMemoryLog, Names]:
+    """Like `load_log`, but also return the log's host and model names."""
     with LogSource(path) as source:
         fold, log = create_fold(source), InMemoryLog()
         fold.add_observer(log.observe)
@@ -247,7 +252,7 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
         NotFoundError: An index or file does not exist.
         BadDataError: A file does not contain a valid event.
     """
-    log, names = load_log(path)
+    log, names = load_log_with_names(path)
     first = log.base.index + 1
     end = log.placed[-1].index + 1 if log.placed else first
     for index in (*without, *(index for index, _ in added)):
@@ -303,7 +308,7 @@ def shrink_log(path: str, query: str) -> tuple[Finding, list[IndexedEvent], str]
         NotFoundError: No finding matches.
         UsageError: Several findings match.
     """
-    log, names = load_log(path)
+    log, names = load_log_with_names(path)
     matches = [
         candidate
         for candidate in log.check_invariants(log.placed).sorted_by_index()
@@ -355,7 +360,7 @@ def bisect_log(path: str, query: str) -> int:
         NotFoundError: The query never matches.
         UsageError: The query is malformed.
     """
-    log, names = load_log(path)
+    log, names = load_log_with_names(path)
     if (predicate := _parse_predicate(query, names)) is not None:
         index = find_first_index(log, predicate)
     else:

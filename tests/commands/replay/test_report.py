@@ -37,8 +37,9 @@ def test_why_names_the_blocking_runner(exo):
     out = exo("replay", STALE, "--at", "33", "--why", "runner-8e81973e0becd7b0").out
     assert f"warm up                waits for {RUNNER} on node" in out
     outcome = exo("replay", STALE, "--why", RUNNER)
-    assert (outcome.code, outcome.out) == (3, "")
-    assert f"--explain {RUNNER}" in outcome.err
+    assert outcome.code == 0
+    assert "was deleted" in outcome.out.splitlines()[0]
+    assert "Terminated (signal 9)" in outcome.out
 
 
 def test_events_print_as_text_lines_or_jsonl(exo):

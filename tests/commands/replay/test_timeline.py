@@ -145,7 +145,7 @@ def test_timeline_command_renders_recorded_log(exo):
     assert (outcome.code, outcome.err) == (0, "")
     assert max(map(len, rows[:10])) == replay_timeline.PIPE_COLUMNS
     [stale] = [row for row in rows[:8] if "!" in row]
-    assert stale.startswith("  runner-795e8229451abd81 ")
+    assert stale.startswith("  host-b runner-795e8229451abd81 ")
     assert exo("replay", LOST, "--timeline", "--check").code == 1
     assert "\x1b[32mr" in exo("--color", "always", "replay", LOST, "--timeline").out
 
