@@ -26,6 +26,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client.daemon import check_no_node_running, connect_if_running, start_detached_node, stop_node
 from exo_cli.engine.client.endpoint import Message, local_endpoint
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.options import NodeOptions
@@ -360,7 +361,7 @@ def join(
         host.show_item(CLUSTER, reply)
     else:
         item: Message = reply["item"]
-        host.console.info(f"joined a cluster of {len(item['nodes'])} nodes")
+        host.console.info(f"joined a cluster of {format_count(len(item['nodes']), 'node')}")
         host.console.data(views.format_cell(item["cluster_id"]))
 
 

@@ -11,6 +11,7 @@ import typer
 from exo_cli.api import EndpointOption, FailedError, Host, NotFoundError, UsageError
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.watch import ReconnectingClient
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -63,7 +64,9 @@ def events(
             else:
                 n_failed += not _run_event_hook(host, argv, message["record"])
     if n_failed:
-        raise FailedError(f"{argv[0] if argv else ''} failed for {n_failed} events", "exo events --help")
+        raise FailedError(
+            f"{argv[0] if argv else ''} failed for {format_count(n_failed, 'event')}", "exo events --help"
+        )
 
 
 def event_types() -> list[str]:

@@ -19,7 +19,7 @@ from exo_cli.api import (
     normalize_model_name,
 )
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.core.lib.units import parse_logit_bias
+from exo_cli.engine.core.lib.units import format_count, parse_logit_bias
 from exo_cli.engine.rpc import STREAMING_METHODS
 from exo_cli.input_files import load_json
 from exo_cli.kv_bits import KvBitsOption, require_kv_bits_support
@@ -379,7 +379,7 @@ def verify(
         # Not an error: only one shard's layers were requested.
         host.console.info(f"only some layers are downloaded; get the rest with: exo models pull {item.get('model')}")
     if unknown := item.get("unknown"):
-        host.console.info(f"{len(unknown)} files have no known checksum and were not verified")
+        host.console.info(f"{format_count(len(unknown), 'file')} not verified: no known checksum")
 
 
 @app.command()

@@ -88,7 +88,11 @@
   function setScale(newScale) {
     scale = newScale;
     const locate = (index) => scale.locate(Math.min(Math.max(index, recordScale.first), recordScale.end));
-    for (const item of allItems) [item.begin, item.end] = item.records.map(locate);
+    for (const item of allItems) {
+      // A rejected report has a time of its own, but no record.
+      const time = item.isRejection && scale === timeScale ? Date.parse(item.info.at) : NaN;
+      [item.begin, item.end] = time >= scale.first && time < scale.end ? [time, time] : item.records.map(locate);
+    }
     byId("scale").textContent = scale === timeScale ? "By record" : "By time";
     setView(scale.first, scale.end);
   }
@@ -337,7 +341,7 @@
   }
 
   function addRejectionRows(info, addRow) {
-    addRow("position", `record ${info.index} (rejected reports are not in the event log)`);
+    addRow("position", `${info.at || `record ${info.index}`} (rejected reports are not in the event log)`);
     addRow("reason", info.why);
   }
 

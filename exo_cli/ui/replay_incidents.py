@@ -44,6 +44,8 @@ def format_start(incident: Item) -> str:
 
 def format_title(incident: Item) -> str:
     """Format an incident's kind, host and models, e.g. `node lost: studio (qwen3-4b)`."""
+    if incident["kind"] == "master_changed":
+        return f"master changed from {incident['host']}"
     times = f", {incident['count']} times" if incident["count"] > 1 else ""
     host, models = incident["host"], ", ".join(incident["models"])
     subject = f"{host} ({models})" if host and models else host or models

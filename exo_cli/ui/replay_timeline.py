@@ -191,7 +191,9 @@ def render_text_timeline(lanes: Item, findings: Sequence[Item], *, width: int, c
     if rows:
         yield ""
         yield from _render_legend(rows, width, color=color)
-    if incidents := list(replay_incidents.format_incident_list(lanes.get("incidents", ()))):
+    if incidents := list(
+        replay_incidents.format_incident_list(lanes.get("incidents", ()), lanes.get("incidents_omitted", 0))
+    ):
         yield from ("", *incidents[:-1])
     yield from _render_footer(lanes, findings)
 

@@ -39,6 +39,7 @@ from exo_cli.engine.core.events import (
     VotersChanged,
 )
 from exo_cli.engine.core.lib.aliases import with_keyword_aliases
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus
 from exo_cli.engine.core.shards import Instance
@@ -264,7 +265,7 @@ def _describe_task_update(state: State, event: TaskStatusUpdated) -> str:
     task = state.tasks.get(event.task_id)
     before = task.task_status if task is not None else "none"
     reason = f": {event.error_message}" if event.error_message else ""
-    counts = f", {event.tokens} tokens" if event.tokens is not None else ""
+    counts = f", {format_count(event.tokens, 'token')}" if event.tokens is not None else ""
     return f"task {event.task_id}: {before} -> {event.task_status}{counts}{reason}"
 
 
@@ -356,7 +357,7 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
             return f"it is {progress.kind}" + (f": {progress.error_message}" if progress.error_message else "")
         case "model":
             instances = [instance for instance in state.instances.values() if instance.model_card.model_id == entity_id]
-            return f"placed {len(instances)} times" if instances else "it is not placed"
+            return f"placed {format_count(len(instances), 'time')}" if instances else "it is not placed"
         case _:
             return "it is not in the state"
 

@@ -120,7 +120,7 @@ SCENARIOS = {
     "download": ([*CLUSTER, place(), DISK_FULL], "download failed: laptop.local (qwen3-4b)  [ongoing]", "disk full"),
     "election": (
         [*SERVING, events.TermStarted(master="n-c", cluster_id="c-bench")],
-        "master changed: studio",
+        "master changed from studio",
         "mini became master",
     ),
     "migration": ([*SERVING, RESUME], "request migrated: studio (qwen3-4b)", "1 migrated"),

@@ -21,7 +21,7 @@ from exo_cli.engine.core.strategies import STRATEGIES
 # The alias prefix for each ID field.
 _ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
-    "nodes": "n",
+    "nodes": "n", "origin": "n",
     "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i",
     "runner_id": "r",
     "task_id": "t", "cancelled_task_id": "t",
@@ -37,7 +37,18 @@ _MAP_KEY_FIELDS: Final = {
     "pending_placements": "placement_id", "ended_placements": "placement_id",
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.
-_KNOWN_LITERALS: Final = ("scripted", "hub", "folder", "gguf", "silent", "created", "deleted", "changed", "unchanged")
+_KNOWN_LITERALS: Final = (
+    "scripted",
+    "hub",
+    "folder",
+    "gguf",
+    "silent",
+    "left",
+    "created",
+    "deleted",
+    "changed",
+    "unchanged",
+)
 _SENSITIVE_PATTERNS: Final = tuple(
     (re.compile(pattern), name)
     for pattern, name in (
@@ -51,6 +62,7 @@ _SENSITIVE_PATTERNS: Final = tuple(
 _MIN_REPLACED_LENGTH: Final = 3
 _TIMESTAMP_FIELDS: Final = frozenset({"at", "since", "last_at", "serving_since"})
 _MAX_RANK_DIGITS: Final = 4
+_SHA256_HEX_CHARS: Final = 64
 
 
 @cache
@@ -151,6 +163,9 @@ class Redactor:
     def _redact_string(self, key: str, text: str) -> str:
         if key == "runner_id":
             return self._redact_runner_id(text)
+        if key == "digest" and len(text) == _SHA256_HEX_CHARS:
+            # The alias of a model's digest must still be a valid digest.
+            return self._get_alias("d", text).encode().hex().zfill(_SHA256_HEX_CHARS)
         if (prefix := _ALIAS_PREFIXES.get(key)) is not None:
             return self._get_alias(prefix, text)
         return text if key in _TIMESTAMP_FIELDS or text in allowed_strings() else self._get_alias("x", text)

@@ -261,8 +261,9 @@ class TimelineBuilder:
         }
         for rejection in rejections:
             index = recorded_index if isinstance(recorded_index := rejection.get("index"), int) else last_index
+            time = {"at": str(rejection["at"])} if "at" in rejection else {}
             for runner_id in rejections_by_runner.keys() & set(str(rejection.get("reason")).split()):
-                rejections_by_runner[runner_id].append({"index": index, "why": str(rejection.get("reason"))})
+                rejections_by_runner[runner_id].append({"index": index, "why": str(rejection.get("reason")), **time})
         return rejections_by_runner
 
     def _lane_to_dict(

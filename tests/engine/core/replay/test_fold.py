@@ -8,6 +8,7 @@ from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoi
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.incidents import IncidentTracker
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import CreateRunner, TaskStatus
 from tests.support.builders import make_instance, make_node_facts, make_record, make_status, make_task
@@ -269,12 +270,13 @@ def test_resumed_fold_matches_full_fold(records, cut):
     first, second, full = LogFold(), LogFold(), LogFold()
     for line in (make_header(), *records[:cut]):
         first.feed(line)
-    second.resume(load(first.state.dump()), first.checkpoint())
+    second.resume(load(first.state.dump()), first.checkpoint(), IncidentTracker.load(first.incidents.dump()))
     for line in records[cut:]:
         second.feed(line)
     for line in (make_header(), *records):
         full.feed(line)
     assert second.result() == full.result()
+    assert second.incidents == full.incidents
 
 
 @settings(max_examples=50, deadline=None, database=None)

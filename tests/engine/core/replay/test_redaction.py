@@ -22,6 +22,8 @@ from tests.support.builders import make_instance, make_record
 from tests.support.hypothesis_strategies import LOGS
 
 SECRET = "Secret"
+DIGEST = "5ec2e7" + "0" * 58
+CONSTRAINED_FIELDS = {"strategy": "pipeline", "digest": DIGEST, "pattern": (0,)}
 
 
 def get_union_members(union):
@@ -41,7 +43,9 @@ def fill_with_secrets(kind, secrets):
         return fill_with_secrets(arguments[0], secrets)
     if isinstance(kind, type) and issubclass(kind, BaseModel):
         fields = {name: fill_with_secrets(child.annotation, secrets) for name, child in kind.model_fields.items()}
-        return kind.model_validate(fields | ({"strategy": "pipeline"} if "strategy" in fields else {}))
+        return kind.model_validate(
+            fields | {name: value for name, value in CONSTRAINED_FIELDS.items() if name in fields}
+        )
     if isinstance(kind, type) and issubclass(kind, Enum):
         return next(iter(kind))
     factories = {
@@ -79,8 +83,9 @@ def test_no_free_form_string_survives_redaction(event):
         version="1", cluster_id="SecretC", node_id="SecretN", base_index=0, base_term=1, state_hash="", state={}
     )
     assert SECRET.encode() in encode_record(record)
-    assert SECRET.encode() not in encode_record(redactor.redact_record(record))
-    assert SECRET.encode() not in encode_header(redactor.redact_header(header, state))
+    redacted = encode_record(redactor.redact_record(record)) + encode_header(redactor.redact_header(header, state))
+    assert SECRET.encode() not in redacted
+    assert DIGEST.encode() not in redacted
 
 
 def test_examples_cover_every_event_type():
