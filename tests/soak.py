@@ -157,7 +157,7 @@ class Soak:
             return
         self.history.log(f"{description}: {item['instance_id']}, replicated: {item['replicated']}")
         if item["replicated"]:
-            (self.placed if delete_id is None else self.deleted).add(str(item["instance_id"]))
+            (self.placed if delete_id is None else self.deleted).add(delete_id or str(item["placement_id"]))
 
     def wait_until_healthy(self, *, expect_idle: bool = False) -> None:
         """Wait until all checks pass. Raises InvariantError with the last problem on timeout."""
@@ -223,22 +223,9 @@ class Soak:
             instance_ids = {str(instance["placement_id"]) for instance in home.call("instances")["items"]}
             if resurrected := instance_ids & self.deleted:
                 return f"{home.path.name} resurrected deleted instances: {resurrected}"
-            for instance_id in self.placed - instance_ids:
-                if not self._has_deletion_record(instance_id):
-                    return f"{home.path.name} has lost {instance_id}, which was acknowledged"
-                self.placed.discard(instance_id)
+            if lost := self.placed - instance_ids:
+                return f"{home.path.name} has lost acknowledged placements: {lost}"
         return ""
-
-    def _has_deletion_record(self, instance_id: str) -> bool:
-        """Return whether any node logged the instance's deletion, e.g. after losing its host."""
-        deletion = ("InstanceDeleted", instance_id)
-        with suppress(ValueError):  # the last line is being written
-            return any(
-                (record["event"]["type"], record["event"].get("instance_id")) == deletion
-                for home in self.homes
-                for record in home.records()
-            )
-        return False
 
     def close(self) -> None:
         """Stop all clients and nodes."""

@@ -123,7 +123,6 @@ class LogFold:
         """Continue from a saved state, its checkpoint and the incidents up to it."""
         self.format, self.incidents, self.on_signal = checkpoint["format"], incidents, incidents.observe
         self.state, self._has_header, self.is_done = state, True, state.index >= self._stop_index
-        self.format = checkpoint.get("format", self.format)
         self.events, self.first_index = checkpoint["events"], checkpoint["first_index"]
         self.diverged, self._is_complete, self.timed = (
             checkpoint["diverged"],
@@ -249,7 +248,7 @@ class LogFold:
             self._restore_from_header(header)
         else:
             self._verify_state_hash(header.state_hash, header.base_index, header.version)
-        self._has_header, self.format = True, f"exo-log/{header.format}"
+        self._has_header = True
         self.is_done = self.state.index >= self._stop_index
 
     def _restore_from_header(self, header: SegmentHeader) -> None:
