@@ -47,7 +47,7 @@ def test_clone_of_two_node_master_exits(master, new_home):
 def test_clone_replaces_suspended_original(master, new_home, script):
     original = new_home()
     node_id = original.start(engine=script("echo"), peer=master)["node_id"]
-    master.exo("place", "m", "--nodes", node_id).ok()
+    master.exo("place", "m", "--nodes", node_id, "--no-reschedule").ok()
     (runner,) = original.runner_processes()
     os.kill(original.pid, signal.SIGSTOP)
     try:
