@@ -29,7 +29,10 @@ def build_model(config: Mapping[str, Any]) -> Any:
     if architecture not in ARCHITECTURES:
         raise EngineError(f"architecture {architecture!a} does not support sharding", "unsupported_model")
     module = import_model_module(ARCHITECTURES[architecture].module)
-    return module.Model(module.ModelArgs.from_dict(_decode_floats(dict(config))))
+    fields = _decode_floats(dict(config))
+    for key in fields.keys() & ARCHITECTURES[architecture].inherited_options:
+        fields.get("text_config", fields).setdefault(key, fields[key])
+    return module.Model(module.ModelArgs.from_dict(fields))
 
 
 def _decode_floats(value: Any) -> Any:

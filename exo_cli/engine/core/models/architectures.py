@@ -22,6 +22,8 @@ class Architecture:
     """Whether `shard()` copies the KV heads when there are more ranks than heads."""
     cross_layer_options: tuple[str, ...] = ()
     """Config keys, enabled by default, that make a layer depend on more than the previous layer's output."""
+    inherited_options: tuple[str, ...] = ()
+    """Keys that mlx-lm requires in `text_config`, but that some models have only at the top level."""
     layer_outputs: int = 1
     """The number of values that a layer returns. The hidden states come first."""
     backbone_name: str = "model"
@@ -92,6 +94,6 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True, replicates_kv_heads=True),
     "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True, replicates_kv_heads=True),
     "qwen3_next": Architecture("qwen3_next"),
-    "qwen3_vl": Architecture("qwen3_vl", supports_tensor_parallel=True),
+    "qwen3_vl": Architecture("qwen3_vl", supports_tensor_parallel=True, inherited_options=("tie_word_embeddings",)),
     "step3p5": Architecture("step3p5", supports_tensor_parallel=True),
 }

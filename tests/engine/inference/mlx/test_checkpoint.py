@@ -10,7 +10,7 @@ from mlx.utils import tree_flatten
 from exo_cli.engine.core.models.weight_files import FileSelection, has_native_weights, layers_by_file
 from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
-from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
+from exo_cli.engine.inference.mlx_lm_imports import build_model, import_mlx_lm_full
 from tests.engine.inference.tiny_models import LAYERS, write_model
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
@@ -109,3 +109,9 @@ def test_quantized_mla_converts_to_float32(tmp_path):
 def test_tagged_infinity_in_config_is_decoded(tmp_path):
     folder = write_tiny_model(tmp_path / "m", "nemotron_h", time_step_limit=[0.0, {"__float__": "Infinity"}])
     assert load_layers(folder, range(1)).args.time_step_limit == [0.0, float("inf")]
+
+
+def test_qwen3_vl_inherits_untied_embeddings_from_the_top_level():
+    text_config = dict(ALL_CONFIGS["qwen3_vl"]["text_config"])
+    config = {"model_type": "qwen3_vl", "tie_word_embeddings": text_config.pop("tie_word_embeddings")}
+    assert "lm_head" in build_model({**config, "text_config": text_config}).language_model
