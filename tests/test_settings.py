@@ -164,7 +164,7 @@ def test_flags_override_conflicting_settings(exo, node, monkeypatch, tmp_path):
     monkeypatch.setenv("EXO_OUTPUT", "json")
     assert exo("replay", STALE, "--export", tmp_path / "out").code == 0
     assert json.loads(exo("replay", STALE).out)["kind"] == "Replay"
-    assert exo("replay", STALE, "-o", "text").out.startswith("format")
+    assert exo("replay", STALE, "-o", "text").out.startswith("1 incident")
 
 
 def test_plugin_settings_are_not_validated(exo, write_config):
