@@ -16,6 +16,7 @@ from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.node.node import RING_PORTS
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
+from tests.engine.inference import smollm
 
 pytestmark = pytest.mark.model
 
@@ -25,7 +26,7 @@ FREEZE_SECONDS = 30.0
 LATE_BOOT_SECONDS = 25.0
 RESETS = 10
 CHAT = ("chat", "--model", "smollm2", "--no-place", "--no-start", "--temperature", 0)
-QUESTION = ("What is the capital of France?", "--max-tokens", 8)
+QUESTION = (smollm.QUESTION, "--max-tokens", 7)
 STORY = ("Write a long story about a lighthouse.", "--max-tokens", 96)
 _LEASES = count(20)
 
@@ -111,17 +112,19 @@ class Cluster:
         return seconds
 
     def mark(self) -> None:
-        """Remember each machine's history before a fault."""
-        self._reports = {machine: machine.exo("replay").ok().out.splitlines() for machine in self.machines}
+        """Remember the time and each machine's oldest record before a fault."""
+        self._marked_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         self._first_records = {machine: machine.records()[0] for machine in self.machines}
 
     def assert_incident(self, pattern: str) -> None:
-        """Check that every machine kept its history, and that its `exo replay` gained a line matching `pattern`."""
+        """Check that every machine kept its history, and that its `exo replay` has a new incident like `pattern`."""
         for machine in self.machines:
             assert machine.records()[0] == self._first_records[machine]
             report = machine.exo("replay").ok().out
-            new_lines = set(report.splitlines()) - set(self._reports[machine])
-            assert any(re.search(pattern, line) for line in new_lines), f"{machine.name}:\n{report}"
+            incidents = re.findall(r"^(\S+Z)  (.*(?:\n  .*)*)", report, re.MULTILINE)
+            recent = [" ".join(text.split()) for at, text in incidents if at >= self._marked_at]
+            assert any(re.search(pattern, text) for text in recent), f"{machine.name}:\n{report}"
+            assert "none ongoing" in report, f"{machine.name}:\n{report}"
 
 
 @pytest.fixture(scope="module")
@@ -142,7 +145,7 @@ def test_ip_change(cluster, record_metric, role):
     machine = cluster.find(is_master=role == "master")
     machine.set_address(next(_LEASES))
     record_metric(f"recovery after the {role}'s IP changes", f"{cluster.assert_recovers():.1f} s")
-    cluster.assert_incident(f"{machine.name}.*{re.escape(machine.ip)}")
+    cluster.assert_incident(f"address changed: {machine.name}.*{re.escape(machine.ip)}")
 
 
 def test_power_off(cluster, record_metric):
@@ -151,7 +154,7 @@ def test_power_off(cluster, record_metric):
     record_metric("recovery after a power-off", f"{cluster.assert_recovers(cluster.others(machine)):.1f} s")
     boot(machine)
     cluster.assert_recovers()
-    cluster.assert_incident(f"{machine.name}.*lost|lost.*{machine.name}")
+    cluster.assert_incident(f"node lost: {machine.name}")
 
 
 @pytest.mark.parametrize("role", ["follower", "master"])
@@ -163,7 +166,7 @@ def test_freeze(cluster, record_metric, role):
     machine.set_connected(True)
     machine.signal_all(signal.SIGCONT)
     record_metric(f"rejoin after the {role} sleeps for 30 s", f"{cluster.assert_recovers():.1f} s")
-    cluster.assert_incident(f"{machine.name}.*lost|lost.*{machine.name}")
+    cluster.assert_incident(f"node lost: {machine.name}")
 
 
 def test_isolated_node_is_unhealthy_and_returns_at_a_new_address(cluster, record_metric):
@@ -174,7 +177,7 @@ def test_isolated_node_is_unhealthy_and_returns_at_a_new_address(cluster, record
     machine.set_address(next(_LEASES))
     machine.set_connected(True)
     record_metric("rejoin after a partition, with a new IP", f"{cluster.assert_recovers():.1f} s")
-    cluster.assert_incident(f"{machine.name}.*lost|lost.*{machine.name}")
+    cluster.assert_incident(f"node lost: {machine.name}")
 
 
 def test_all_addresses_change(cluster, record_metric):
@@ -194,7 +197,7 @@ def test_staggered_reboot(cluster, record_metric):
     boot(last)
     last.set_address(next(_LEASES))
     record_metric("recovery after the last machine boots", f"{cluster.assert_recovers():.1f} s")
-    cluster.assert_incident(f"{last.name}.*(lost|restart)|(lost|restart).*{last.name}")
+    cluster.assert_incident(f"node (lost|restarted): {last.name}")
 
 
 def test_ring_connection_resets(cluster, record_metric):
