@@ -246,7 +246,7 @@ def place(
         if dry_run:
             _show_plans(host, call_place(client, host.console.info, **params))
         else:
-            reply = client.call("place", deadline_seconds=60, **params, **host.command_metadata())
+            reply = call_place(client, host.console.info, **params, **host.command_metadata())
             if not reschedule and reply["item"].get("reschedule"):
                 host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")
             _report_and_wait(host, client, reply, timeout, wait=wait)

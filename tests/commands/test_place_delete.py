@@ -12,6 +12,7 @@ from exo_cli.engine.core.errors import (
     FailedError,
     InfeasibleError,
     NotFoundError,
+    UnavailableError,
     WaitTimeoutError,
 )
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
@@ -29,6 +30,13 @@ ITEM = {
 PLACED = reply_with({"revision": 8, "item": {**ITEM, "changed": "created"}})
 READY = {"item": {**ITEM, "status": "ready"}}
 BECOMES_READY = reply_with_events({"type": "progress", "item": ITEM}, outcome=READY)
+
+
+def test_place_waits_while_node_hashes_model(exo, node):
+    replies = iter([fail_with(UnavailableError("hashing mine: 50 %", code="hashing")), PLACED])
+    node(place=lambda *args: next(replies)(*args))
+    outcome = exo("place", "mine", "--no-wait")
+    assert (outcome.code, outcome.out, outcome.err) == (0, "i-abc\n", "hashing mine: 50 %\n")
 
 
 def test_place_prints_only_instance_id_to_stdout(exo, node):

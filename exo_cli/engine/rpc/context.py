@@ -101,6 +101,11 @@ class CommandSubmitter(ClusterView, ModelHost, Protocol):
         """Return the names of lost peers that may rejoin, by node ID."""
         ...
 
+    @property
+    def secret(self) -> "Secret | None":
+        """The cluster secret, without which no other machine can join."""
+        ...
+
     async def submit(self, submission: "Submission") -> "CommandResult":
         """Submit a command to the master and wait for its result."""
         ...

@@ -145,9 +145,11 @@ class ModelStore:
             return []
         if card.digest:
             await self.check_files(card, lambda _read_bytes, _total_bytes: None)
-            card = card.model_copy(update={"path": str(await trio.to_thread.run_sync(self.model_path, card))})
-        if file := card.path or await trio.to_thread.run_sync(self.find, card):
-            return (await trio.to_thread.run_sync(inventory.read_gguf, Path(file), card.model_id))[1]
+            file: Path | None = await trio.to_thread.run_sync(self.model_path, card)
+        else:
+            file = Path(card.path) if card.path else await trio.to_thread.run_sync(self.find, card)
+        if file:
+            return (await trio.to_thread.run_sync(inventory.read_gguf, file, card.model_id))[1]
         if self._last_hub_lookup and self._last_hub_lookup[0] == card:
             return self._last_hub_lookup[1]
         return (await self._look_up_on_hub(card.model_id, f"{card.model_id.partition('@')[0]}@{card.commit}"))[1]

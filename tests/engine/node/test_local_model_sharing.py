@@ -4,12 +4,10 @@ import os
 import shutil
 import threading
 from dataclasses import asdict, replace
-from unittest.mock import Mock
 
 import pytest
 import trio
 
-from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UnavailableError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol import model_sharing as rules
@@ -362,11 +360,3 @@ def test_download_of_deleted_instance_is_not_listed(cluster, kind):
     assert needed_downloads(cluster.state, "b") == downloads
     cluster.state.instances.clear()
     assert needed_downloads(cluster.state, "b") == {}
-
-
-def test_client_repeats_place_only_while_node_is_hashing():
-    client, progress = Mock(), []
-    client.call.side_effect = [models.hashing_error("50 %"), {"item": {}}, UnavailableError("no master")]
-    assert (call_place(client, progress.append, model="mine", client="cli"), progress) == ({"item": {}}, ["50 %"])
-    with pytest.raises(UnavailableError, match="no master"):
-        call_place(client, model="mine")

@@ -307,7 +307,7 @@ class InstanceHandlers:
             if params.get("all"):
                 return {"revision": state.index, "items": plan_alternative_items(state, requested)}
             return self._item_response(plan_item(state, command, name) | warning)
-        if card.origin and not card.digest and not find_existing_instance(state, command):
+        if not card.revision and card.origin and self._may_have_peers() and not find_existing_instance(state, command):
             requested = await self._pin_model(requested)
             command = select_context(state := self._node.state, requested)
         shortfall, evicted = (
@@ -346,6 +346,9 @@ class InstanceHandlers:
             for node_id, name in names.items()
             if node_id in pinned and node_id not in state.nodes and missing & {node_id, name}
         ]
+
+    def _may_have_peers(self) -> bool:
+        return len(self._node.state.nodes) > 1 or self._node.secret is not None
 
     async def _pin_model(self, command: PlaceInstance) -> PlaceInstance:
         """Add the digest of a local model to a command."""
@@ -403,7 +406,7 @@ class InstanceHandlers:
                 raise UsageError(error, "exo place smollm2")
             return scripted_card(name)
         card = await self._node.store.resolve(name)
-        if card.revision or self._node.options.solo:
+        if card.revision:
             return card
         return card.model_copy(update={"origin": self._node.node_id})
 

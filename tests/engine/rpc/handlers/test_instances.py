@@ -33,13 +33,13 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         return CommandResult(command_id="x", status="committed", subject=[*state.instances][-1], changed="created")
 
     async def resolve(_name):
-        return card
+        return card.model_copy(update={"commit": "c" * 40})
 
     async def no_warning(_card):
         return None
 
-    store = SimpleNamespace(presets={}, resolve=resolve, corruption_warning=no_warning)
-    options = SimpleNamespace(solo=True, keep_alive_seconds=None)
+    store = SimpleNamespace(presets={}, resolve=resolve, corruption_warning=no_warning, gguf_headers=no_warning)
+    options = SimpleNamespace(keep_alive_seconds=None)
     handlers = instances.InstanceHandlers(SimpleNamespace(state=state, store=store, options=options, engine_name=str))
     monkeypatch.setattr(handlers, "submit", submit)
     monkeypatch.setattr(instances, "node_items", lambda _node: [])

@@ -152,7 +152,7 @@ async def test_router_skips_instance_with_smaller_context_than_preset(node):
 
 async def test_placement_plan_uses_preset_context_and_base_model(node):
     await add_preset(node, **PRESET_PARAMS)
-    node.options = SimpleNamespace(solo=True, keep_alive_seconds=None)
+    node.options = SimpleNamespace(keep_alive_seconds=None)
     node.engine_name = lambda _: "mlx"
     node.replica = SimpleNamespace(membership=FailureDetector())
     for params, tokens in (({}, 64), ({"context_tokens": 128}, 128)):
