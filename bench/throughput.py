@@ -26,7 +26,7 @@ WORDS = ("river", "stone", "market", "winter", "engine", "garden", "paper", "sig
 EDIT = """Change the name Anna to Maria in this text, and reply with the whole text.
 
 Anna opened the bakery at five every morning. She lit the ovens, weighed the flour and set the dough by the window to
-rise. By seven, a line had formed outside, and Anna knew most of the customers by name. The teacher wanted two rolls, the
+rise. By seven, a line formed outside, and Anna knew most of the customers by name. The teacher wanted two rolls, the
 bus driver wanted rye bread, and the children wanted whatever had the most sugar on it."""
 PROSE = "Write a short story about a lighthouse keeper."
 

@@ -5,7 +5,7 @@ import operator
 from functools import cache
 from typing import NamedTuple
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, jit
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, jit
 from exo_cli.engine.inference.mlx.cpu.jit import LANES, CompiledKernel
 
 
@@ -17,6 +17,8 @@ class AttentionShape(NamedTuple):
     head_dim: int
     scale: float
     norm_eps: float | None
+    interleaved_rope: bool = False
+    """Whether RoPE pairs adjacent features, as in GGUF, instead of the two halves."""
 
 
 @cache
@@ -37,7 +39,7 @@ def compile_rope_and_store(shape: AttentionShape, kv_dtype: str) -> CompiledKern
     """Compile a kernel that applies QK norm and RoPE to one position, and writes its keys and values to the cache.
 
     It takes the concatenated queries, keys and values; the position's address in the key and value caches; its RoPE
-    cosines followed by sines [D]; the query and key norm weights; and the caches' head stride in elements. Queries are
+    (cosine, sine) pairs [D]; the query and key norm weights; and the caches' head stride in elements. Queries are
     updated in place and scaled for a base-2 softmax.
     """
     head_dim, half = shape.head_dim, shape.head_dim // 2
@@ -49,15 +51,23 @@ def compile_rope_and_store(shape: AttentionShape, kv_dtype: str) -> CompiledKern
             emitter.integers,
         )
 
+        def load_pairs(source: Pointer, index: Value) -> list[Value]:
+            if shape.interleaved_rope:
+                return [(source + index * 2).load(2 * LANES).shuffle(range(start, 2 * LANES, 2)) for start in (0, 1)]
+            return [(source + index + offset).load(LANES) for offset in (0, half)]
+
         def rotate(source: Pointer, norm: Pointer, target: Pointer, scale: float) -> None:
             if shape.norm_eps is not None:
                 _normalize(emitter, source, norm, head_dim, shape.norm_eps)
             with emitter.loop(half, LANES) as index:
-                first, second, cos, sin = (
-                    (pointer + index + offset).load(LANES) for pointer in (source, rotation) for offset in (0, half)
-                )
-                (target + index).store((first * cos - second * sin) * scale)
-                (target + index + half).store((first * sin + second * cos) * scale)
+                (first, second), (cos, sin) = load_pairs(source, index), load_pairs(rotation, index)
+                first, second = (first * cos - second * sin) * scale, (first * sin + second * cos) * scale
+                if shape.interleaved_rope:
+                    order = [lane + offset for lane in range(LANES) for offset in (0, LANES)]
+                    (target + index * 2).store(first.shuffle(order, second))
+                else:
+                    (target + index).store(first)
+                    (target + index + half).store(second)
 
         with emitter.loop(shape.n_heads * head_dim, head_dim) as offset:
             rotate(qkv + offset, query_norm, qkv + offset, shape.scale / math.log(2))

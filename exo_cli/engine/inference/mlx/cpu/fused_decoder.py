@@ -51,10 +51,12 @@ def _attention_shape(layer: Any) -> AttentionShape | None:
     if not all(hasattr(attention[f"{name}_proj"], "cpu_matmul") for name in "qkvo"):
         return None
     head_dim = attention.q_proj.cpu_matmul.matrix.rows // attention.n_heads
-    if type(rope).__name__ not in _ROPE_TYPES or rope.traditional or rope.dims != head_dim or head_dim % (2 * LANES):
+    if type(rope).__name__ not in _ROPE_TYPES or rope.dims != head_dim or head_dim % (2 * LANES):
         return None
     norm_eps = attention.q_norm.eps if "q_norm" in attention else None
-    return AttentionShape(attention.n_heads, attention.n_kv_heads, head_dim, attention.scale, norm_eps)
+    return AttentionShape(
+        attention.n_heads, attention.n_kv_heads, head_dim, attention.scale, norm_eps, rope.traditional
+    )
 
 
 @cache
@@ -125,9 +127,9 @@ class FusedDecoder:
         return mx.array(hidden)
 
     def _rotation(self, batch_size: int, length: int, offset: Any) -> Array:
-        """Return cosines followed by sines, [B * L, D], by rotating the pairs (1, 0) with the model's own RoPE."""
+        """Return (cosine, sine) pairs, [B * L, D], by rotating the pairs (1, 0) with the model's own RoPE."""
         unit = np.zeros((batch_size, 1, length, self._shape.head_dim), np.float32)
-        unit[..., : self._shape.head_dim // 2] = 1
+        unit[..., slice(0, None, 2) if self._shape.interleaved_rope else slice(self._shape.head_dim // 2)] = 1
         return np.asarray(self._layers[0].self_attn.rope(mx.array(unit), offset=offset)).reshape(
             batch_size * length, -1
         )

@@ -22,6 +22,7 @@ CONFIG = {
 SCALING = {"factor": 4.0, "original_max_position_embeddings": 32}
 VARIANTS = {
     "llama": {},
+    "gguf": {"rope_traditional": True},
     "biases": {"attention_bias": True, "mlp_bias": True},
     "llama3": {"rope_scaling": SCALING | {"rope_type": "llama3"}},
     "linear": {"rope_scaling": SCALING | {"rope_type": "linear"}},
@@ -116,7 +117,6 @@ def test_new_caches_are_float16_and_float32_caches_continue():
 @pytest.mark.parametrize(
     "config",
     [
-        {"rope_traditional": True},
         {"head_dim": 8},
         {"layer_types": ["full_attention", "sliding_attention"], "sliding_window": 4},
     ],
