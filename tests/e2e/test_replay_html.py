@@ -164,6 +164,7 @@ def test_mouse_and_keyboard_select_spans_and_zoom(open_page, export_html):
     page = open_page(export_html(RECORDINGS / "node-lost.bin.zst"))
     full_ticks = page.evaluate(TICKS)
     assert full_ticks[0] == "0"
+    page.evaluate("document.querySelector('#findings').scrollIntoView()")
     page.send_mouse_event(f"[data-lane='{STALE_RUNNER}'] [data-status='Loading']")
     assert "start eventrecord 41, RunnerStatusUpdated" in page.evaluate(DETAIL)
     page.click("#findings a")

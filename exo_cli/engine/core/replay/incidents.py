@@ -289,7 +289,7 @@ class IncidentTracker:
             restart = Incident("node_restarted", now, node_id, "the node process restarted", now)
             self._open_node_outages(self._add_incident(restart), now)
         if old.addresses and signal.addresses and old.addresses != signal.addresses:
-            cause = f"its address changed from {', '.join(old.addresses)} to {', '.join(signal.addresses)}"
+            cause = f"{node_id} moved from {', '.join(old.addresses)} to {', '.join(signal.addresses)}"
             self._open_node_outages(self._add_incident(Incident("address_changed", now, node_id, cause, now)), now)
 
     def _on_node_lost(self, signal: Signal, now: Position) -> None:
