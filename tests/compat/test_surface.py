@@ -1,5 +1,6 @@
 """Every released flag, code, variable and JSON key still exists."""
 
+import inspect
 import json
 import re
 import subprocess
@@ -7,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from huggingface_hub import get_token
 
 import exo_cli
 import exo_serve
@@ -42,6 +44,7 @@ def test_json_schemas():
 @pytest.fixture(scope="module")
 def string_literals():
     files = [path for package in (exo_cli, exo_serve) for path in Path(package.__file__).parent.rglob("*.py")]
+    files.append(Path(inspect.getfile(get_token)))  # reads the token variables for exo
     return {text for path in files for text in re.findall(r"""["']([\w ]+)(?=["'])""", path.read_text("utf-8"))}
 
 
