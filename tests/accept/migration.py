@@ -21,6 +21,8 @@ ROUNDS = int(os.environ.get("ROUNDS", "20"))
 MODEL, PROMPT, MAX_TOKENS = "smollm2", "Tell a long story about a dragon.", 96
 MESSAGES = [{"role": "user", "content": PROMPT}]
 SLACK_SECONDS, TIMEOUT_SECONDS, NEAR_TIE = 3.0, 300, 0.01
+NODE_OPTIONS = ("--cpu-dtype", "float32")
+"""The default kernels for 4-bit weights round ten times more coarsely than `NEAR_TIE`."""
 
 
 def stream_sse(client, arrivals):
@@ -116,7 +118,7 @@ def run_round(homes, clients, reference, number):
 def test_answers_survive_the_loss_of_either_rank(new_home, record_metric):
     homes, clients, nodes = {}, {}, [new_home() for _ in range(3)]
     for home in nodes:
-        node_id = home.start(peer=nodes[0] if homes else None)["node_id"]
+        node_id = home.start(*NODE_OPTIONS, peer=nodes[0] if homes else None)["node_id"]
         server = home.spawn("serve", "--listen", "127.0.0.1:0")
         url = wait_until(lambda server=server: server.err.partition("serving ")[2].partition("\n")[0], "the URL", 60)
         homes[node_id], clients[node_id] = home, openai.OpenAI(base_url=url, api_key="any", max_retries=0)
@@ -138,7 +140,7 @@ def test_answers_survive_the_loss_of_either_rank(new_home, record_metric):
         overheads.append(timings["other"])
         breakdown = ", ".join(f"{name} {seconds:.1f} s" for name, seconds in timings.items())
         record_metric(f"round {number + 1}, rank {number % 2}", breakdown, f"other <= {SLACK_SECONDS:g} s")
-        victim.start(peer=next(home for home in nodes if home is not victim))
+        victim.start(*NODE_OPTIONS, peer=next(home for home in nodes if home is not victim))
         wait_for_members()
     for client in clients.values():
         client.close()
