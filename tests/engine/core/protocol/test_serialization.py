@@ -89,6 +89,8 @@ def build_scalar_strategy(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStra
     bounds = extract_constraints(metadata)
     if validators := [annotation.func for annotation in metadata if isinstance(annotation, AfterValidator)]:
         return STRATEGY_NAMES if validate_strategy in validators else MODEL_NAMES
+    if kind is str and bounds["pattern"] == r"^[0-9a-f]{64}$":
+        return st.binary(min_size=32, max_size=32).map(bytes.hex)
     if kind is str:
         return (
             IDS if bounds["pattern"] else st.text(min_size=bounds["min_length"], max_size=min(bounds["max_length"], 40))
