@@ -57,3 +57,10 @@ def test_nodes_follow_an_address_change_without_restarting(machines):
     for machine, host_number in ((second, 22), (first, 21)):
         machine.set_address(host_number)
         wait_until(is_healthy, f"{machine.name} at its new address", MINUTE)
+    second.exo("node", "stop").ok()
+    second.set_address(None)  # as at boot, before the DHCP lease
+    second.spawn("node", "start")
+    assert wait_until(second.show, "a node without a network", MINUTE)["listen"] == "127.0.0.1:7101"
+    second.exo("status", "--check").failed(8)
+    second.set_address(23)
+    wait_until(is_healthy, "the node to follow its lease", MINUTE)

@@ -104,7 +104,8 @@ def _connection_key(sock: socket.socket) -> _ConnectionKey | None:
 
 
 def _shut_down_connection(fd: int, key: _ConnectionKey) -> bool:
-    with contextlib.suppress(OSError), _duplicate_socket(fd) as sock:
+    family = socket.AF_INET6 if ":" in key[1] else socket.AF_INET
+    with contextlib.suppress(OSError), _duplicate_socket(fd, family) as sock:
         if _connection_key(sock) == key:
             sock.shutdown(socket.SHUT_RDWR)  # nng sees this as a peer disconnect
             return True
@@ -112,13 +113,13 @@ def _shut_down_connection(fd: int, key: _ConnectionKey) -> bool:
 
 
 @contextlib.contextmanager
-def _duplicate_socket(fd: int) -> Iterator[socket.socket]:
+def _duplicate_socket(fd: int, family: socket.AddressFamily) -> Iterator[socket.socket]:
     """Yield a duplicate of a socket, because nng may close `fd` at any time and the kernel may reuse the number.
 
     If descriptors are exhausted, use `fd` itself. At worst, a healthy connection has to reconnect.
     """
     try:
-        sock = socket.fromfd(fd, _FAMILIES[0], socket.SOCK_STREAM)
+        sock = socket.fromfd(fd, family, socket.SOCK_STREAM)
     except OSError as error:
         if error.errno != errno.EMFILE:
             raise

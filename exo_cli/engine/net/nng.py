@@ -462,7 +462,21 @@ def _to_milliseconds(seconds: float) -> int:
 
 def _build_url(address: str, port_offset: int, secret: Secret | None) -> str:
     host, port = split_address(address)
-    return f"{_url_scheme(secret)}://{join_address(host, port + port_offset)}"
+    return f"{_url_scheme(secret)}://{join_address(_resolvable_host(host), port + port_offset)}"
+
+
+def _resolvable_host(host: str) -> str:
+    """Return a spelling of `host` that nng can resolve.
+
+    nng uses AI_ADDRCONFIG, with which glibc rejects even the IPv4 wildcard and loopback while the machine has only IPv6
+    addresses, as it does before its DHCP lease. The IPv4-mapped form is accepted and means the same.
+    """
+    if host in {"0.0.0.0", "127.0.0.1"}:
+        try:
+            socket.getaddrinfo(host, None, flags=socket.AI_ADDRCONFIG | socket.AI_NUMERICHOST)
+        except socket.gaierror:
+            return f"::ffff:{host}"
+    return host
 
 
 def _url_scheme(secret: Secret | None) -> str:
@@ -471,7 +485,7 @@ def _url_scheme(secret: Secret | None) -> str:
 
 def _listen(sock: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:
     try:
-        sock.listen(f"{_url_scheme(secret)}://{join_address(host, port)}")
+        sock.listen(f"{_url_scheme(secret)}://{join_address(_resolvable_host(host), port)}")
     except pynng.NNGException as error:
         sock.close()
         raise _listen_error(error, host, port) from error

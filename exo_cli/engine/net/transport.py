@@ -135,6 +135,7 @@ def _selector_fd(selector: selectors.BaseSelector) -> int | None:
     return None if fileno is None else int(fileno())
 
 
+_STALLED_SECONDS = 4.0  # below the timeout of consensus requests
 _TLS_PROBE_SECONDS = 0.5  # for diagnosing a failed connection
 
 
@@ -149,7 +150,7 @@ class PeerConnection:
         self._connect_waiters = trio.lowlevel.ParkingLot()
         self._send_scopes: set[trio.CancelScope] = set()
         self._in_flight = 0
-        self.response_count = 0
+        self._unanswered_since = float("inf")
         self._closed = False
         self._socket = open_request_socket(address, port_offset, limits, secret, self._forward_pipe_event)
 
@@ -161,6 +162,11 @@ class PeerConnection:
     def disconnect(self) -> None:
         """Drop the connection and fail the requests that were sent on it."""
         self._socket.disconnect()
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether requests have gone without any response for several seconds."""
+        return trio.current_time() - self._unanswered_since >= _STALLED_SECONDS
 
     @property
     def is_in_use(self) -> bool:
@@ -188,6 +194,7 @@ class PeerConnection:
     async def request(self, payload: bytes, timeout_seconds: float) -> bytes:
         """Wait for a connection, send the request and return the response, all within the timeout."""
         deadline = trio.current_time() + timeout_seconds
+        self._unanswered_since = min(self._unanswered_since, trio.current_time())
         self._in_flight += 1
         try:
             while True:
@@ -195,7 +202,7 @@ class PeerConnection:
                 with trio.fail_at(deadline), self._socket.open_context() as context:
                     if await self._try_send(context, payload):
                         response = await context.receive()
-                        self.response_count += 1
+                        self._unanswered_since = float("inf")
                         return response
         except trio.BrokenResourceError:
             self._check_open()  # closing a socket resets its connections first
@@ -422,12 +429,11 @@ class NngTransport:
             raise ValueError(f"a request of {len(payload)} bytes exceeds the limit of {self._limits.message_bytes}")
         key = (address, DATA_PORT_OFFSET if data else CONTROL_PORT_OFFSET)
         peer = self._get_connection(key)
-        response_count = peer.response_count
         try:
             response = await peer.request(payload, timeout_seconds)
         except trio.TooSlowError:
             # The connection may be half-open, which TCP takes minutes to notice. Later requests get a new one.
-            if peer.response_count == response_count and self._peers.get(key) is peer:
+            if peer.is_stalled and self._peers.get(key) is peer:
                 self._retired_peers.add(self._peers.pop(key))
             raise
         finally:

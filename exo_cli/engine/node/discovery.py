@@ -347,8 +347,11 @@ class Discovery:
     def _address_warning(self) -> str:
         """A warning if the node's address is gone or its interface is down; otherwise empty."""
         host = split_address(self._replica.address)[0]
-        if self._options.advertise or is_loopback_address(self._replica.address):
+        if self._options.advertise:
             return ""
+        if is_loopback_address(self._replica.address):
+            has_remote_peers = not all(map(is_loopback_address, self.known_peers.addresses))
+            return "this machine has no network address" if has_remote_peers and not self._options.listen else ""
         if not is_local_ip(host):
             is_pinned = (self._options.listen or "").startswith((host, f"[{host}]"))
             remedy = "; restart the node without --listen to follow address changes" if is_pinned else ""

@@ -46,7 +46,8 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_hand
 
 
 @pytest.mark.parametrize("trigger", ["timeout", "reconnect"])
-async def test_request_after_a_silent_connection_uses_a_new_one(nursery, trigger):
+async def test_request_after_a_silent_connection_uses_a_new_one(nursery, monkeypatch, trigger):
+    monkeypatch.setattr(transport, "_STALLED_SECONDS", 0.0)
     node = await transport.NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS))
     port, connections = find_free_base_port(candidates=_BASE_PORTS), []
 

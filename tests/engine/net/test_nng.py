@@ -276,7 +276,8 @@ async def run_frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> N
         task_status.started()
 
 
-async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: trio.Nursery) -> None:
+async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: trio.Nursery, monkeypatch) -> None:
+    monkeypatch.setattr("exo_cli.engine.net.transport._STALLED_SECONDS", float("inf"))  # keep one connection
     port = find_free_base_port(candidates=_BASE_PORTS)
     await nursery.start(run_frozen_node, port)
     node = await NngTransport.listen(
