@@ -29,7 +29,8 @@ _MAX_PROGRAMS = 12
 
 def fuse_layers(backbone: Any) -> bool:
     """Fuse the backbone's local layers, which must already use the CPU matmul kernels. Return whether that applied."""
-    layers = [layer for layer in backbone.get("layers", ()) if isinstance(layer, dict)]  # Placeholders are not modules.
+    # Placeholders for other ranks' layers are not modules, which are dicts.
+    layers: list[Any] = [layer for layer in backbone.get("layers", ()) if isinstance(layer, dict)]
     # Another architecture may reuse a layer class, yet change the hidden states between layers.
     if any(type(layer).__module__ != type(backbone).__module__ for layer in layers):
         return False
