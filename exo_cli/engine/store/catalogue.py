@@ -8,7 +8,7 @@ vision tower, or layers at higher precision. A downloaded model gets its card fr
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from importlib.resources import files
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
@@ -16,18 +16,19 @@ from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.models.weight_files import get_text_config
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CatalogEntry:
-    """A repository with its short name, its card and the config that the card was built from."""
+    """A hub repository with its short name, size and config."""
 
     name: str
-    card: ModelCard
+    repository: str
+    storage_bytes: int
     config: Mapping[str, object]
 
-    @property
-    def repository(self) -> str:
-        """The hub repository ID."""
-        return self.card.model_id
+    @cached_property
+    def card(self) -> ModelCard:
+        """The model card, built on first use because resolving a name needs none."""
+        return card_from_config(self.repository, self.config, self.storage_bytes)
 
     @property
     def active_fraction(self) -> float:
@@ -53,7 +54,8 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
     return {
         row["name"]: CatalogEntry(
             row["name"],
-            card_from_config(row["repository"], row["config"], row["bytes"] + row.get("extra_bytes", 0)),
+            row["repository"],
+            row["bytes"] + row.get("extra_bytes", 0),
             row["config"],
         )
         for row in rows
