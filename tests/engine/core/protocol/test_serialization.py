@@ -144,6 +144,8 @@ def build_model_strategy(model: type[BaseModel]) -> st.SearchStrategy[Any]:
     fields = {
         name: build_type_strategy(field.annotation, tuple(field.metadata)) for name, field in model.model_fields.items()
     }
+    if model.__name__ == "ModelCard":
+        fields["n_layers"] = st.just(1)  # It must match the length of the layout.
     if model.__name__ == "ModelLayout":
         fields["pattern"] = st.just((0,))  # It must index the layer types.
     return st.fixed_dictionaries(fields).map(lambda data: model(**data))
