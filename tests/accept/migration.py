@@ -153,8 +153,8 @@ def test_answers_survive_the_loss_of_either_rank(new_home, record_metric):
 @pytest.mark.model
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
 def test_response_resumes_inside_a_character(cache, engine):
-    """Each of these characters takes several tokens."""
-    word = " \N{DRAGON}\u9f8d"
+    """The emoji takes several tokens, and repetition keeps the model far from ties."""
+    word = " the red \N{DRAGON} and"
     messages = [{"role": "user", "content": word * 5}]
     params = ChatParams(messages=messages, raw=True, sampling={"temperature": 0, "max_tokens": 8}, top_logprobs=0)
     with RunnerProcess(

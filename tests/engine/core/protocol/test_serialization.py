@@ -80,6 +80,8 @@ def build_type_strategy(kind: Any, metadata: tuple[Any, ...] = ()) -> st.SearchS
         return st.dictionaries(build_type_strategy(args[0]), values, max_size=3)
     if isinstance(kind, type) and issubclass(kind, BaseModel):
         return build_model_strategy(kind)
+    if isinstance(kind, type) and issubclass(kind, tuple):
+        return st.builds(kind, *map(build_type_strategy, kind.__annotations__.values()))
     if isinstance(kind, type) and issubclass(kind, StrEnum):
         return st.sampled_from(list(kind))
     return build_scalar_strategy(kind, metadata)
