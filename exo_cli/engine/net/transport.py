@@ -272,6 +272,7 @@ class NngTransport:
     ) -> None:
         """Bind all three ports, releasing them on failure. `address` is the advertised address."""
         self.address = address
+        self._loopback_alias = _self_dial_address(host, port) if is_unspecified(host) else None
         self.warning: str | None = None
         self._limits, self._secret = limits, secret
         self._closed = False
@@ -472,6 +473,8 @@ class NngTransport:
     def subscribe(self, address: str, topic: str) -> None:
         """Subscribe to a topic of the node at `address`. An invalid address is logged and ignored."""
         self._check_open()
+        if address == self._loopback_alias:
+            return  # a peer without a network address yet; dialing it would reach this node
         try:
             self._subscribers[topic].subscribe(address)
         except (ValueError, trio.BrokenResourceError) as error:  # a peer supplied the address

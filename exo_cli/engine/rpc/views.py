@@ -178,8 +178,11 @@ def _node_problems(node: NodeInfo, link: Item, nodes: list[Item]) -> Iterator[It
     if isolation := node.isolation_problem():
         yield _problem_item(node.node_id, isolation)
     for member in nodes:
-        if member["state"] == "suspect":
-            yield _problem_item(str(member["node_id"]), f"({member['name']}) is not responding")
+        member_id = str(member["node_id"])
+        # A node that boots alone and takes over has never heard its peers, but does not suspect them yet.
+        is_heard = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
+        if member["state"] == "suspect" or (node.replica.is_master and not is_heard):
+            yield _problem_item(member_id, f"({member['name']}) is not responding")
 
 
 def _instance_problems(instances: list[Item]) -> Iterator[Item]:
