@@ -13,8 +13,8 @@ import typer
 from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name, parse_keep_alive
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine_options import normalize_draft, require_option_support
 from exo_cli.input_files import load_toml
-from exo_cli.kv_bits import require_kv_bits_support
 from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
@@ -22,7 +22,7 @@ _HELP_HINT = "exo apply --help"
 _PLACE_PARAMS: Mapping[str, tuple[str, type]] = {
     "nodes": ("nodes", list), "min-nodes": ("min_nodes", int), "strategy": ("strategy", str),
     "engine": ("engine", str), "context": ("context_tokens", int),
-    "kv-bits": ("kv_bits", int), "reschedule": ("reschedule", bool),
+    "kv-bits": ("kv_bits", int), "draft": ("draft", str), "reschedule": ("reschedule", bool),
 }  # fmt: skip
 _KEY_TYPES: Mapping[str, type] = {
     "replicas": int,
@@ -105,6 +105,7 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
     except UsageError:
         raise _file_error(f"{name}: keep-alive must be a duration (e.g. 10m, 1h) or 'forever'") from None
     params = {param: table[key] for key, (param, _) in _PLACE_PARAMS.items() if key in table}
+    params |= {"draft": normalize_draft(table["draft"])} if "draft" in table else {}
     return ModelSpec(name, replicas, keep_alive, {"model": normalize_model_name(name), **params})
 
 
@@ -129,7 +130,7 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
             plan = call_place(client, **spec.params, dry_run=True, force=True)["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
-        require_kv_bits_support(spec.params, plan)
+        require_option_support(spec.params, plan)
         model = str(plan["model"])
         if (other := names.setdefault(model, spec.name)) != spec.name:
             raise _file_error(f"{other} and {spec.name} are the same model")

@@ -21,8 +21,8 @@ from exo_cli.api import (
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_count, parse_logit_bias
 from exo_cli.engine.rpc import STREAMING_METHODS
+from exo_cli.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
 from exo_cli.input_files import load_json
-from exo_cli.kv_bits import KvBitsOption, require_kv_bits_support
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 
@@ -97,6 +97,7 @@ def add(
     source: BaseModelOption = None,
     context: Context = None,
     kv_bits: KvBitsOption = None,
+    draft: DraftOption = None,
     system: System = None,
     temperature: Temperature = None,
     top_p: TopP = None,
@@ -127,6 +128,7 @@ def add(
         "from": source and normalize_model_name(source),
         "context_tokens": context,
         "kv_bits": kv_bits and int(kv_bits),
+        "draft": draft and normalize_draft(draft),
         "system": system,
     }
     params |= {key: value for key, value in overrides.items() if value is not None}
@@ -138,7 +140,7 @@ def add(
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
     reply = call_model_rpc(host, "add_preset", **params, replace=replace)
-    require_kv_bits_support(params, reply["item"])
+    require_option_support(params, reply["item"])
     host.show_field(views.MODEL, reply, "model")
 
 
@@ -154,7 +156,8 @@ def _parse_preset_document(document: object) -> Message:
         case {"item": {"model": str(name), "from": str(source)} as item}:
             fields = cast("Mapping[str, Any]", item)
             settings = {
-                key: fields.get(key) for key in ("context_tokens", "kv_bits", "sampling", "logit_bias", "system")
+                key: fields.get(key)
+                for key in ("context_tokens", "kv_bits", "draft", "sampling", "logit_bias", "system")
             }
             if isinstance(settings["sampling"], dict | None):
                 return {"name": name, "from": source, **settings}

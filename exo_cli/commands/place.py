@@ -21,8 +21,8 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.strategies import STRATEGIES
+from exo_cli.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
 from exo_cli.input_files import load_json
-from exo_cli.kv_bits import KvBitsOption, require_kv_bits_support
 from exo_cli.settings import implicit_options
 from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS
@@ -66,6 +66,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
     params |= {"reschedule": False} if options.get("--no-reschedule") else {}
     params |= {"engine": options["--engine"]} if options["--engine"] else {}
     params |= {"kv_bits": int(options["--kv-bits"])} if options.get("--kv-bits") else {}
+    params |= {"draft": normalize_draft(options["--draft"])} if options.get("--draft") is not None else {}
     keep_alive = parse_keep_alive(options["--keep-alive"])
     params |= {} if keep_alive is None else {"keep_alive_seconds": keep_alive}
     return params | (parse_layer_split(options["--layers"]) if options["--layers"] is not None else {})
@@ -74,7 +75,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
 _CONFLICTING_OPTIONS = {
     "--plan": (
         "MODEL", "--min-nodes", "--strategy", "--nodes", "--layers", "--context", "--new", "--force", "--all",
-        "--evict", "--keep-alive", "--engine", "--kv-bits", "--no-reschedule",
+        "--evict", "--keep-alive", "--engine", "--kv-bits", "--draft", "--no-reschedule",
     ),
     "--layers": ("--nodes", "--min-nodes"),
 }  # fmt: skip
@@ -199,6 +200,7 @@ def place(
     layers: LayersOption = None,
     context: ContextOption = None,
     kv_bits: KvBitsOption = None,
+    draft: DraftOption = None,
     new: NewOption = False,
     force: ForceOption = False,
     evict: EvictOption = False,
@@ -228,6 +230,7 @@ def place(
             "--layers": layers,
             "--context": context,
             "--kv-bits": kv_bits,
+            "--draft": draft,
             "--new": new,
             "--force": force,
             "--evict": evict,
@@ -240,9 +243,9 @@ def place(
         [flag.replace("--reschedule", "--no-reschedule") for flags in implicit_options(ctx).values() for flag in flags],
     )
     with host.connect() as client:
-        if params.get("kv_bits"):
+        if params.get("kv_bits") or params.get("draft"):
             probe = {**params, "dry_run": True, "all": False, "force": True}
-            require_kv_bits_support(params, call_place(client, host.console.info, **probe)["item"])
+            require_option_support(params, call_place(client, host.console.info, **probe)["item"])
         if dry_run:
             _show_plans(host, call_place(client, host.console.info, **params))
         else:

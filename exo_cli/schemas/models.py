@@ -189,6 +189,7 @@ class Instance(BaseModel):
     engine: str | None = None
     context_tokens: int | None = None
     kv_bits: int | None = None
+    draft: str | None = None
     keep_alive_seconds: int | None = None
     placement_id: str | None = None
     reschedule: bool | None = None
@@ -309,6 +310,7 @@ class Model(BaseModel):
     origin: str | None = Field(default=None, alias="from")
     context_tokens: int | None = None
     kv_bits: int | None = None
+    draft: str | None = None
     sampling: JsonObject | None = None
     logit_bias: list[tuple[int, float]] | None = None
     system: str | None = None

@@ -23,6 +23,14 @@ def validate_strategy(strategy: str) -> str:
 
 StrategyName = Annotated[str, AfterValidator(validate_strategy)]
 Precision = Literal["stored", "float32"]
+Draft = ModelCard | Literal["lookup", "none"]
+"""The source of draft tokens for speculative decoding: a draft model, prompt lookup, or none."""
+DRAFT_KEYWORDS = ("lookup", "none")
+
+
+def draft_name(draft: Draft) -> str:
+    """Return a draft source's keyword or model ID."""
+    return draft if isinstance(draft, str) else draft.model_id
 
 
 class Shard(FrozenModel):
@@ -91,6 +99,12 @@ class Instance(FrozenModel):
     replaces: Identifier | None = None
     placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
     kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
+    draft: Draft | None = Field(default=None, exclude_if=lambda value: value is None)
+
+    @property
+    def effective_draft(self) -> Draft:
+        """The draft source in use. An instance that 0.1.0 placed has none: its nodes and ranks may be that old."""
+        return self.draft or ("lookup" if self.placement else "none")
 
     @property
     def placement_id(self) -> str:

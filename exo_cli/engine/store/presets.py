@@ -24,14 +24,15 @@ _MAX_FILE_BYTES = 1 << 20
 class Preset(FrozenModel):
     """An alias for `model` (any name that `exo place` accepts) with a minimum context length.
 
-    `sampling`, `logit_bias` and `system` are defaults for requests that do not set them. `kv_bits` applies when the
-    preset is placed.
+    `sampling`, `logit_bias` and `system` are defaults for requests that do not set them. `kv_bits` and `draft`
+    apply when the preset is placed.
     """
 
     name: ModelName
     model: str = Field(min_length=1, max_length=4096)
     context_tokens: int | None = Field(default=None, ge=1)
     kv_bits: Literal[4, 8] | None = None
+    draft: str | None = Field(default=None, min_length=1, max_length=4096)
     sampling: Sampling = Sampling()
     logit_bias: tuple[Bias, ...] | None = Field(default=None, max_length=1024)
     system: str | None = Field(default=None, max_length=100_000)

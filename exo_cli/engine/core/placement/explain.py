@@ -18,7 +18,7 @@ from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.runners import FrozenModel
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.shards import Draft, Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import STRATEGIES
 
@@ -266,12 +266,18 @@ def suggest_alternative(state: State, command: PlaceInstance) -> Nearest | None:
     return None
 
 
+def format_model_argument(model: Draft) -> str:
+    """Return the command-line argument that names a model or draft source."""
+    if isinstance(model, str):
+        return model
+    # A model given by path is named after its last component; a model bundled in a package is not.
+    basename = (model.path or "").rpartition("/")[2].removesuffix(".gguf")
+    return model.path if model.path and basename == model.model_id else model.model_id
+
+
 def format_place_command(command: PlaceInstance) -> str:
     """Format a placement command as an `exo place` command line."""
-    card = command.model_card
-    # A model given by path is named after its last component; a model bundled in a package is not.
-    basename = (card.path or "").rpartition("/")[2].removesuffix(".gguf")
-    argv = ["exo", "place", card.path if card.path and basename == card.model_id else card.model_id]
+    argv = ["exo", "place", format_model_argument(command.model_card)]
     if command.layers is not None:
         shares = [f"{name}={count}" for name, count in zip(command.nodes, command.layers, strict=True)]
         argv += ["--layers", ",".join(shares)]
@@ -282,6 +288,7 @@ def format_place_command(command: PlaceInstance) -> str:
     argv += ["--engine", command.engine] if engine_profile(command.engine).is_optional else []
     argv += ["--context", str(command.context_tokens)] if command.context_tokens else []
     argv += ["--kv-bits", str(command.kv_bits)] if command.kv_bits else []
+    argv += ["--draft", format_model_argument(command.draft)] if command.draft else []
     argv += ["--keep-alive", format_duration(command.keep_alive_seconds)] if command.keep_alive_seconds else []
     return shlex.join([*argv, *(["--new"] if command.new else []), *(["--evict"] if command.evict else [])])
 

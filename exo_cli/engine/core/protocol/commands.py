@@ -13,7 +13,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Instance, StrategyName
+from exo_cli.engine.core.shards import Draft, Instance, StrategyName
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -28,6 +28,7 @@ class PlaceInstance(FrozenModel):
         keep_alive_seconds: The idle timeout of a newly created instance.
         reschedule: Whether to place the model again after a node loss. Null in protocol 1, which has no placements.
         kv_bits: The quantization of the KV cache, if any.
+        draft: The draft source for speculative decoding. Null matches any instance, and a new one uses prompt lookup.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -45,6 +46,7 @@ class PlaceInstance(FrozenModel):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     reschedule: bool | None = None
     kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
+    draft: Draft | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class DeleteInstance(FrozenModel):

@@ -6,7 +6,7 @@ from exo_cli.engine.core.desired_state import describe_pending, desired_instance
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.shards import Instance, draft_name
 from exo_cli.engine.core.state import State
 
 Item = dict[str, object]
@@ -97,6 +97,7 @@ def instance_item(state: State, instance: Instance) -> Item:
         "engine": instance.engine,
         "context_tokens": instance.context_tokens,
         **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
+        **({"draft": draft_name(instance.draft)} if instance.draft else {}),
         "keep_alive_seconds": instance.keep_alive_seconds,
         "placement_id": instance.placement_id,
         "reschedule": instance.placement is None or instance.placement.reschedule,

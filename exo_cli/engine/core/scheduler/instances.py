@@ -37,7 +37,7 @@ from exo_cli.engine.core.protocol.commands import (
     UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown, copy_with
-from exo_cli.engine.core.shards import Instance, Placement
+from exo_cli.engine.core.shards import Instance, Placement, draft_name
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 
@@ -67,6 +67,7 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
         instance.model_card.model_id == command.model_card.model_id
         and instance.engine == command.engine
         and command.kv_bits in (None, instance.kv_bits)
+        and (command.draft is None or draft_name(command.draft) == draft_name(instance.effective_draft))
         and len(instance.shards) >= command.min_nodes
         and (command.strategy is None or command.strategy == instance.strategy)
         and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
@@ -168,6 +169,7 @@ def replacement_command(instance: Instance) -> PlaceInstance:
         context_tokens=instance.context_tokens,
         keep_alive_seconds=instance.keep_alive_seconds,
         kv_bits=instance.kv_bits,
+        draft=instance.draft,
         new=True,
     )
 

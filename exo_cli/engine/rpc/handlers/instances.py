@@ -25,7 +25,7 @@ from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
-from exo_cli.engine.core.placement.explain import format_place_command
+from exo_cli.engine.core.placement.explain import format_model_argument, format_place_command
 from exo_cli.engine.core.protocol.commands import (
     Command,
     DeleteInstance,
@@ -67,6 +67,7 @@ _PARAM_FLAGS = {
     "min_nodes": "--min-nodes",
     "context_tokens": "--context",
     "kv_bits": "--kv-bits",
+    "draft": "--draft",
     "strategy": "--strategy",
     "nodes": "--nodes",
     "planned_at": "--plan",
@@ -219,6 +220,7 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Ite
         "layers": [len(shard.layers) for shard in instance.shards] if splits_by_layer else None,
         "context_tokens": instance.context_tokens,
         **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
+        **({"draft": format_model_argument(command.draft)} if command.draft else {}),
         "new": command.new,
         "force": command.force,
         "evict": command.evict,
@@ -289,7 +291,7 @@ class InstanceHandlers:
         name = str_param(params, "model") or ""
         if preset := await find_preset(self._node, name):
             name = preset.model
-            defaults = {"context_tokens": preset.context_tokens, "kv_bits": preset.kv_bits}
+            defaults = {"context_tokens": preset.context_tokens, "kv_bits": preset.kv_bits, "draft": preset.draft}
             params = {**params, **{key: params.get(key) or value for key, value in defaults.items()}}
         engine = self._node.engine_name(str_param(params, "engine"))
         card = await self._resolve_card(name, engine)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.store.inventory import StoredModel
 
 _HELP = "exo models add --help"
-_SETTINGS = ("context_tokens", "kv_bits", "sampling", "logit_bias", "system")
+_SETTINGS = ("context_tokens", "kv_bits", "draft", "sampling", "logit_bias", "system")
 
 
 async def find_preset(node: ModelHost, name: str | None) -> Preset | None:
@@ -135,6 +135,7 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
         "from": preset.model,
         "context_tokens": preset.context_tokens,
         **({"kv_bits": preset.kv_bits} if preset.kv_bits else {}),
+        **({"draft": preset.draft} if preset.draft else {}),
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,
