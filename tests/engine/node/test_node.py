@@ -21,7 +21,7 @@ def test_node_status_is_available_while_the_replica_starts(monkeypatch):
         items.append(local_node_item(node))
         await start(event_loop)
 
-    async def probe_facts():
+    async def probe_facts(_address):
         return make_node_facts("a")
 
     monkeypatch.setattr(EventLoop, "start", query_then_start)
