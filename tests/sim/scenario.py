@@ -3,6 +3,8 @@
 from pathlib import Path
 from random import Random
 
+from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS
+from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.protocol.commands import RestartInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from tests.sim.invariants import check_all, get_pending_proposals
@@ -85,7 +87,11 @@ def _run_faults_then_recovery(world: World) -> None:
     world.run(END_SECONDS)
     if len(world.log_lines) > records_before_idle + MAX_IDLE_RECORDS:
         world.fail(f"an idle cluster wrote {len(world.log_lines) - records_before_idle} records")
-    while world.now < END_SECONDS + 5.0 and not _is_quiescent(world):
+    pending = (entry for node in world.nodes.values() for entry in node.replica.state.pending_placements.values())
+    if any(entry.reason is PendingReason.DOWNLOAD_DEFERRED for entry in pending):
+        world.run(world.now + DOWNLOAD_GRACE_SECONDS)
+    deadline = world.now + 5.0
+    while world.now < deadline and not _is_quiescent(world):
         world.run(world.now + 0.05)
     check_all(world, clients)
 
