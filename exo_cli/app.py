@@ -110,9 +110,9 @@ BUILTIN_COMMANDS = {row.name: row for row in COMMANDS}
 # These commands accept `--fields`.
 READ_ONLY_COMMANDS = frozenset(
     {
-        "cluster show", "config explain", "diff", "doctor", "doctor network", "models", "models fit", "models list",
-        "models search", "models show", "node list", "node logs", "node show", "plugin doctor", "plugin list",
-        "runners", "runners list", "runners why", "status", "tasks", "tasks list", "tasks show",
+        "bench", "cluster show", "config explain", "diff", "doctor", "doctor network", "models", "models fit",
+        "models list", "models search", "models show", "node list", "node logs", "node show", "plugin doctor",
+        "plugin list", "runners", "runners list", "runners why", "status", "tasks", "tasks list", "tasks show",
     }
 )  # fmt: skip
 ColorMode = Literal["auto", "always", "never"]

@@ -7,6 +7,7 @@ from pydantic import BaseModel, TypeAdapter
 
 from exo_cli.engine.core import state
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.protocol.benchmark import Benchmark
 from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX
 from exo_cli.schemas.models import (
     Awaited,
@@ -43,8 +44,8 @@ ITEM_MODELS = (
     Status, Task, Trial, Version,
 )  # fmt: skip
 LIST_MODELS = (
-    Awaited, Change, Finding, FoundModel, Instance, KindOfPlan, LogLine, Model, ModelFit, Node, NodeModel, Plugin,
-    Reached, Reason, Runner, Setting, Task,
+    Awaited, Benchmark, Change, Finding, FoundModel, Instance, KindOfPlan, LogLine, Model, ModelFit, Node, NodeModel,
+    Plugin, Reached, Reason, Runner, Setting, Task,
 )  # fmt: skip
 # Kinds that are printed without an envelope.
 UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {

@@ -228,6 +228,12 @@ def test_executable_with_reserved_or_invalid_name_does_not_run(exo, bin_dir, nam
     assert _get_plugin_statuses()[name[4:]] != "runs"
 
 
+def test_plugin_named_bench_still_runs_through_plugin_exec(program, bin_dir):
+    path = _write_executable(bin_dir, "exo-bench")
+    result = program("plugin", "exec", "bench", "--fast")
+    assert (result.code, result.out) == (5, f"{path} --fast\n")
+
+
 def test_exo_cli_executable_is_not_a_plugin(exo, bin_dir):
     _write_executable(bin_dir, "exo-cli")
     assert "cli" not in _get_plugin_statuses()

@@ -15,6 +15,13 @@ from exo_cli.engine.core.tools import ToolCall
 MAX_STREAMS_PER_POLL = 1024
 
 
+class RankTime(FrozenModel):
+    """The time that a rank spent computing, and waiting for the network or other ranks."""
+
+    compute_seconds: float
+    wait_seconds: float
+
+
 class Usage(FrozenModel):
     """Token counts and timings of a finished request.
 
@@ -26,6 +33,8 @@ class Usage(FrozenModel):
     tokens: int = 0
     first_token_seconds: float | None = None
     seconds: float = 0.0
+    # Only for benchmark requests to a split model. None stands for a rank that cannot time its waits.
+    ranks: tuple[RankTime | None, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
 class TokenLogprob(FrozenModel):

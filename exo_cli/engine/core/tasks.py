@@ -267,6 +267,7 @@ class ChatParams(ToolParams):
         prompt_token_ids: With `raw`, use these tokens as the prompt instead of the messages.
         count_only: Report the prompt's token count without generating, even if it exceeds the context.
         report_prompt: Start the stream with a `PromptChunk`.
+        benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
     """
 
@@ -289,6 +290,7 @@ class ChatParams(ToolParams):
     )
     report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    benchmark: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     checkpoint: Checkpoint | None = Field(default=None, exclude_if=_is_none)
 
     @property

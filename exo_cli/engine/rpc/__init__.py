@@ -6,6 +6,7 @@ has a deadline. `methods` builds the dispatch table, and `context` declares what
 
 STREAMING_METHODS = frozenset(
     {
+        "bench",
         "chat",
         "convert_model",
         "drain",

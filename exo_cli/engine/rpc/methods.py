@@ -3,6 +3,7 @@
 import trio
 
 from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
 from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers, MembershipHandlers
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
@@ -49,6 +50,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         "restart": instances.restart,
         "chat": generation.chat,
         "image": generation.image,
+        "bench": BenchmarkHandlers(node, generation).bench,
         **MembershipHandlers(node, nursery, instances).methods(),
         **SecretRotationHandlers(node, nursery).methods(),
     }

@@ -266,6 +266,8 @@ class Request:
             "return_progress": True,
             "timings_per_token": True,
         }
+        if self._params.benchmark:
+            payload |= {"ignore_eos": True, "cache_prompt": False}
         if self._params.top_logprobs is not None:
             payload["n_probs"] = max(1, self._params.top_logprobs)
         elif self._params.checkpoint and not is_stepwise:

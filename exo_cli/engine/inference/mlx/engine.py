@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.loader import ModelDirectory, Precision
     from exo_cli.engine.inference.mlx.model_runner import ModelRunner, StageSpec
     from exo_cli.engine.inference.mlx.parallel import StrategyModule
+    from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
     from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
     from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
@@ -62,6 +63,7 @@ class MlxEngine:
         self._tokenizer: ModelTokenizer | None = None
         self._default_sampling = Sampling()
         self._scheduler: Scheduler | None = None
+        self._profiler: RankProfiler | None = None
         self._disk_cache: DiskPrefixCache | None = None
         self.seats = 1
         # An instance whose card has no layout may have 0.1.0 ranks, which know neither checkpoints nor memory queries.
@@ -163,6 +165,8 @@ class MlxEngine:
             )
             if resolved_params.json_schema is None and not resolved_params.enabled_tools:
                 self._active_scheduler.add_request(task_id, resolved_params, cancelled)
+                if params.benchmark and self._profiler is not None:
+                    self._profiler.add_request(task_id)
             else:
                 self._grammar_queue.add(task_id, resolved_params, cancelled)
         finally:
@@ -171,7 +175,8 @@ class MlxEngine:
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Admit requests whose grammars are ready, then run one scheduler step."""
         yield from self._admit_compiled_requests()
-        yield from self._active_scheduler.step()
+        outputs = self._active_scheduler.step()
+        yield from self._profiler.annotate(outputs) if self._profiler and self._profiler.task_ids else outputs
         self._release_ranks_if_idle()
 
     def skip(self) -> None:
@@ -201,7 +206,7 @@ class MlxEngine:
         if self._scheduler is not None and self._disk_cache is not None:
             with suppress(Exception):  # Best effort: unsaved prefixes are recomputed.
                 self._scheduler.save_prefixes(self._disk_cache)
-        self._model_runner = self._follower = self._tokenizer = self._ring = self._scheduler = None
+        self._model_runner = self._follower = self._tokenizer = self._ring = self._scheduler = self._profiler = None
 
     def _shard_weights(self, model: object) -> None:
         if self._ring is not None:
@@ -269,6 +274,7 @@ class MlxEngine:
         self, model: object, folder: "ModelDirectory", stage_spec: "StageSpec", *, eager: bool
     ) -> None:
         from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage
+        from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
         from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
         if not folder.is_native:
@@ -281,7 +287,8 @@ class MlxEngine:
             self._model_runner = LocalModelRunner(stage, eager=eager)
             return
         if self._ring.rank == 0:
-            self._model_runner = self._strategy_module.Leader(stage, self._ring)
+            self._model_runner = leader = self._strategy_module.Leader(stage, self._ring)
+            self._profiler = None if self._may_have_old_ranks else RankProfiler(leader)
         else:
             self._follower = self._strategy_module.Follower(stage, self._ring)
 

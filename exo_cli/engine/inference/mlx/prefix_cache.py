@@ -283,9 +283,11 @@ class KVCacheManager:
     def release(self, request: Request) -> None:
         """Move the request's KV cache, if it still has one, into the prefix cache."""
         checkpoints = self._running.pop(request, {})
-        if request.cache_id:
+        if request.cache_id and request.is_benchmark:
+            self._free_caches([request.cache_id])
+        elif request.cache_id:
             self._cache_prefix(request.cache_id, request.tokens[: request.num_computed_tokens], checkpoints)
-            request.cache_id = 0
+        request.cache_id = 0
         self._free_unused_checkpoints()
 
     def count_reusable_tokens(self, request: Request, prefilling: Request) -> int:
@@ -299,6 +301,8 @@ class KVCacheManager:
 
     def snapshot_prompt(self, request: Request, waiting: Iterable[Request]) -> None:
         """Cache the prompt now if its KV cache cannot be rewound later or a waiting request shares a prefix."""
+        if request.is_benchmark:
+            return
         checkpoints = dict(self._running[request])
         can_rewind = bool(checkpoints) or self._model_runner.kv_caches.is_trimmable(request.cache_id)
         if not can_rewind or any(self.count_reusable_tokens(other, request) > 0 for other in waiting):

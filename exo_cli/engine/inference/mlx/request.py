@@ -73,7 +73,8 @@ class Request:
             processors.append(lambda logits: logits if self._grammar is None else self._grammar(logits))
         self.sampler = Sampler(params.sampling, self._seed, processors, self._logprobs)
         self.error: Exception | None = None
-        self._eos_token_ids = tokenizer.eos_token_ids
+        self.is_benchmark = bool(params.benchmark)
+        self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=prompt.continues_text)
         self._first_token_seconds: float | None = None
         self._num_generated = 0

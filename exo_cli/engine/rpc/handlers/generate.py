@@ -41,7 +41,7 @@ class GenerationHandlers:
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
         """
         fields = {name: value for name in ChatParams.model_fields if (value := params.get(name)) is not None}
-        request = ChatParams.model_validate({"messages": None} | fields | {"checkpoint": None})
+        request = ChatParams.model_validate({"messages": None} | fields | {"checkpoint": None, "benchmark": None})
         return await self._generate(request, params, emit)
 
     async def image(self, params: Params, emit: Emit) -> Item:
@@ -52,6 +52,12 @@ class GenerationHandlers:
         fields = {name: value for name in ImageParams.model_fields if (value := params.get(name)) is not None}
         request = ImageParams.model_validate(fields | {"image": base64_param(params, "image")})
         return await self._generate(request, params, emit)
+
+    async def generate_on(self, instance: Instance, request: ChatParams, client: str, emit: Emit) -> Item:
+        """Like `chat`, but on the given instance and without migration."""
+        generation = _Generation(self._node, self._router, request, {"client": client}, None, emit)
+        response = ResponseTracker(request, trio.current_time())
+        return await generation.stream_task(random_id("t"), self._router.route_to(instance), response)
 
     async def _generate(self, request: GenerationParams, params: Params, emit: Emit) -> Item:
         model = str_param(params, "model")
@@ -91,7 +97,7 @@ class _Generation:
             task_id = random_id("t")
             try:
                 with self._router.balancer.track_request(task_id, route.instance.instance_id):
-                    return await self._stream_task(task_id, route, response)
+                    return await self.stream_task(task_id, route, response)
             except ExoError as error:
                 if not response.can_resume or (error.code == "node_stopping" and route.address is None):
                     raise
@@ -144,7 +150,8 @@ class _Generation:
         message = f"{error.message}\nnot resumed: {outcome.reason}"
         raise type(error)(message, *error.hints, code=error.code, details=error.details)
 
-    async def _stream_task(self, task_id: str, route: Route, response: ResponseTracker) -> Item:
+    async def stream_task(self, task_id: str, route: Route, response: ResponseTracker) -> Item:
+        """Run one attempt and return its result."""
         requests, instance = self._node.requests, route.instance
         task_info: Item = {
             "task_id": task_id,

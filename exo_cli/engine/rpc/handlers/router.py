@@ -259,7 +259,10 @@ class RequestRouter:
     def _choose(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
         state, suspects = self._node.state, self._suspects()
         responsive = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)]
-        instance = self.balancer.choose(prefer_not_draining(state, responsive or ready), request, state)
+        return self.route_to(self.balancer.choose(prefer_not_draining(state, responsive or ready), request, state))
+
+    def route_to(self, instance: Instance) -> Route:
+        """Return the route to an instance. Raises UnavailableError if its rank 0 has no known address."""
         node_id = instance.shards[0].node_id
         return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id))
 

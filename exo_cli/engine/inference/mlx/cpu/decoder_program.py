@@ -21,6 +21,7 @@ from exo_cli.engine.inference.mlx.cpu.kernels import compile_rms_norm, compile_s
 from exo_cli.engine.inference.mlx.cpu.matmul import input_floats, padded_positions, plan_matmul
 from exo_cli.engine.inference.mlx.cpu.prefill_attention import compile_prefill_attention, query_tile_size
 from exo_cli.engine.inference.mlx.cpu.thread_pool import Program, build_tasks, pool
+from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 
 _MAX_DECODE_POSITIONS = 8
 """Up to this L, each position uses decode attention, so that verifying a draft gives the same logits as decoding."""
@@ -31,6 +32,13 @@ _KV_SLOTS, _KV_LENGTH_SLOT, _HEAD_STRIDE_SLOT = slice(2, 4), 6, 7
 def has_dense_mlp(layer: Any) -> bool:
     """Return whether the layer's MLP is a plain SwiGLU on the CPU kernels."""
     return all(hasattr(layer.mlp.get(name), "cpu_matmul") for name in ("gate_proj", "up_proj", "down_proj"))
+
+
+def _all_sum(x: mx.array, group: Any) -> mx.array:
+    with rank_timer.waiting():
+        total = mx.distributed.all_sum(x, group=group)
+        mx.eval(total)
+    return total
 
 
 class Workspace:
@@ -66,6 +74,7 @@ class DecoderProgram:
         self._qkv_width = (shape.n_heads + 2 * shape.n_kv_heads) * shape.head_dim
         self._kv_position_bytes = np.dtype(kv_dtype).itemsize * shape.head_dim
         self._is_decode = batch_shape[1] <= _MAX_DECODE_POSITIONS
+        self._is_dense = all(map(has_dense_mlp, layers))
         self._vectors: list[Array] = []
         self._rope_tasks = np.stack([self._plan_rope(layer.self_attn, kv_dtype) for layer in layers])
         self._attention_tasks = np.stack([self._plan_attention(kv_dtype)] * len(layers))
@@ -101,6 +110,8 @@ class DecoderProgram:
         self._attention_tasks[..., _KV_LENGTH_SLOT] = np.maximum(index + 1, 1) if self._is_decode else index
         for call in self._calls:
             call()
+        if self._is_dense:  # An MoE block runs its own all-reduce.
+            rank_timer.mark_collectives_timed()
 
     def _rows(self, buffer: Array, width: int) -> Array:
         """Return the address of each position in a buffer used as [P, width]."""
@@ -121,7 +132,7 @@ class DecoderProgram:
         matrices = [module.cpu_matmul.matrix for module in modules]
         steps: list[Any] = plan_matmul(matrices, len(self._positions), buffer_address(x), buffer_address(out))
         if group is not None:
-            steps.append(self._plan_callback(partial(mx.distributed.all_sum, group=group), out))
+            steps.append(self._plan_callback(partial(_all_sum, group=group), out))
         rows = self._rows(out, sum(matrix.rows for matrix in matrices))
         for module, matrix in zip(modules, matrices, strict=True):
             if "bias" in module:

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from exo_cli.engine.inference.mlx.model_runner import ModelRunner, Stage
-    from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
+    from exo_cli.engine.inference.mlx.model_runner import Stage
+    from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, LeaderRank, Ring
 
 
 class StrategyModule(Protocol):
@@ -15,7 +15,7 @@ class StrategyModule(Protocol):
     def shard_model(self, model: Any, ring: "Ring") -> None:
         """Reduce the model's layers to this rank's shard. Weights are assigned but not yet read from disk."""
 
-    Leader: "Callable[[Stage, Ring], ModelRunner]"
+    Leader: "Callable[[Stage, Ring], LeaderRank]"
     """Creates rank 0, which presents the distributed model to the scheduler as a single model."""
 
     Follower: "Callable[[Stage, Ring], FollowerRank]"

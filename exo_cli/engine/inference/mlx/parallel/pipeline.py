@@ -31,14 +31,21 @@ class Leader(LeaderRank):
 
     def clear(self) -> None:
         """Wait for in-flight forward passes, then clear the KV caches on all ranks."""
-        while self._pending_results:
-            self._receive_result()
+        self._drain_results()
         super().clear()
 
+    def stop_timers(self) -> list[float | None]:
+        """Wait for in-flight forward passes, then return each rank's compute time."""
+        self._drain_results()
+        return super().stop_timers()
+
     def _query_headroom(self) -> int:
+        self._drain_results()
+        return super()._query_headroom()
+
+    def _drain_results(self) -> None:
         while self._pending_results:
             self._receive_result()
-        return super()._query_headroom()
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
         hidden = self._stage.forward_tokens(tokens, cache)

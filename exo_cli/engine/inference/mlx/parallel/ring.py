@@ -28,6 +28,7 @@ from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, release_prefill_buffers
+from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 from exo_cli.engine.system.resources import usable_cpu_count
 
 _CLEAR_POOL_EVERY_STEPS = 256
@@ -58,6 +59,8 @@ class Op(IntEnum):
     CHECKPOINT = 9
     RESTORE = 10
     HEADROOM = 11
+    START_TIMER = 20
+    STOP_TIMER = 21
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +70,7 @@ class FrameHeader:
     `target` is the ID of an unbatched KV cache; for FAILED it is the failed rank, and for END the number of finished
     tasks. `source` is the cache that FORK copies or the row that LEAVE removes. JOIN adds `rows` rows to `batch`.
     CHECKPOINT and RESTORE copy from `source`. HEADROOM returns to rank 0 with the least free MiB in `positions`.
+    STOP_TIMER returns with the compute time of rank `target`: `source` seconds (-1: unknown), `positions` microseconds.
 
     COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
     """
@@ -139,7 +143,8 @@ class Ring:
         """Block until the previous rank sends a header, and return it."""
         start = time.perf_counter()
         if self._is_oversubscribed and len(self._recent_waits) == _WAIT_HISTORY_SIZE:
-            time.sleep(_SLEEP_FRACTION * min(self._recent_waits))
+            with rank_timer.waiting():
+                time.sleep(_SLEEP_FRACTION * min(self._recent_waits))
         with self.guard_communication(self._previous):
             fields = mx.distributed.recv((len(FrameHeader.__slots__),), mx.int32, self._previous, group=self.group)
             op, target, source, positions, rows, batch, needs_logits, dtype_index = cast("list[int]", fields.tolist())
@@ -164,7 +169,8 @@ class Ring:
         """Arm the watchdog and convert MLX errors to GroupLostError while communicating with one rank or all."""
         self._waiting_since = time.monotonic()
         try:
-            yield
+            with rank_timer.collective_pass() if peer_rank is None else rank_timer.waiting():
+                yield
         except RuntimeError as error:
             peer = "its group" if peer_rank is None else f"rank {peer_rank}"
             raise GroupLostError(f"rank {self.rank} lost its connection to {peer}: {error}") from error
@@ -252,6 +258,19 @@ class LeaderRank(ABC):
         self._ring.send(FrameHeader(Op.HEADROOM, positions=device.available_bytes() >> 20))
         return self._ring.receive().positions << 20
 
+    def start_timers(self) -> None:
+        """Start measuring compute time on all ranks."""
+        rank_timer.start()
+        self._ring.send(FrameHeader(Op.START_TIMER))
+
+    def stop_timers(self) -> list[float | None]:
+        """Return each rank's compute time in seconds since `start_timers`, or None where it is unknown."""
+        own_seconds, followers = rank_timer.stop(), range(1, self._ring.size)
+        for rank in followers:
+            self._ring.send(FrameHeader(Op.STOP_TIMER, rank))
+        replies = [self._ring.receive() for _ in followers]
+        return [own_seconds, *(None if reply.source < 0 else reply.source + reply.positions / 1e6 for reply in replies)]
+
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the rows of an unbatched KV cache into a decode batch, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.JOIN, cache_id, rows=count, batch=batch))
@@ -319,6 +338,9 @@ class FollowerRank(ABC):
             if header.op is Op.HEADROOM:
                 self._ring.send(replace(header, positions=min(header.positions, device.available_bytes() >> 20)))
                 continue
+            if header.op is Op.START_TIMER or header.op is Op.STOP_TIMER:
+                self._handle_timer(header)
+                continue
             if header.op is Op.CLEAR:
                 self._failure = None
             if self._failure is None:
@@ -329,6 +351,16 @@ class FollowerRank(ABC):
             self._ring.send(header)
         mx.clear_cache()
         return header.target, failure
+
+    def _handle_timer(self, header: FrameHeader) -> None:
+        if header.op is Op.START_TIMER:
+            rank_timer.start()
+        elif header.target == self._ring.rank:
+            compute = rank_timer.stop()
+            seconds, microseconds = (-1, 0) if compute is None else divmod(round(compute * 1e6), 10**6)
+            header = replace(header, source=seconds, positions=microseconds)
+        if header.op is Op.STOP_TIMER or not self._is_last_rank:
+            self._ring.send(header)
 
     def _release_buffers(self, header: FrameHeader) -> None:
         """Keep MLX's buffer pool from growing with the context, as the scheduler does on rank 0."""

@@ -1,0 +1,144 @@
+"""`exo bench`: measure the throughput and latency of a placed model."""
+
+import re
+from typing import Annotated
+
+import typer
+
+from exo_cli.api import (
+    Column,
+    EndpointOption,
+    HeadersOption,
+    Host,
+    Kind,
+    OutputOption,
+    Table,
+    UsageError,
+    normalize_model_name,
+)
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.ui.output import TABLE_FORMATS
+from exo_cli.ui.views import field_formatter
+
+app = typer.Typer(rich_markup_mode=None, add_completion=False)
+MAX_CONCURRENCY = 64
+
+
+def _format_rate(rate: float | None) -> str:
+    return "-" if rate is None else f"{rate:.1f}"
+
+
+def _format_seconds(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    return f"{seconds * 1000:.1f}ms" if seconds < 1 else f"{seconds:.2f}s"
+
+
+def _format_range(item: Message) -> str:
+    rates = [rate for rate in item["samples"] if rate is not None]
+    return f"{min(rates):.1f}-{max(rates):.1f}" if len(rates) > 1 else "-"
+
+
+BENCHMARK = Kind(
+    "Benchmark",
+    "instance",
+    "instance_id",
+    (
+        Column("TEST", field_formatter("test")),
+        Column("STREAMS", field_formatter("concurrency")),
+        Column("PROMPT", field_formatter("prompt_tokens")),
+        Column("OUTPUT", field_formatter("output_tokens")),
+        Column("TOKENS/S", lambda item: _format_rate(item["tokens_per_second"])),
+        Column("RANGE", _format_range),
+        Column("TTFT", lambda item: _format_seconds(item["first_token_seconds"])),
+        Column("ITL", lambda item: _format_seconds(item["inter_token_seconds"])),
+        Column("ENGINE", field_formatter("engine"), wide=True),
+        Column("STRATEGY", field_formatter("strategy"), wide=True),
+        Column("MODEL", field_formatter("model"), wide=True),
+    ),
+)
+
+
+@app.command()
+def bench(
+    ctx: typer.Context,
+    instance: Annotated[
+        str | None,
+        typer.Argument(metavar="INSTANCE", help="Instance ID or model name; optional if only one is placed."),
+    ] = None,
+    prompt_tokens: Annotated[
+        int | None,
+        typer.Option(
+            min=1, metavar="N", help="Prompt length of the prefill test.", show_default="512, up to half the context"
+        ),
+    ] = None,
+    output_tokens: Annotated[
+        int | None,
+        typer.Option(
+            min=2, metavar="N", help="Tokens to decode per stream.", show_default="64, up to half the context"
+        ),
+    ] = None,
+    concurrency: Annotated[
+        str, typer.Option(metavar="N,...", help="Numbers of concurrent streams, one decode test for each.")
+    ] = "1,4",
+    runs: Annotated[int, typer.Option(min=1, max=100, metavar="N", help="Runs per test, after one warm-up.")] = 3,
+    timeout: Annotated[
+        float | None, typer.Option(metavar="TIME", help="Time limit for all tests.", show_default="no limit")
+    ] = None,
+    output: OutputOption = None,
+    headers: HeadersOption = True,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Measure the throughput and latency of a placed model.
+
+    Reports the median run of each test: tokens per second over all streams, time to first token (TTFT) and inter-token
+    latency (ITL). Prompts are random, and the built-in engines neither stop early nor decode speculatively.
+
+    For a split model, a second table shows how long each rank computed and how long it waited for the network or other
+    ranks. The rank that waits least is the bottleneck.
+    """
+    host, streams = Host.of(ctx), _parse_concurrency(concurrency)
+    with host.connect() as client:
+        stream = client.stream(
+            "bench",
+            instance=instance and normalize_model_name(instance.removeprefix("instance/")),
+            prompt_tokens=prompt_tokens,
+            output_tokens=output_tokens,
+            concurrency=streams,
+            runs=runs,
+            deadline_seconds=timeout,
+        )
+        reply = host.follow(stream, lambda event: host.console.progress(str(event.get("text", ""))))
+    items: list[Message] = reply["items"]
+    host.show_list(BENCHMARK, reply)
+    if host.format in TABLE_FORMATS and not host.fields and len(items[0]["ranks"]) > 1:
+        _show_ranks(host, items)
+    for warning in dict.fromkeys(warning for item in items for warning in item["warnings"]):
+        host.console.info(f"warning: {warning}")
+
+
+def _parse_concurrency(text: str) -> list[int]:
+    parts = [part.strip() for part in text.split(",")]
+    if not all(re.fullmatch("[0-9]{1,3}", part) and 1 <= int(part) <= MAX_CONCURRENCY for part in parts):
+        raise UsageError(
+            f"--concurrency: {text!a} is not a list of numbers from 1 to {MAX_CONCURRENCY}",
+            "exo bench --concurrency 1,4,8",
+        )
+    return list(dict.fromkeys(map(int, parts)))
+
+
+def _show_ranks(host: Host, items: list[Message]) -> None:
+    rows = tuple(
+        (item["test"], str(item["concurrency"]), *_format_rank(rank)) for item in items for rank in item["ranks"]
+    )
+    table = Table(("TEST", "STREAMS", "RANK", "NODE", "COMPUTE", "WAIT", "BUSY"), rows)
+    host.console.data("")
+    host.console.table(table, headers=host.headers, plain=not host.truncates_lines)
+    if any(rank["wait_seconds"] is None for item in items for rank in item["ranks"]):
+        host.console.info("ranks marked - cannot time communication separately from compute")
+
+
+def _format_rank(rank: Message) -> tuple[str, ...]:
+    compute, wait = rank["compute_seconds"], rank["wait_seconds"]
+    busy = f"{compute / (compute + wait):.0%}" if compute else "-"
+    return str(rank["rank"]), rank["node_name"], _format_seconds(compute), _format_seconds(wait), busy

@@ -1,0 +1,140 @@
+"""The parameters and results of `exo bench`, and the arithmetic from request timings to results."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from exo_cli.engine.core.chunks import RankTime, Usage
+from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.shards import Instance
+
+Phase = Literal["prefill", "decode"]
+
+
+class BenchmarkParams(FrozenModel):
+    """The workload. Unset lengths get defaults that fit the instance's context."""
+
+    prompt_tokens: int | None = Field(default=None, ge=1)
+    output_tokens: int | None = Field(default=None, ge=2)
+    concurrency: tuple[Annotated[int, Field(ge=1, le=64)], ...] = Field(min_length=1, max_length=64)
+    runs: int = Field(ge=1, le=100)
+
+
+class BenchmarkRank(FrozenModel):
+    """One rank's time. Waiting includes transfers. Both times are null if they cannot be told apart."""
+
+    rank: int
+    node_id: str
+    node_name: str
+    compute_seconds: float | None
+    wait_seconds: float | None
+
+
+class Benchmark(FrozenModel):
+    """The median run of one test. Token counts and `tokens_per_second` are totals; latencies are medians of streams.
+
+    `samples` holds the tokens per second of every run. Rates are null if the engine reports no token counts.
+    """
+
+    instance_id: str
+    model: str
+    engine: str
+    strategy: str
+    test: Phase
+    concurrency: int
+    prompt_tokens: int
+    output_tokens: int
+    seconds: float
+    tokens_per_second: float | None
+    samples: tuple[float | None, ...]
+    first_token_seconds: float
+    inter_token_seconds: float | None
+    ranks: tuple[BenchmarkRank, ...]
+    warnings: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RequestTiming:
+    """A request's usage, with the times of its first output and its end since the start of the run."""
+
+    usage: Usage
+    first_token_seconds: float
+    seconds: float
+
+    @property
+    def decode_seconds(self) -> float:
+        """The time after the first token. The engine's clock is preferred, because chunks coalesce in transit."""
+        if self.usage.first_token_seconds is not None and self.usage.seconds > self.usage.first_token_seconds:
+            return self.usage.seconds - self.usage.first_token_seconds
+        return self.seconds - self.first_token_seconds
+
+
+Run = Sequence[RequestTiming]
+"""Requests that were started together."""
+
+
+def summarize_runs(
+    instance: Instance, node_names: Sequence[str], test: Phase, runs: Sequence[Run], warnings: Sequence[str]
+) -> Benchmark:
+    """Report the run with the median throughput, so that all figures describe the same run."""
+    run = sorted(runs, key=lambda each: (_throughput(test, each) or 0, -_duration(each)))[(len(runs) - 1) // 2]
+    intervals = [request.decode_seconds / (request.usage.tokens - 1) for request in run if request.usage.tokens > 1]
+    times = _sum_rank_times(run, len(instance.shards))
+    return Benchmark(
+        instance_id=instance.instance_id,
+        model=instance.model_card.model_id,
+        engine=instance.engine,
+        strategy=instance.strategy,
+        test=test,
+        concurrency=len(run),
+        prompt_tokens=sum(request.usage.prompt_tokens for request in run),
+        output_tokens=sum(request.usage.tokens for request in run),
+        seconds=_duration(run),
+        tokens_per_second=_throughput(test, run),
+        samples=tuple(_throughput(test, each) for each in runs),
+        first_token_seconds=median(request.first_token_seconds for request in run),
+        inter_token_seconds=median(intervals) if intervals else None,
+        ranks=tuple(
+            BenchmarkRank(
+                rank=shard.rank,
+                node_id=shard.node_id,
+                node_name=name,
+                compute_seconds=time.compute_seconds if time else None,
+                wait_seconds=time.wait_seconds if time else None,
+            )
+            for shard, name, time in zip(instance.shards, node_names, times, strict=True)
+        ),
+        warnings=tuple(warnings),
+    )
+
+
+def _duration(run: Run) -> float:
+    return max(request.seconds for request in run)
+
+
+def _throughput(test: Phase, run: Run) -> float | None:
+    if test == "prefill":
+        tokens = sum(request.usage.prompt_tokens - request.usage.cached_tokens for request in run)
+        seconds = max(request.first_token_seconds for request in run)
+    else:
+        tokens, seconds = sum(request.usage.tokens for request in run), _duration(run)
+    return tokens / seconds if tokens > 0 and seconds > 0 else None
+
+
+def _sum_rank_times(run: Run, n_ranks: int) -> list[RankTime | None]:
+    """Add up the periods that the engine timed. There are several if it went idle between requests."""
+    if n_ranks == 1:
+        return [RankTime(compute_seconds=_duration(run), wait_seconds=0.0)]
+    periods = [request.usage.ranks for request in run if len(request.usage.ranks) == n_ranks]
+    totals: list[RankTime | None] = []
+    for rank in range(n_ranks):
+        times = [time for period in periods if (time := period[rank]) is not None]
+        total = RankTime(
+            compute_seconds=sum(time.compute_seconds for time in times),
+            wait_seconds=sum(time.wait_seconds for time in times),
+        )
+        totals.append(total if times and len(times) == len(periods) else None)
+    return totals

@@ -1,0 +1,57 @@
+"""Separates this rank's compute time from its waits for other ranks, while `exo bench` runs."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+
+_DISABLED = nullcontext()
+
+
+class RankTimer:
+    """A stopwatch that pauses during communication. It reads no clock unless it has been started."""
+
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
+        self._clock = clock
+        self._is_running = self._is_valid = self._collectives_timed = False
+        self._start_time = self._wait_seconds = 0.0
+
+    def start(self) -> None:
+        """Start from zero."""
+        self._is_running = self._is_valid = True
+        self._start_time, self._wait_seconds = self._clock(), 0.0
+
+    def stop(self) -> float | None:
+        """Return the compute time in seconds, or None if it includes a wait that could not be timed."""
+        self._is_running = False
+        return self._clock() - self._start_time - self._wait_seconds if self._is_valid else None
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """Count a block as wait time."""
+        return self._time_wait() if self._is_running else _DISABLED
+
+    def collective_pass(self) -> AbstractContextManager[None]:
+        """Mark a block that mixes compute and all-reduces, which cannot be told apart inside an MLX graph.
+
+        The block invalidates the measurement unless it calls `mark_collectives_timed`.
+        """
+        return self._check_collectives() if self._is_running else _DISABLED
+
+    def mark_collectives_timed(self) -> None:
+        """Declare that every all-reduce of the current pass ran under `waiting`."""
+        self._collectives_timed = True
+
+    @contextmanager
+    def _time_wait(self) -> Iterator[None]:
+        start = self._clock()
+        yield
+        self._wait_seconds += self._clock() - start
+
+    @contextmanager
+    def _check_collectives(self) -> Iterator[None]:
+        self._collectives_timed = False
+        yield
+        self._is_valid &= self._collectives_timed
+
+
+rank_timer = RankTimer()
+"""The timer of this process, which runs one rank."""

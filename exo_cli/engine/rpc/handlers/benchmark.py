@@ -1,0 +1,182 @@
+"""The RPC handler of `exo bench`: sends synthetic requests to one instance and times them on this node."""
+
+import random
+from typing import cast
+
+import trio
+
+from exo_cli.engine.core.chunks import Usage
+from exo_cli.engine.core.errors import BadStateError, ExoError, NotFoundError, UsageError
+from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.protocol.benchmark import Benchmark, BenchmarkParams, Phase, RequestTiming, Run, summarize_runs
+from exo_cli.engine.core.protocol.views import Item, instance_items
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, ChatMessage, ChatParams, Sampling, TextGeneration
+from exo_cli.engine.dataplane.requests import is_instance_ready
+from exo_cli.engine.rpc.context import RequestHost
+from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.presets import resolve_model_name
+from exo_cli.engine.rpc.params import resolve_placement, str_param
+from exo_cli.engine.rpc.server import Emit, Params
+from exo_cli.engine.rpc.views import no_master_error
+from exo_cli.engine.system.random_ids import random_id
+
+DEFAULT_PROMPT_TOKENS, DEFAULT_OUTPUT_TOKENS = 512, 64
+_SHORT_PROMPT_WORDS, _PROBE_WORDS = 1, 9
+_WARMUP_TOKENS = 8
+# Common words of equal length, so that a tokenizer gives each the same number of tokens.
+_WORDS = (
+    "time", "year", "work", "life", "hand", "part", "case", "week", "home", "room", "area", "book", "word", "side",
+    "kind", "head", "hour", "game", "line", "city", "name", "team", "idea", "body", "back", "face", "door", "road",
+    "make", "know", "take", "come", "look", "want", "give", "find", "tell", "feel", "call", "keep", "help", "show",
+    "play", "move", "live", "read", "open", "walk", "good", "last", "long", "high", "next", "free", "full", "real",
+)  # fmt: skip
+
+
+class BenchmarkHandlers:
+    """The handler that benchmarks an instance."""
+
+    def __init__(self, node: RequestHost, generation: GenerationHandlers) -> None:
+        self._node, self._generation = node, generation
+
+    async def bench(self, params: Params, emit: Emit) -> Item:
+        """Benchmark `instance` (default: the only one) with the fields of `BenchmarkParams`. Emits `progress`."""
+        workload = BenchmarkParams.model_validate({name: params.get(name) for name in BenchmarkParams.model_fields})
+        instance = await self._select_instance(str_param(params, "instance"))
+        results = await _BenchmarkSession(self._node, self._generation, instance, workload, emit).run()
+        return {"items": [result.model_dump(mode="json") for result in results]}
+
+    async def _select_instance(self, query: str | None) -> Instance:
+        name = query and await resolve_model_name(self._node, query)
+        state = self._node.state
+        if not (items := instance_items(state)):
+            raise no_master_error(self._node) or NotFoundError(
+                "no model is placed", "exo place smollm2", code="no_instance"
+            )
+        if name is None and len(items) > 1:
+            hints = (f"exo bench {item['instance_id']}  # {item['model']}" for item in items)
+            raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
+        models_by_path = {each.model_card.path: each.model_card.model_id for each in state.instances.values()}
+        item = items[0] if name is None else resolve_placement(models_by_path.get(name, name), state, items)
+        instance_id = str(item["instance_id"])
+        instance = state.instances.get(instance_id)
+        if instance is None or not is_instance_ready(state, instance):
+            message = f"instance {instance_id} is not ready: {item['progress']}"
+            raise BadStateError(message, f"exo wait {instance_id}", code="not_ready")
+        return instance
+
+
+class _BenchmarkSession:
+    """The tests of one `exo bench` command."""
+
+    def __init__(
+        self,
+        node: RequestHost,
+        generation: GenerationHandlers,
+        instance: Instance,
+        workload: BenchmarkParams,
+        emit: Emit,
+    ) -> None:
+        self._node, self._generation, self._instance = node, generation, instance
+        self._workload, self._emit = workload, emit
+        self._client = random_id("bench")
+        self._other_task_ids: set[str] = set()
+        nodes = node.state.nodes
+        self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
+
+    async def run(self) -> list[Benchmark]:
+        """Run the prefill test, then a decode test for each concurrency."""
+        workload, context_tokens = self._workload, self._instance.context_tokens
+        prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
+        output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, context_tokens // 2)
+        self._check_length("--prompt-tokens", prompt_tokens, context_tokens - 1)
+        await self._emit({"type": "progress", "text": "calibrating the prompt length"})
+        # Only the runner has the tokenizer. Two probes give the tokens per word and the fixed overhead.
+        short, longer = [
+            (await self._time_request(words, 1, trio.current_time())).usage.prompt_tokens
+            for words in (_SHORT_PROMPT_WORDS, _PROBE_WORDS)
+        ]
+        self._check_length("--output-tokens", output_tokens, context_tokens - short)
+        tokens_per_word = max(1, round((longer - short) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
+        words = max(1, _PROBE_WORDS + (prompt_tokens - (longer or _PROBE_WORDS)) // tokens_per_word)
+        results = [await self._run_test("prefill", 1, words, 1)]
+        for streams in workload.concurrency:
+            results.append(await self._run_test("decode", streams, _SHORT_PROMPT_WORDS, output_tokens))
+        return results
+
+    def _check_length(self, option: str, tokens: int, limit: int) -> None:
+        if tokens > limit:
+            raise UsageError(
+                f"{option}: {tokens} tokens do not fit in the context of {self._instance.context_tokens}",
+                f"exo bench {self._instance.instance_id} {option} {self._instance.context_tokens // 2}",
+                code="context_overflow",
+            )
+
+    async def _run_test(self, test: Phase, streams: int, words: int, max_tokens: int) -> Benchmark:
+        label, n_runs = f"{test}, {format_count(streams, 'stream')}", self._workload.runs
+        # Engines compile kernels for each new input shape.
+        await self._emit({"type": "progress", "text": f"{label}: warming up"})
+        await self._time_run(streams, words, min(max_tokens, _WARMUP_TOKENS))
+        self._other_task_ids.clear()
+        runs, warnings = list[Run](), list[str]()
+        for index in range(n_runs):
+            await self._emit({"type": "progress", "text": f"{label}: run {index + 1} of {n_runs}"})
+            runs.append(await self._time_run(streams, words, max_tokens))
+        if self._other_task_ids:
+            warnings.append("the instance served other requests during the benchmark")
+        if test == "decode" and any(request.usage.tokens < max_tokens for run in runs for request in run):
+            warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
+        return summarize_runs(self._instance, self._node_names, test, runs, warnings)
+
+    async def _time_run(self, streams: int, words: int, max_tokens: int) -> Run:
+        """Run concurrent requests. The first error cancels the others and is raised."""
+        timings, errors, start = list[RequestTiming](), list[ExoError](), trio.current_time()
+
+        async def run_stream() -> None:
+            try:
+                timings.append(await self._time_request(words, max_tokens, start))
+            except ExoError as error:
+                errors.append(error)
+            if errors or len(timings) == streams:
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_other_tasks)
+            for _ in range(streams):
+                nursery.start_soon(run_stream)
+        if errors:
+            raise errors[0]
+        return timings
+
+    async def _watch_other_tasks(self) -> None:
+        while True:
+            self._other_task_ids.update(
+                task.task_id
+                for task in self._node.state.tasks.values()
+                if task.task_status in ACTIVE_TASK_STATUSES
+                and task.instance_id == self._instance.instance_id
+                and isinstance(task, TextGeneration)
+                and task.client != self._client
+            )
+            await self._node.wait_changed(1.0)
+
+    async def _time_request(self, words: int, max_tokens: int, start: float) -> RequestTiming:
+        first_output_at: float | None = None
+
+        async def record_event(event: Item) -> None:
+            nonlocal first_output_at
+            if first_output_at is None and event["type"] in {"chunk", "reasoning"}:
+                first_output_at = trio.current_time()
+
+        # A new random prompt misses the prefix cache of any engine.
+        prompt = "".join(f" {word}" for word in random.choices(_WORDS, k=words))
+        request = ChatParams(
+            messages=(ChatMessage(role="user", content=prompt),),
+            sampling=Sampling(temperature=0, repetition_penalty=1, max_tokens=max_tokens),
+            raw=True,
+            benchmark=True,
+        )
+        result = await self._generation.generate_on(self._instance, request, self._client, record_event)
+        end = trio.current_time()
+        usage = Usage.model_validate(cast("Item", result["item"])["usage"])
+        return RequestTiming(usage, (first_output_at or end) - start, end - start)

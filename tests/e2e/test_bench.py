@@ -1,0 +1,74 @@
+"""`exo bench` on two nodes."""
+
+import sys
+
+import pytest
+
+from tests.e2e.cluster import wait_until
+from tests.support.output_schemas import validate_output
+from tests.support.tiny_architectures import write_tiny_model
+
+SMALL = ("--prompt-tokens", 40, "--output-tokens", 5, "--concurrency", "1,3", "--runs", 1)
+
+
+@pytest.fixture(scope="module")
+def nodes(new_home):
+    first, second = new_home(), new_home()
+    first.start(name="first")
+    second.start(name="second", peer=first)
+    wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
+    return first, second
+
+
+@pytest.fixture
+def home(nodes):
+    yield nodes[0]
+    nodes[0].clear()
+
+
+def bench(home, *argv):
+    return validate_output(home.exo("bench", *SMALL, *argv, "-o", "json", seconds=120).ok().out)["items"]
+
+
+def test_selects_one_replica_and_warns_about_short_responses(home, script):
+    home.exo("bench").failed(3, "no model is placed")
+    full, short = (home.place("one", script(f"repeat {count} token x")) for count in ("forever", 2))
+    home.exo("bench").failed(2, full, short)
+    items = bench(home, full)
+    assert [(item["test"], item["output_tokens"]) for item in items] == [("prefill", 1), ("decode", 5), ("decode", 15)]
+    assert items[0]["prompt_tokens"] == 40
+    assert not any(item["warnings"] for item in items)
+    assert "fewer than the 5 tokens" in home.exo("bench", short, *SMALL, "--endpoint", home.address).ok().err
+
+
+def test_reports_invalid_options_and_failed_requests(home, script):
+    home.place("one", script("token x", "raise broken"))
+    home.exo("bench", "--concurrency", "1,0").failed(2, "--concurrency")
+    for option in ("--prompt-tokens", "--output-tokens"):
+        home.exo("bench", option, 10**9).failed(2, option, "do not fit")
+    home.exo("bench", "one", "--concurrency", 3).failed(7, "broken")
+
+
+def test_warns_about_other_requests(home, script):
+    home.place("one", script("seats 4", "repeat forever token x", "request 1:", "token waiting", "block"))
+    home.spawn("chat", "hi", "--no-stdin").wait_for_output("waiting")
+    assert "other requests" in bench(home)[-1]["warnings"][0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("architecture", "strategy", "is_timed"),
+    [("llama", "pipeline", True), ("llama", "tensor", sys.platform == "linux"), ("qwen3_moe", "tensor", False)],
+)
+def test_split_model_ignores_eos_and_times_its_ranks(home, nodes, tmp_path, architecture, strategy, is_timed):
+    model = write_tiny_model(tmp_path / "model", architecture, quantized=True, eos_token_id=list(range(256)))
+    home.exo("place", model, "--strategy", strategy, "--min-nodes", 2, seconds=120).ok()
+    items = bench(nodes[1], model)
+    assert [item["output_tokens"] for item in items] == [1, 5, 15]
+    assert 35 <= items[0]["prompt_tokens"] <= 40
+    for item in items:
+        assert sorted(rank["node_name"] for rank in item["ranks"]) == ["first", "second"]
+        times = [rank[key] for rank in item["ranks"] for key in ("compute_seconds", "wait_seconds")]
+        assert all(0 <= time < item["seconds"] for time in times) if is_timed else times == [None] * 4
+    usage = home.call("chat", messages=[{"role": "user", "content": "hi"}], deadline_seconds=60)["item"]["usage"]
+    assert (usage["tokens"], "ranks" in usage) == (0, False)
