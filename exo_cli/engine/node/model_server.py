@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.protocol.messages import (
     MAX_THROTTLE_SECONDS,
@@ -144,7 +145,7 @@ class ModelServer:
 
     async def _open(self, key: ModelKey) -> tuple[TransferSource | None, list[Path]]:
         """Return a reader for this node's copy of a model, and the files that it could offer after hashing them."""
-        cards = [*self._offered.values(), *(instance.model_card for instance in self._state().instances.values())]
+        cards = [*self._offered.values(), *(instance.model_card for instance in desired_instances(self._state()))]
         card = next((card for card in cards if (card.model_id, card.digest) == key), None)
         self._sources.pop(key, None)
         try:

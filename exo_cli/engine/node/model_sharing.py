@@ -113,7 +113,7 @@ class SharingStore(ModelStore):
 
     async def gguf_headers(self, card: ModelCard) -> list[Header]:
         """Return the headers of a GGUF model's parts, from a peer if this node lacks the files."""
-        if card.revision and await trio.to_thread.run_sync(self.find, card) is None:
+        if card.source == "gguf" and card.revision and await trio.to_thread.run_sync(self.find, card) is None:
             addresses = self._peer_addresses()
             request = GetModelInventory(model_id=card.model_id, commit=card.revision, waits=False)
             for node_id, response in (await query_peers(self._request_peer, addresses, request)).items():

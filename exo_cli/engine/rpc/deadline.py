@@ -15,8 +15,8 @@ IDLE_TIMEOUT_SECONDS = 600.0
 class WaitDeadline:
     """A total limit if the request sets `timeout_seconds`, else a limit of `idle_seconds` without progress.
 
-    Progress is a new high-water mark of downloaded bytes, runner status or loaded layers, so a runner that keeps
-    restarting does not extend the wait.
+    Progress is a rise in downloaded bytes or a new high-water mark of runner status or loaded layers, so a runner that
+    keeps restarting does not extend the wait.
     """
 
     def __init__(self, params: Params) -> None:
@@ -38,7 +38,9 @@ class WaitDeadline:
             model_id = instance.model_card.model_id
             for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True):
                 if download := state.downloads.get(node_id, {}).get(model_id):
-                    self._advance((node_id, model_id, download.kind), download.downloaded_bytes)
+                    self._advance(key := (node_id, model_id, download.kind), download.downloaded_bytes)
+                    # The count starts again after hashing, and when a rescheduled rank needs other files.
+                    self._marks[key] = download.downloaded_bytes
                 if runner := state.runners.get(runner_id):
                     layers = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
                     self._advance((node_id, model_id, runner.status.type), layers)

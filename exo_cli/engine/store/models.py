@@ -250,17 +250,21 @@ class ModelStore:
     ) -> Path:
         """Try the hub for a pinned model that no peer supplied: it may be another program's copy of a repository."""
         has_replica = (await trio.to_thread.run_sync(self.pinned.replica, card))[1] is not None
+        transient_error = None
         if card.source == "hub" and "/" in card.model_id and not has_replica:
             try:
                 await self.fetch(card.unpinned(), on_progress)
             except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
                 _LOG.info("the hub cannot supply %s: %s", card.model_id, error.message)
+                transient_error = error if error.details.get("permanent") is False else None
         await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             return path
         differing = next(iter(await trio.to_thread.run_sync(self.pinned.candidates, card)), None)
         problem = f"{differing} differs from the model that was placed" if differing else f"{card.model_id} is missing"
         reason, hint, permanent = await self._explain_no_source(card)
+        if transient_error:
+            reason, permanent = f"{reason}; tried the hub: {transient_error.message}", False
         raise UnavailableError(f"{problem}, and {reason}", hint, details={"permanent": permanent})
 
     async def _explain_no_source(self, card: ModelCard) -> tuple[str, str, bool]:
@@ -397,12 +401,15 @@ class ModelStore:
         # Inspect only paths from presets, which were validated as models; callers must not probe arbitrary paths.
         if name and name != requested and _is_path(name):
             return [inventory.inspect_path(Path(name))] if Path(name).exists() else []
-        stored = inventory.scan_models(self._locations)
-        paths = None if name is None else {find_gguf_file(self._locations, name), *self._find_folders(name)}
-        if name and paths == {None}:
-            paths = {*self.pinned.list_replicas(name).values()}
-        matches = (model for model in stored if paths is None or model.folder in paths)
-        return list(matches) if name is None else sorted(matches, key=inventory.precedence_key)
+        stored = list(inventory.scan_models(self._locations))
+        if name is None:
+            return stored
+        paths = {find_gguf_file(self._locations, name), *self._find_folders(name)}
+        matches = [model for model in stored if model.folder in paths]
+        if not any(model.is_complete for model in matches):
+            paths.update(self.pinned.list_replicas(name).values())
+            matches = [model for model in stored if model.folder in paths]
+        return sorted(matches, key=inventory.precedence_key)
 
     def names(self) -> set[str]:
         """Return the names of all catalog entries, presets and local models."""

@@ -131,8 +131,10 @@ class PinnedModels:
         return None
 
     def link_unchanged_files(self, folder: Path, manifest: Manifest) -> None:
-        """Hard-link files from earlier replicas, so that editing a model's config does not transfer its weights."""
-        for other in self.list_replicas(manifest.repository).values():
+        """Hard-link identical files from earlier replicas and hub downloads, so that weights are stored only once."""
+        download = folder.with_name(folder.name.partition("@")[0])
+        downloads = [download] if not download.is_symlink() and read_manifest(download) else []
+        for other in (*self.list_replicas(manifest.repository).values(), *downloads):
             for name in manifest.files:
                 if not (folder / name).exists() and self._checksums.get(other / name) == manifest.hashes[name]:
                     with suppress(OSError):

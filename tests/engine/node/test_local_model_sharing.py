@@ -4,6 +4,7 @@ import os
 import shutil
 import threading
 from dataclasses import asdict, replace
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ from exo_cli.engine.core.protocol.messages import ErrorResponse, GetFileChunk
 from exo_cli.engine.core.protocol.views import needed_downloads
 from exo_cli.engine.node import model_server, model_sharing, peer_download
 from exo_cli.engine.node.downloads import DownloadManager
+from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.store import checksums, models
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.manifest import Manifest, read_manifest
@@ -360,3 +362,70 @@ def test_download_of_deleted_instance_is_not_listed(cluster, kind):
     assert needed_downloads(cluster.state, "b") == downloads
     cluster.state.instances.clear()
     assert needed_downloads(cluster.state, "b") == {}
+
+
+async def test_hub_gguf_is_resolved_fetched_and_repaired_from_peer(cluster, tmp_path):
+    name, content = "tiny-Q4_K_M.gguf", make_gguf()
+    manifest = Manifest("org/tiny:Q4_K_M", COMMIT, {name: len(content)}, {name: sha256(content)})
+    write_files(tmp_path / "a/models/org--tiny--Q4_K_M", {name: content}, manifest)
+    cluster.place(card := await cluster.nodes["b"].resolve("hf.co/org/tiny:q4_k_m"))
+    assert await cluster.nodes["b"].gguf_headers(card) == await cluster.nodes["a"].gguf_headers(card)
+    file = await cluster.load("b")
+    assert (file, file.read_bytes()) == (tmp_path / "b/models/org--tiny--Q4_K_M" / name, content)
+    (tmp_path / "damaged").write_bytes(content[::-1])
+    (tmp_path / "damaged").replace(file)
+    assert (await cluster.load("b")).read_bytes() == content
+
+
+async def test_peers_are_not_asked_for_gguf_headers_of_safetensors(cluster):
+    assert (await cluster.nodes["b"].gguf_headers(CARD), cluster.requests) == ([], [])
+
+
+async def test_rescheduled_rank_fetches_only_missing_files_if_they_fit(cluster, tmp_path, monkeypatch):
+    card = await cluster.place_path(write_files(tmp_path / "mine", SHARDED_FILES))
+    replica = await cluster.load("b")
+    present = cluster.take_transferred_files()
+    cluster.place(card, "bc")
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=0))
+        assert await cluster.load("b") is None
+    assert "not enough disk space" in cluster.reports["b"].error_message
+    assert (cluster.reports["b"].layers, cluster.take_transferred_files()) == (((2, 4),), set())
+    assert await cluster.load("b") == replica
+    assert cluster.take_transferred_files() == {"model-1.safetensors"} == read_files(replica).keys() - present
+
+
+async def test_replica_shares_weights_with_hub_download(cluster):
+    write_files(cluster.folder("a"), REQUIRED_FILES | {"tokenizer.json": b"[]"})
+    download = write_files(cluster.folder("b"), manifest=MANIFEST)
+    await cluster.place_path("org/tiny")
+    assert (await cluster.load("b") / WEIGHTS_FILE).samefile(download / WEIGHTS_FILE)
+    assert (cluster.take_transferred_files(), read_files(download)) == ({"tokenizer.json"}, REQUIRED_FILES)
+
+
+async def test_hub_outage_is_retried_when_peers_cannot_supply_model(cluster, tmp_path, monkeypatch):
+    async def time_out(*_args, **_kwargs):
+        raise UnavailableError("timed out", details={"permanent": False})
+
+    monkeypatch.setattr(models.client, "call_hub", time_out)
+    write_files(cluster.folder("a"))
+    await cluster.place_path("org/tiny")
+    cluster.nodes["b"] = models.ModelStore(tmp_path / "b/models", {"HOME": str(tmp_path / "b")})
+    assert await cluster.load("b") is None
+    assert not cluster.reports["b"].permanent
+    assert "timed out" in cluster.reports["b"].error_message
+
+
+async def test_pull_waits_for_hashing_and_finds_replica_beside_failed_download(cluster, monkeypatch):
+    write_files(cluster.folder("a"))
+    write_files(cluster.folder("b"), {})
+    gate = cluster.nodes["a"].checksums._slots = threading.Semaphore(0)
+    monkeypatch.setattr(models, "HASH_WAIT_SECONDS", 0.05)
+
+    async def emit(_event):
+        monkeypatch.setattr(models, "HASH_WAIT_SECONDS", 60)
+        gate.release()
+
+    handlers = LocalModelHandlers(SimpleNamespace(store=cluster.nodes["b"], state=cluster.state, node_id="b"))
+    item = (await handlers.pull_model({"model": "org/tiny"}, emit))["item"]
+    assert item["model"].startswith("org/tiny@local-")

@@ -39,12 +39,13 @@ async def chat(node, total):
     ("make_event", "total", "expected_seconds"),
     [
         (downloaded, None, 3600),
+        (lambda i: downloaded(i or 1 << 40), None, 3600),
         (downloaded, 1000, 1000),
         (lambda i: make_status_event("Loading", layers_loaded=i), None, 3600),
         (lambda i: make_status_event("Loading", layers_loaded=i % 2), None, 800),
         (lambda i: downloaded(i, "other"), None, 600),
     ],
-    ids=["downloading", "total", "loading", "restarting", "other model"],
+    ids=["downloading", "after hashing", "total", "loading", "restarting", "other model"],
 )
 async def test_deadline_follows_progress(autojump_clock, method, make_event, total, expected_seconds):
     node = SlowNode(*([make_event(i)] for i in range(30)))

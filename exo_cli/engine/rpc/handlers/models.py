@@ -14,6 +14,7 @@ import trio
 
 from exo_cli.engine.core.errors import (
     ConflictError,
+    UnavailableError,
     UsageError,
 )
 from exo_cli.engine.core.lib.units import format_bytes
@@ -79,8 +80,18 @@ class LocalModelHandlers:
         """
         name = str_param(params, "model") or ""
         if await self._find_complete(name) is None:
-            await self._fetch(name, await self._node.store.resolve(name), emit)
+            await self._fetch(name, await self._resolve_card(name, emit), emit)
         return await self.complete_model_response(name)
+
+    async def _resolve_card(self, name: str, emit: Emit) -> "ModelCard":
+        """Resolve a name, waiting while a peer hashes its local model."""
+        while True:
+            try:
+                return await self._node.store.resolve(name)
+            except UnavailableError as error:
+                if error.code != "hashing":
+                    raise
+                await emit(progress_event(name, "fetching", error.message))
 
     async def complete_model_response(self, name: str) -> Item:
         """Build the response for a complete local model. Raises NotFoundError if there is none."""
