@@ -48,6 +48,7 @@ def test_place_prints_only_instance_id_to_stdout(exo, node):
     assert params.pop("command_id").startswith("c-")
     assert params.pop("client").startswith("exo/")
     assert params.pop("user")
+    assert params.pop("retry_hashing")
     assert params == {
         "model": "smollm2",
         "strategy": "pipeline",

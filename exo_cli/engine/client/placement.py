@@ -11,7 +11,7 @@ def call_place(client: Client, on_progress: Callable[[str], None] | None = None,
     """Call `place`, repeating the call while a node hashes a large local model."""
     while True:
         try:
-            return client.call("place", deadline_seconds=60, **params)
+            return client.call("place", deadline_seconds=60, retry_hashing=True, **params)
         except UnavailableError as error:
             if error.code != "hashing":
                 raise

@@ -45,6 +45,11 @@ class WaitDeadline:
                     layers = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
                     self._advance((node_id, model_id, runner.status.type), layers)
 
+    def observe_hashing(self, progress: str) -> None:
+        """Restart an idle limit if the progress message of a model that is not placed yet is new."""
+        if not self.is_total:
+            self._advance(("", "", progress), 0)
+
     def _advance(self, key: tuple[str, str, str], value: int) -> None:
         if value > self._marks.get(key, -1):
             self._marks[key] = value

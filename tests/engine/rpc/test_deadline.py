@@ -5,8 +5,11 @@ import trio
 
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress, NodeDownloadProgress
+from exo_cli.engine.rpc.handlers import router
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.server import discard_event
+from exo_cli.engine.store.models import hashing_error
 from tests.engine.rpc.handlers.test_watch import CREATED, INSTANCE, FakeNode, make_status_event, run_wait
 
 
@@ -53,3 +56,16 @@ async def test_deadline_follows_progress(autojump_clock, method, make_event, tot
     with pytest.raises(WaitTimeoutError):
         await method(node, total)
     assert trio.current_time() == expected_seconds
+
+
+async def test_hashing_extends_wait_for_on_demand_placement(autojump_clock, monkeypatch):
+    async def place(_handlers, params, _emit):
+        assert params["retry_hashing"]
+        raise hashing_error(f"hashing mine: {min(10, trio.current_time() // 100):.0f} %")
+
+    monkeypatch.setattr(InstanceHandlers, "place", place)
+    monkeypatch.setattr(router, "no_master_error", lambda _node: None)
+    params = {"messages": [{"role": "user", "content": "hi"}], "model": "mine", "place": True}
+    with pytest.raises(WaitTimeoutError):
+        await GenerationHandlers(SlowNode()).chat(params, discard_event)
+    assert trio.current_time() == 1600

@@ -286,6 +286,8 @@ class InstanceHandlers:
             keep_alive_seconds: idle timeout (0: none); also updates an existing instance.
             reschedule: false lets a new instance end with the loss of a node.
             again: default to the keep-alive of the model's last instance, unless a user deleted it.
+            retry_hashing: the client repeats the call after a `hashing` error. Clients written for 0.1.0 do not, so
+                for them a local model that is slow to hash is placed without a digest.
             dry_run: return the plan instead of applying it; with `all`, list every alternative.
         """
         name = str_param(params, "model") or ""
@@ -310,7 +312,7 @@ class InstanceHandlers:
                 return {"revision": state.index, "items": plan_alternative_items(state, requested)}
             return self._item_response(plan_item(state, command, name) | warning)
         if not card.revision and card.origin and self._may_have_peers() and not find_existing_instance(state, command):
-            requested = await self._pin_model(requested)
+            requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
             command = select_context(state := self._node.state, requested)
         shortfall, evicted = (
             memory_shortfall_bytes(state, command),
@@ -352,11 +354,13 @@ class InstanceHandlers:
     def _may_have_peers(self) -> bool:
         return len(self._node.state.nodes) > 1 or self._node.secret is not None
 
-    async def _pin_model(self, command: PlaceInstance) -> PlaceInstance:
+    async def _pin_model(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
         """Add the digest of a local model to a command."""
         try:
             return command.model_copy(update={"model_card": await self._node.store.pin(command.model_card)})
         except UnavailableError:
+            if not client_retries:
+                return command
             # Do not make the user wait for the digest of a model that does not fit.
             if isinstance(plan := plan_with_evictions(self._node.state, command)[1], Rejection):
                 raise rejection_to_error(plan) from None

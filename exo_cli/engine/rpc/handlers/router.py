@@ -165,7 +165,7 @@ class RequestRouter:
                 text = f"waiting for {awaited_id}: rescheduling"
             else:
                 placement = await self._place_on_demand(
-                    self._no_instance_error(model, instances, request), model, auto_place_client
+                    self._no_instance_error(model, instances, request), model, auto_place_client, deadline
                 )
                 if isinstance(placement, dict):
                     awaited_id = str(placement["instance_id"])
@@ -208,19 +208,23 @@ class RequestRouter:
         context_sizes = [instance.context_tokens for instance in replicas if is_instance_ready(state, instance)]
         return min((size for size in context_sizes if size > current.context_tokens), default=None)
 
-    async def _place_on_demand(self, routing_error: ExoError, model: str | None, client: str | None) -> Item | str:
+    async def _place_on_demand(
+        self, routing_error: ExoError, model: str | None, client: str | None, deadline: WaitDeadline | None
+    ) -> Item | str:
         """Place a missing model, evicting idle instances if needed; return the instance or the reason to wait.
 
         Raises `routing_error` if automatic placement is off or would not help.
         """
         if routing_error.code != "no_instance" or model is None or client is None:
             raise routing_error
-        params = {"model": model, "evict": True, "again": True, "client": client}
+        params = {"model": model, "evict": True, "again": True, "retry_hashing": True, "client": client}
         try:
             return cast("Item", (await self._commands.place(params, discard_event))["item"])
         except UnavailableError as error:
             if error.code != "hashing":
                 raise
+            if deadline is not None:
+                deadline.observe_hashing(error.message)
             return error.message
         except InfeasibleError as error:
             in_use = error.details.get("in_use")

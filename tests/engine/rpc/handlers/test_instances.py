@@ -1,14 +1,16 @@
-"""Placements that race with each other."""
+"""Placements that race with each other or wait for a digest."""
 
 from types import SimpleNamespace
 
 import pytest
 
+from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.instances import decide_delete, decide_place
 from exo_cli.engine.rpc.handlers import instances
+from exo_cli.engine.store.models import ModelStore, hashing_error
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_record, make_state
 
 
@@ -46,3 +48,31 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     item = (await handlers.place({"model": "tiny", "engine": "mlx", **params}, None))["item"]
     assert [instance.context_tokens for instance in state.instances.values()] == contexts
     assert (item["context_tokens"], item["changed"]) == (contexts[-1], "created" if params else "unchanged")
+
+
+async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path):
+    state = make_state(nodes={name: make_node_facts(name, memory_available_bytes=1 << 40) for name in "ab"})
+
+    async def submit(command, _params):
+        for event in decide_place(state, command, "x", ()):
+            apply(state, make_record(event, state.index + 1))
+        return CommandResult(command_id="x", status="committed", subject=[*state.instances][-1], changed="created")
+
+    class HashingStore(ModelStore):
+        async def resolve(self, _name):
+            return make_card()
+
+        async def pin(self, _card):
+            raise hashing_error("hashing")
+
+    store = HashingStore(tmp_path, {"HOME": str(tmp_path)})
+    options = SimpleNamespace(keep_alive_seconds=None)
+    node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str)
+    handlers, params = instances.InstanceHandlers(node), {"model": "tiny", "engine": "mlx"}
+    monkeypatch.setattr(handlers, "submit", submit)
+    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    with pytest.raises(UnavailableError, match="hashing"):
+        await handlers.place(params | {"retry_hashing": True}, None)
+    assert not state.instances
+    await handlers.place(params, None)
+    assert [instance.model_card.digest for instance in state.instances.values()] == [None]
