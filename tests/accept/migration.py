@@ -154,7 +154,7 @@ def test_answers_survive_the_loss_of_either_rank(new_home, record_metric):
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
 def test_response_resumes_inside_a_character(cache, engine):
     """The emoji takes several tokens, and repetition keeps the model far from ties."""
-    word = " the red \N{DRAGON} and"
+    word = "\N{DRAGON} and the red:"
     messages = [{"role": "user", "content": word * 5}]
     params = ChatParams(messages=messages, raw=True, sampling={"temperature": 0, "max_tokens": 8}, top_logprobs=0)
     with RunnerProcess(

@@ -77,7 +77,7 @@ class StepwiseCompletion:
         digest = hashlib.sha256(f"{self._request['seed']} {self._num_generated}".encode()).digest()
         return {
             **{name: value for name, value in self._request.items() if name not in PENALTIES},
-            "prompt": [*self._request["prompt"], *self._output],
+            "prompt": _as_single_prompt([*self._request["prompt"], *self._output]),
             "logit_bias": list(biases.items()),
             "n_probs": self._request.get("n_probs", 1),
             "n_predict": tokens,
@@ -251,7 +251,7 @@ class Request:
         is_stepwise = self._constraint is None and _has_occurrence_penalty(sampling)
         prompt = self._segment_prompt + ([] if is_stepwise else self._continue_segment())
         payload: dict[str, object] = {
-            "prompt": prompt,
+            "prompt": _as_single_prompt(prompt),
             "logit_bias": self._params.logit_bias,
             "repeat_penalty": sampling.repetition_penalty,
             "repeat_last_n": sampling.repetition_context,
@@ -394,6 +394,12 @@ class Request:
             return ContextOverflowError(int(error["n_prompt_tokens"]), self._context_tokens)
         code = "bad_request" if error.get("type") == "invalid_request_error" else "generation_failed"
         return EngineError(f"llama.cpp: {error.get('message')}", code)
+
+
+def _as_single_prompt(parts: list[int | str]) -> list[int | str]:
+    """Join a list without token IDs, which the server would take for a batch of prompts."""
+    texts = [part for part in parts if isinstance(part, str)]
+    return ["".join(texts)] if len(texts) == len(parts) else parts
 
 
 def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) -> Sampling:

@@ -312,3 +312,9 @@ def test_stepwise_completion_stops_at_limits_and_on_cancel():
         ("a", 1),
         ("b", 2),
     ]
+
+
+def test_checkpoint_of_multi_token_characters_stays_one_prompt(make_request):
+    request = make_request(raw=True, checkpoint={"request_id": "q", "seed": 0, "tokens": [(5, None, "\u00e9", 2)]})
+    request.replay()
+    assert request.build_payload()["prompt"] == ["hello\u00e9"]

@@ -98,8 +98,8 @@ async def return_none(_card):
 class FakeNode:
     """A single-node master whose instances become ready on `wait_changed`."""
 
-    node_id = "a"
-    options = SimpleNamespace(keep_alive_seconds=None, solo=True)
+    node_id, secret = "a", None
+    options = SimpleNamespace(keep_alive_seconds=None)
 
     def __init__(self, **events):
         self.state = make_state(nodes="a")
