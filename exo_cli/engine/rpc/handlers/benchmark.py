@@ -11,15 +11,15 @@ from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.benchmark import Benchmark, BenchmarkParams, Phase, RequestTiming, Run, summarize_runs
 from exo_cli.engine.core.protocol.views import Item, instance_items
 from exo_cli.engine.core.shards import Instance
-from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, ChatMessage, ChatParams, Sampling, TextGeneration
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.presets import resolve_model_name
+from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.params import resolve_placement, str_param
-from exo_cli.engine.rpc.server import Emit, Params
+from exo_cli.engine.rpc.server import Emit, Params, discard_event
 from exo_cli.engine.rpc.views import no_master_error
-from exo_cli.engine.system.random_ids import random_id
 
 DEFAULT_PROMPT_TOKENS, DEFAULT_OUTPUT_TOKENS = 512, 64
 _SHORT_PROMPT_WORDS, _PROBE_WORDS = 1, 9
@@ -79,8 +79,6 @@ class _BenchmarkSession:
     ) -> None:
         self._node, self._generation, self._instance = node, generation, instance
         self._workload, self._emit = workload, emit
-        self._client = random_id("bench")
-        self._other_task_ids: set[str] = set()
         nodes = node.state.nodes
         self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
 
@@ -99,10 +97,9 @@ class _BenchmarkSession:
         self._check_length("--output-tokens", output_tokens, context_tokens - short)
         tokens_per_word = max(1, round((longer - short) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
         words = max(1, _PROBE_WORDS + (prompt_tokens - (longer or _PROBE_WORDS)) // tokens_per_word)
-        results = [await self._run_test("prefill", 1, words, 1)]
-        for streams in workload.concurrency:
-            results.append(await self._run_test("decode", streams, _SHORT_PROMPT_WORDS, output_tokens))
-        return results
+        prefill = await self._run_test("prefill", 1, words, 1)
+        decode = [await self._run_test("decode", n, _SHORT_PROMPT_WORDS, output_tokens) for n in workload.concurrency]
+        return [prefill, *decode]
 
     def _check_length(self, option: str, tokens: int, limit: int) -> None:
         if tokens > limit:
@@ -117,12 +114,13 @@ class _BenchmarkSession:
         # Engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
         await self._time_run(streams, words, min(max_tokens, _WARMUP_TOKENS))
-        self._other_task_ids.clear()
+        is_shared = await self._has_other_requests()
         runs, warnings = list[Run](), list[str]()
         for index in range(n_runs):
             await self._emit({"type": "progress", "text": f"{label}: run {index + 1} of {n_runs}"})
             runs.append(await self._time_run(streams, words, max_tokens))
-        if self._other_task_ids:
+            is_shared = is_shared or await self._has_other_requests()
+        if is_shared:
             warnings.append("the instance served other requests during the benchmark")
         if test == "decode" and any(request.usage.tokens < max_tokens for run in runs for request in run):
             warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
@@ -137,28 +135,18 @@ class _BenchmarkSession:
                 timings.append(await self._time_request(words, max_tokens, start))
             except ExoError as error:
                 errors.append(error)
-            if errors or len(timings) == streams:
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._watch_other_tasks)
             for _ in range(streams):
                 nursery.start_soon(run_stream)
         if errors:
             raise errors[0]
         return timings
 
-    async def _watch_other_tasks(self) -> None:
-        while True:
-            self._other_task_ids.update(
-                task.task_id
-                for task in self._node.state.tasks.values()
-                if task.task_status in ACTIVE_TASK_STATUSES
-                and task.instance_id == self._instance.instance_id
-                and isinstance(task, TextGeneration)
-                and task.client != self._client
-            )
-            await self._node.wait_changed(1.0)
+    async def _has_other_requests(self) -> bool:
+        tasks = cast("list[Item]", (await TaskHandlers(self._node).list_all({}, discard_event))["items"])
+        return any(task["instance_id"] == self._instance.instance_id for task in tasks)
 
     async def _time_request(self, words: int, max_tokens: int, start: float) -> RequestTiming:
         first_output_at: float | None = None
@@ -176,7 +164,7 @@ class _BenchmarkSession:
             raw=True,
             benchmark=True,
         )
-        result = await self._generation.generate_on(self._instance, request, self._client, record_event)
+        result = await self._generation.generate_on(self._instance, request, "exo bench", record_event)
         end = trio.current_time()
         usage = Usage.model_validate(cast("Item", result["item"])["usage"])
         return RequestTiming(usage, (first_output_at or end) - start, end - start)
