@@ -22,7 +22,7 @@ DraftOption = Annotated[
     typer.Option(
         metavar="MODEL",
         help="Speculative decoding: a small draft model, lookup (prompt lookup) or none.",
-        show_default="lookup",
+        show_default="lookup on mlx",
     ),
 ]
 

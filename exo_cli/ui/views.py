@@ -316,6 +316,10 @@ def format_chat_stats(item: Item) -> str:
     if ttft_seconds is not None:
         parts.append(f"first token after {ttft_seconds:.2f} s")
     parts.append(f"prompt {usage.get('prompt_tokens', 0)} tokens")
+    if draft_tokens := usage.get("draft_tokens"):
+        parts.append(
+            f"{usage.get('accepted_draft_tokens', 0) / draft_tokens:.0%} of {draft_tokens} draft tokens accepted"
+        )
     if item.get("seed") is not None:
         parts.append(f"seed {item['seed']}")
     return ", ".join(parts)

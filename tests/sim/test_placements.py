@@ -152,3 +152,15 @@ def test_invariant_detects_mutation(monkeypatch, mutation, scenario, argument, v
     mutation(monkeypatch)
     with pytest.raises(InvariantViolationError, match=violation):
         scenario(argument)
+
+
+def test_draft_model_is_downloaded_by_rank_0_and_follows_rescheduling():
+    cluster = Cluster(4)
+    cluster.place(min_nodes=2, nodes=("n1", "n2", "n3"), draft=make_card("small"))
+    [first] = cluster.settle()
+    state = cluster.nodes[0].replica.state
+    assert [node_id for node_id, models in state.downloads.items() if "small" in models] == [first.node_ids[0]]
+    cluster.isolate(first.node_ids[0])
+    [second] = cluster.settle()
+    assert (second.draft, second.node_ids[0] == first.node_ids[0]) == (first.draft, False)
+    assert cluster.nodes[0].replica.state.downloads[second.node_ids[0]]["small"].has_layers(None)

@@ -26,6 +26,7 @@ class Usage(FrozenModel):
     """Token counts and timings of a finished request.
 
     `cached_tokens` counts the prompt tokens that were served from the prefix cache.
+    Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     """
 
     prompt_tokens: int = 0
@@ -33,6 +34,8 @@ class Usage(FrozenModel):
     tokens: int = 0
     first_token_seconds: float | None = None
     seconds: float = 0.0
+    draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
+    accepted_draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
     # Only for benchmark requests to a split model. None stands for a rank that cannot time its waits.
     ranks: tuple[RankTime | None, ...] = Field(default=(), exclude_if=lambda value: not value)
 

@@ -103,13 +103,35 @@ class Instance(FrozenModel):
 
     @property
     def effective_draft(self) -> Draft:
-        """The draft source in use. An instance that 0.1.0 placed has none: its nodes and ranks may be that old."""
-        return self.draft or ("lookup" if self.placement else "none")
+        """The draft source in use. Prompt lookup is mlx's default, unless the instance may have 0.1.0 nodes."""
+        return self.draft or ("lookup" if self.placement and self.engine == "mlx" else "none")
 
     @property
     def placement_id(self) -> str:
         """The ID that this instance shares with its predecessors and replacements."""
         return self.placement.placement_id if self.placement else self.instance_id
+
+    @property
+    def draft_instance(self) -> "Instance | None":
+        """The draft model as an unsplit instance on rank 0, so that its files are handled like any model's."""
+        if not isinstance(card := self.draft, ModelCard):
+            return None
+        shard = self.shards[0].model_copy(
+            update={"world_size": 1, "end_layer": card.n_layers, "n_layers": card.n_layers}
+        )
+        context_tokens = min(self.context_tokens, card.context_length)
+        return self.model_copy(
+            update={"model_card": card, "shards": (shard,), "context_tokens": context_tokens, "draft": None}
+        )
+
+    @property
+    def components(self) -> "tuple[Instance, ...]":
+        """This instance, followed by its `draft_instance` if it has one."""
+        return (self, draft) if self.draft and (draft := self.draft_instance) else (self,)
+
+    def cards_on_node(self, node_id: str) -> list[ModelCard]:
+        """Return the models whose files a node needs for this instance."""
+        return [component.model_card for component in self.components if component.shard_on_node(node_id)]
 
     def shard_on_node(self, node_id: str) -> Shard | None:
         """Return this instance's shard on a node, if any. A node holds at most one."""

@@ -184,6 +184,19 @@ class State:
         nodes = enumerate(tombstone.node_ids if tombstone else ())
         return next((node_id for rank, node_id in nodes if runner_id == make_runner_id(instance_id, rank)), None)
 
+    def instance_components(self) -> list[Instance]:
+        """Return all instances and their draft instances: one entry for each use of a model's files."""
+        return [component for instance in self.instances.values() for component in instance.components]
+
+    def downloads_of(self, instance: Instance) -> list[DownloadProgress]:
+        """Return the reported downloads of an instance in rank order, then that of its draft model."""
+        return [
+            progress
+            for component in instance.components
+            for node_id in component.node_ids
+            if (progress := self.downloads.get(node_id, {}).get(component.model_card.model_id))
+        ]
+
     def was_deleted_automatically(self, instance_id: str) -> bool:
         """Return whether an instance was deleted without a user request, so that it may be placed again on demand."""
         tombstone = self.endings.get(instance_id)

@@ -85,7 +85,7 @@ class ResponseTracker:
         if any(delivered.read(1) for delivered in self._delivered.values()):
             raise _divergence_error()
         totals = {
-            "tokens": frame.usage.tokens,
+            **frame.usage.model_dump(include={"tokens", "draft_tokens", "accepted_draft_tokens"}),
             "first_token_seconds": self._first_token_seconds,
             "seconds": now - self._started_at,
         }

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image
@@ -171,6 +171,13 @@ class Engine(Protocol):
 
     def close(self) -> None:
         """Release all resources."""
+
+
+@runtime_checkable
+class SupportsDraftModel(Protocol):
+    """An engine that can use a draft model. On rank 0, the runner sets `draft_path` before it calls `load`."""
+
+    draft_path: Path | None
 
 
 Factory = Callable[[EngineConfig, str], Engine]

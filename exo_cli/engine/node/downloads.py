@@ -95,7 +95,7 @@ class DownloadManager:
                         _LOG.debug("cannot locate the files of %a: %s", instance.model_card.model_id, error)
 
     def _is_spare(self, state: State, instance: Instance) -> bool:
-        local = (other.model_card.model_id for other in state.instances.values() if other.shard_on_node(self._node_id))
+        local = (card.model_id for other in state.instances.values() for card in other.cards_on_node(self._node_id))
         has_files = not instance.engine.startswith("scripted:")
         return has_files and self._node_id in state.nodes and instance.model_card.model_id not in local
 

@@ -118,7 +118,7 @@ class ActionExecutor:
             case CreateRunner():
                 self._create_runner(action.runner_id or "")
             case DownloadModel():
-                self._start_download(action.instance_id)
+                self._start_download(action.instance_id, action.model_id)
             case CancelDownload():
                 self._downloads.cancel(action.model_id)
             case ConnectToGroup():
@@ -244,16 +244,25 @@ class ActionExecutor:
         instance, process = self._state().instances.get(instance_id), self._processes.get(runner_id)
         if instance is None or process is None:
             return
-        if path := await self._downloads.ensure_downloaded(instance, self._nursery):
-            process.enqueue(Load(model_path=str(path)))
-        elif self._processes.get(runner_id) is process and instance_id in self._state().instances:
+        paths: list[str] = []
+        for component in instance.components if process.local.shard.rank == 0 else (instance,):
+            if (path := await self._downloads.ensure_downloaded(component, self._nursery)) is None:
+                await self._fail_load(process, component)
+                return
+            paths.append(str(path))
+        process.enqueue(Load(model_path=paths[0], draft_path=paths[1] if len(paths) > 1 else None))
+
+    async def _fail_load(self, process: _RunnerProcess, instance: Instance) -> None:
+        runner_id = process.local.runner_id
+        if self._processes.get(runner_id) is process and instance.instance_id in self._state().instances:
             # The download's report has the cause, and the next attempt waits for the download.
             process.error = f"the files of {instance.model_card.model_id} are missing or failed verification"
             await self.shut_down(runner_id)
 
-    def _start_download(self, instance_id: str) -> None:
+    def _start_download(self, instance_id: str, model_id: str) -> None:
         if (instance := self._state().instances.get(instance_id)) is not None:
-            self._downloads.start(instance, self._nursery)
+            draft = instance.draft_instance
+            self._downloads.start(draft if draft and draft.model_card.model_id == model_id else instance, self._nursery)
 
     def _forward_task(self, task: GenerationTask) -> None:
         params = self._requests.params.get(task.task_id)

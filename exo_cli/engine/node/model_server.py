@@ -145,7 +145,8 @@ class ModelServer:
 
     async def _open(self, key: ModelKey) -> tuple[TransferSource | None, list[Path]]:
         """Return a reader for this node's copy of a model, and the files that it could offer after hashing them."""
-        cards = [*self._offered.values(), *(instance.model_card for instance in desired_instances(self._state()))]
+        placed = (part.model_card for instance in desired_instances(self._state()) for part in instance.components)
+        cards = [*self._offered.values(), *placed]
         card = next((card for card in cards if (card.model_id, card.digest) == key), None)
         self._sources.pop(key, None)
         try:

@@ -87,11 +87,11 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
 
 def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Item]) -> Iterator[str]:
     """Yield the reasons that an instance is not serving, root causes first."""
-    state, model_id = fold.state, instance.model_card.model_id
+    state = fold.state
     yield from (f"node {node_id} was lost" for node_id in instance.node_ids if node_id not in state.nodes)
     if is_serving(state, instance):
         return
-    downloads = [item for node_id in instance.node_ids if (item := state.downloads.get(node_id, {}).get(model_id))]
+    downloads = state.downloads_of(instance)
     for progress in downloads:
         if progress.kind is DownloadKind.FAILED:
             yield f"the download on {progress.node_id} failed: {summarize_error(progress.error_message)}"

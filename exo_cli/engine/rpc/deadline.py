@@ -36,11 +36,11 @@ class WaitDeadline:
         """Restart an idle limit if any of `instances` has made progress."""
         for instance in () if self.is_total else instances:
             model_id = instance.model_card.model_id
+            for download in state.downloads_of(instance):
+                self._advance(key := (download.node_id, download.model_id, download.kind), download.downloaded_bytes)
+                # The count starts again after hashing, and when a rescheduled rank needs other files.
+                self._marks[key] = download.downloaded_bytes
             for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True):
-                if download := state.downloads.get(node_id, {}).get(model_id):
-                    self._advance(key := (node_id, model_id, download.kind), download.downloaded_bytes)
-                    # The count starts again after hashing, and when a rescheduled rank needs other files.
-                    self._marks[key] = download.downloaded_bytes
                 if runner := state.runners.get(runner_id):
                     layers = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
                     self._advance((node_id, model_id, runner.status.type), layers)

@@ -41,6 +41,7 @@ from exo_cli.engine.inference import (
     GroupLostError,
     OperationCancelledError,
     RunnerOptions,
+    SupportsDraftModel,
     create_engine,
 )
 from exo_cli.engine.options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
@@ -129,10 +130,12 @@ class RunnerLoop:
                 self._report_status(RunnerConnecting())
                 self._engine.connect(ring, self._assigned_setting.shard.rank)
                 self._report_status(RunnerConnected())
-            case Load(model_path=model_path):
+            case Load(model_path=model_path, draft_path=draft_path):
                 self._require_status(
                     entry, *(["RunnerIdle"] if self._assigned_setting.shard.world_size == 1 else []), "RunnerConnected"
                 )
+                if draft_path is not None and isinstance(self._engine, SupportsDraftModel):
+                    self._engine.draft_path = Path(draft_path)
                 self._load_model(Path(model_path))
             case Warmup():
                 self._require_status(entry, "RunnerLoaded")

@@ -38,10 +38,11 @@ class Connect(FrozenModel):
 
 
 class Load(FrozenModel):
-    """Load the shard's weights from `model_path`, a local directory or GGUF file."""
+    """Load the shard's weights from `model_path`, a local directory or GGUF file, and any draft model's."""
 
     type: Literal["Load"] = "Load"
     model_path: str
+    draft_path: str | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class Warmup(FrozenModel):

@@ -81,7 +81,7 @@ class DownloadTracker:
         """Return one cancellation for each active download that no local instance needs."""
         needed = {
             instance.model_card.model_id
-            for instance in state.instances.values()
+            for instance in state.instance_components()
             if self._needs_download(state, instance)
         }
         unneeded = self._local.downloading - needed
@@ -99,16 +99,16 @@ class DownloadTracker:
 
     def prune(self, state: State) -> None:
         """Reset backoff and progress for models without instances, so that a new placement starts fresh."""
-        placed_models = {instance.model_card.model_id for instance in state.instances.values()}
+        placed_models = {instance.model_card.model_id for instance in state.instance_components()}
         for model_id in self._local.download_backoff.keys() - placed_models:
             self._local.download_backoff.reset(model_id)
         for model_id in self._max_downloaded_bytes.keys() - placed_models:
             del self._max_downloaded_bytes[model_id]
         if self._instance_ids != state.instances.keys():
             for instance_id, instance in state.instances.items():
-                is_new = instance.placement is not None and instance_id not in self._instance_ids
-                if is_new and instance.shard_on_node(self._local.node_id):
-                    self._local.download_backoff.reset(instance.model_card.model_id)
+                if instance.placement is not None and instance_id not in self._instance_ids:
+                    for card in instance.cards_on_node(self._local.node_id):
+                        self._local.download_backoff.reset(card.model_id)
             self._instance_ids = set(state.instances)
 
 
@@ -465,7 +465,8 @@ class Reconciler:
                 logged_runner = state.runners.get(runner.runner_id)
                 if isinstance(action, Shutdown) and logged_runner and logged_runner.status.type == "RunnerShuttingDown":
                     # A user requested this restart and may have fixed a permanent download failure.
-                    local.download_backoff.reset(runner.instance.model_card.model_id)
+                    for card in runner.instance.cards_on_node(local.node_id):
+                        local.download_backoff.reset(card.model_id)
             case CancelTask():
                 local.runners[action.runner_id].cancelled.add(action.cancelled_task_id)
             case _:

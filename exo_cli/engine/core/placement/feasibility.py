@@ -6,7 +6,7 @@ polynomial and complete.
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
@@ -15,7 +15,13 @@ from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name, engine_profile, runs_on, runs_on_cpu
-from exo_cli.engine.core.placement.memory import MemoryCost, NodeMemory, estimate_memory, node_memory
+from exo_cli.engine.core.placement.memory import (
+    MemoryCost,
+    NodeMemory,
+    estimate_draft_bytes,
+    estimate_memory,
+    node_memory,
+)
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.shards import Precision, StrategyName
 from exo_cli.engine.core.state import State
@@ -273,7 +279,7 @@ class PlacementProblem:
     ) -> MemoryCost:
         """Estimate the memory cost per rank when the model is sharded across `n_nodes`."""
         parts, engine = self.rules.tensor_parallel_size(n_nodes), self.command.engine
-        return estimate_memory(
+        cost = estimate_memory(
             self.card,
             engine,
             context_tokens,
@@ -282,6 +288,10 @@ class PlacementProblem:
             precision=precision,
             kv_bits=self.command.kv_bits,
         )
+        if not isinstance(draft := self.command.draft, ModelCard):
+            return cost
+        draft_bytes = estimate_draft_bytes(draft, engine, context_tokens, on_cpu=on_cpu, precision=precision)
+        return replace(cost, embedding_bytes=cost.embedding_bytes + draft_bytes)
 
     def on_cpu(self, node_id: str) -> bool:
         """Return whether the engine runs on the node's CPU."""

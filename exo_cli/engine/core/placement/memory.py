@@ -30,6 +30,7 @@ RUNNER_MARGIN_BYTES = 64 << 20
 class MemoryCost:
     """The memory cost of a rank: fixed overhead, embeddings (rank 0 only), and weights plus KV cache per layer.
 
+    `embedding_bytes` includes any draft model, which is also on rank 0.
     If layers differ, `layer_bytes` is the largest and `cumulative_bytes[n]` is the cost of the first n.
     """
 
@@ -95,6 +96,15 @@ def estimate_memory(
     cache = card.kv_bytes(profile.n_contexts * context_tokens, 1, element_bytes)
     layer = -(-(-(-layers // card.n_layers) + cache) // tp_size)
     return MemoryCost(runner, embedding, layer)
+
+
+def estimate_draft_bytes(
+    card: ModelCard, engine: str, context_tokens: int, *, on_cpu: bool, precision: Precision | None
+) -> int:
+    """Estimate the weights, KV cache and workspace that a draft model adds to a runner process."""
+    profile = engine_profile(engine)
+    cost = estimate_memory(card, engine, context_tokens, on_cpu=on_cpu, precision=precision)
+    return cost.total_bytes(card.n_layers, is_first=True) - profile.runner_bytes - on_cpu * profile.cpu_overhead_bytes
 
 
 def _estimate_from_layout(
@@ -217,8 +227,4 @@ def has_failed_permanently(state: State, instance: Instance) -> bool:
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
         return True
-    model_id = instance.model_card.model_id
-    downloads = [state.downloads.get(node_id, {}).get(model_id) for node_id in instance.node_ids]
-    return any(
-        download is not None and download.kind == DownloadKind.FAILED and download.permanent for download in downloads
-    )
+    return any(download.kind == DownloadKind.FAILED and download.permanent for download in state.downloads_of(instance))

@@ -28,7 +28,7 @@ class PlaceInstance(FrozenModel):
         keep_alive_seconds: The idle timeout of a newly created instance.
         reschedule: Whether to place the model again after a node loss. Null in protocol 1, which has no placements.
         kv_bits: The quantization of the KV cache, if any.
-        draft: The draft source for speculative decoding. Null matches any instance, and a new one uses prompt lookup.
+        draft: The draft source for speculative decoding. Null matches any instance, or means the engine's default.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"

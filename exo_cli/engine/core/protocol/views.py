@@ -56,7 +56,8 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
     failures = state.failures.get(instance.instance_id) if instance else None
     error = getattr(runner.status, "error_message", None) if runner else None
     if instance and shard and not error:
-        error = _download_error(state, shard.node_id, instance.model_card.model_id)
+        errors = (_download_error(entry) for entry in state.downloads_of(instance) if entry.node_id == shard.node_id)
+        error = next(filter(None, errors), None)
     previous_error = failures.last_error if failures is not None and failures.runner_id == runner_id else None
     is_serving = runner is not None and runner.status.type in SERVING
     return {
@@ -88,7 +89,7 @@ def instance_item(state: State, instance: Instance) -> Item:
     pending = state.pending_placements.get(instance.placement_id)
     failures = state.failures.get(instance.instance_id)
     status, progress = instance_status(state, instance)
-    download_errors = (_download_error(state, node_id, instance.model_card.model_id) for node_id in instance.node_ids)
+    download_errors = map(_download_error, state.downloads_of(instance))
     return {
         "instance_id": instance.instance_id,
         "model": instance.model_card.model_id,
@@ -131,7 +132,7 @@ def deleting_instance_items(state: State) -> list[Item]:
 
 def needed_downloads(state: State, node_id: str) -> dict[str, DownloadProgress]:
     """Return a node's downloads by model, without the entries that deleted instances leave in the state."""
-    needed = {instance.model_card.model_id for instance in state.instances.values() if node_id in instance.node_ids}
+    needed = {card.model_id for instance in state.instances.values() for card in instance.cards_on_node(node_id)}
     return {
         model_id: entry
         for model_id, entry in state.downloads.get(node_id, {}).items()
@@ -139,11 +140,10 @@ def needed_downloads(state: State, node_id: str) -> dict[str, DownloadProgress]:
     }
 
 
-def _download_error(state: State, node_id: str, model_id: str) -> str | None:
-    progress = state.downloads.get(node_id, {}).get(model_id)
-    if progress is None or progress.kind != DownloadKind.FAILED:
+def _download_error(progress: DownloadProgress) -> str | None:
+    if progress.kind != DownloadKind.FAILED:
         return None
-    return f"download on {node_id} failed: {progress.error_message}"
+    return f"download on {progress.node_id} failed: {progress.error_message}"
 
 
 def instance_status(state: State, instance: Instance) -> tuple[str, str]:
@@ -157,14 +157,12 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
     ready = sum(runner is not None and runner.status.type in SERVING for runner in runners)
     if ready == len(runners):
         return "ready", f"{ready}/{len(runners)} runners ready"
-    model_id = instance.model_card.model_id
-    downloads = [entry for node_id in instance.node_ids if (entry := state.downloads.get(node_id, {}).get(model_id))]
     # Permanent failures take precedence over downloads in progress.
-    for progress in sorted(downloads, key=lambda download: not download.permanent):
+    for progress in sorted(state.downloads_of(instance), key=lambda download: not download.permanent):
         if progress.kind == DownloadKind.ONGOING:
             percent = 100 * progress.downloaded_bytes // max(1, progress.total_bytes)
             return "downloading", f"downloading {percent} % on {progress.node_id}"
-        if error := _download_error(state, progress.node_id, model_id):
+        if error := _download_error(progress):
             return "failed" if progress.permanent else "downloading", error
     for runner in runners:
         if runner is not None and isinstance(runner.status, RunnerLoading):

@@ -187,7 +187,7 @@ def _explain_no_download(context: _RunnerContext) -> str:
 
 
 def _describe_download(context: _RunnerContext, node_id: str) -> str:
-    model_id = context.instance.model_card.model_id
+    model_id = context.view.missing_model(context.instance, node_id) or context.instance.model_card.model_id
     progress = context.view.state.downloads.get(node_id, {}).get(model_id)
     if progress is None:
         return f"node {node_id} has reported no download of {model_id}"
@@ -268,11 +268,8 @@ def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream:
         return False
     if any(runner is not None and isinstance(runner.status, RunnerFailed) for runner in runners):
         return False
-    model_id = instance.model_card.model_id
-    for node_id in instance.node_ids:
-        progress = state.downloads.get(node_id, {}).get(model_id)
-        if progress is not None and progress.kind == DownloadKind.ONGOING:
-            return False
+    if any(progress.kind == DownloadKind.ONGOING for progress in state.downloads_of(instance)):
+        return False
     return not any(
         verdict.fires
         for runner_id in instance.runner_ids

@@ -264,9 +264,8 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
 
 def _retry_download_events(state: State, instance: Instance) -> tuple[Event, ...]:
     events: list[Event] = []
-    for node_id in instance.node_ids:
-        progress = state.downloads.get(node_id, {}).get(instance.model_card.model_id)
-        if progress is not None and progress.kind == DownloadKind.FAILED:
+    for progress in state.downloads_of(instance):
+        if progress.kind == DownloadKind.FAILED:
             reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False}
             events.append(NodeDownloadProgress(download_progress=progress.model_copy(update=reset)))
     return tuple(events)

@@ -149,9 +149,16 @@ class PlannerView:
 
     def has_files(self, instance: Instance, node_id: str) -> bool:
         """Return whether a node has all the files for its shard of an instance."""
+        return self.missing_model(instance, node_id) is None
+
+    def missing_model(self, instance: Instance, node_id: str) -> str | None:
+        """Return the ID of the next model that a node must download for an instance: its own, then its draft model."""
         progress = self.state.downloads.get(node_id, {}).get(instance.model_card.model_id)
         shard = instance.shard_on_node(node_id)
-        return progress is not None and progress.has_layers(shard.partial_layers if shard else None)
+        if progress is None or not progress.has_layers(shard.partial_layers if shard else None):
+            return instance.model_card.model_id
+        draft = instance.draft_instance
+        return self.missing_model(draft, node_id) if draft and node_id in draft.node_ids else None
 
 
 def plan_next_action(
@@ -281,10 +288,10 @@ _PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnect
 
 def _download_model(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
-        instance_id, model_id = runner.instance.instance_id, runner.instance.model_card.model_id
-        if not _is_placed(view, runner) or model_id in view.local.downloading:
+        if runner.status_name not in _PRE_LOAD_STATUSES or not _is_placed(view, runner):
             continue
-        if runner.status_name not in _PRE_LOAD_STATUSES or view.has_files(runner.instance, view.local.node_id):
+        instance_id, model_id = runner.instance.instance_id, view.missing_model(runner.instance, view.local.node_id)
+        if model_id is None or model_id in view.local.downloading:
             continue
         # Check the backoff before anything is logged, so that a failing download cannot flood the log.
         if view.local.download_backoff.may_proceed(model_id, view.now):

@@ -81,8 +81,9 @@ def _is_stuck_downloading(state: State, instance: Instance) -> bool:
         return False
     return any(
         progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > LARGE_DOWNLOAD_BYTES
-        for shard in instance.shards
-        if (progress := state.downloads.get(shard.node_id, {}).get(instance.model_card.model_id))
+        for component in instance.components
+        for shard in component.shards
+        if (progress := state.downloads.get(shard.node_id, {}).get(component.model_card.model_id))
         and not progress.has_layers(shard.partial_layers)
     )
 

@@ -28,7 +28,7 @@ from exo_cli.engine.inference import (
     Progress,
 )
 from exo_cli.engine.inference.llamacpp.request import PENALTIES, Chunk, Request, StepwiseCompletion
-from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
+from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata, has_same_vocabulary
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.resources import memory_bytes
@@ -46,6 +46,8 @@ _READ_BYTES = 16 << 20
 _POLL_SECONDS_RANGE = (0.01, 0.08)
 """Minimum and maximum poll interval, which bounds admission latency. Backing off leaves the CPU to long steps."""
 _LOG_LEVEL_ERROR = 1
+_LOOKUP_NGRAM_TOKENS, _LOOKUP_DRAFT_TOKENS = 5, 7
+_MIN_DRAFT_PROBABILITY = 0.6
 
 
 class LlamaCppEngine:
@@ -57,6 +59,9 @@ class LlamaCppEngine:
         if setting.shard.world_size > 1:
             raise EngineError("the llamacpp engine does not support sharding", "unsupported_strategy")
         self._config = setting
+        self.draft_path: Path | None = None
+        # Opt-in, because llama.cpp reports no logprobs for verified tokens and has no switch per request.
+        self._speculates = setting.instance.draft not in (None, "none")
         self._context_tokens = setting.instance.context_tokens
         self._cache_tokens = (ENGINES["llamacpp"].n_contexts - 1) * self._context_tokens
         self._server: xllamacpp.Server | None = None
@@ -95,6 +100,14 @@ class LlamaCppEngine:
         self._tokenizer_metadata = TokenizerMetadata(model_path)
         params = xllamacpp.CommonParams()
         self._configure_server(params, model_path)
+        if self._speculates:
+            self._configure_speculation(params)
+        if self.draft_path is not None:
+            if not has_same_vocabulary(model_path, self.draft_path):
+                raise EngineError(
+                    f"--draft: {self.draft_path.name} and {model_path.name} have different vocabularies", "bad_model"
+                )
+            parts += read_gguf_headers(self.draft_path)
         model_bytes = sum(part.stat().st_size for part in parts)
         # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. A model that was forced onto
         # a node with too little memory stays mapped, so that it can be paged.
@@ -131,6 +144,9 @@ class LlamaCppEngine:
             raise EngineError("the llamacpp engine does not support image generation", "unsupported")
         if self._server is None or self._tokenizer_metadata is None:
             raise EngineError("no model is loaded", "not_ready")
+        if self._speculates and params.top_logprobs is not None:
+            reason = "the llamacpp engine cannot report logprobs with speculative decoding"
+            raise EngineError(f"{reason}: place the model without --draft, or with --engine mlx", "unsupported")
         request = Request(task_id, params, cancelled, self._context_tokens, self._tokenizer_metadata)
         self._running[task_id], self._poll_seconds = request, _POLL_SECONDS_RANGE[0]
         threading.Thread(target=self._run_request, args=(self._server, task_id, request), daemon=True).start()
@@ -189,6 +205,19 @@ class LlamaCppEngine:
         # Prompts arrive rendered. The server would refuse to start if it could not parse the model's template.
         params.chat_template, params.use_jinja = "chatml", False
 
+    def _configure_speculation(self, params: "xllamacpp.CommonParams") -> None:
+        """Enable prompt lookup and any draft model. Only long matches and confident predictions become drafts."""
+        from xllamacpp import common_speculative_type
+
+        lookup, draft = params.speculative.ngram_simple, params.speculative.draft
+        lookup.size_n, lookup.size_m = _LOOKUP_NGRAM_TOKENS, _LOOKUP_DRAFT_TOKENS
+        types = [common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
+        if self.draft_path is not None:
+            draft.mparams.path, draft.p_min = str(self.draft_path), _MIN_DRAFT_PROBABILITY
+            draft.cpuparams.n_threads = draft.cpuparams_batch.n_threads = params.cpuparams.n_threads
+            types.append(common_speculative_type.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE)
+        params.speculative.types = types
+
     def _run_request(self, server: "xllamacpp.Server", task_id: str, request: Request) -> None:
         """Run a request to completion in its own thread, queuing its output."""
 
@@ -203,6 +232,8 @@ class LlamaCppEngine:
         def complete() -> None:
             payload = request.build_payload()
             if PENALTIES[0] in payload:
+                if self._speculates:
+                    payload["verbose"] = True  # Verified tokens have no logprobs to take their IDs from.
                 completion = StepwiseCompletion(server.handle_completions, payload, on_chunk, self._context_tokens)
                 completion.run(request.segment)
             else:

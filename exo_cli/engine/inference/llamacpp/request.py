@@ -170,6 +170,7 @@ class Request:
         self._expected = deque[GeneratedToken]()
         self._has_diverged = self._is_unconstrained = False
         self._usage = Usage()
+        self._draft_counts: list[tuple[int, int]] = []  # Drafted and accepted tokens of each completion.
         self._finish_reason: FinishReason | None = None
         self.failure: Exception | None = None
         # Upper bound until the server reports a count: one token per byte, plus BOS and a leading space.
@@ -247,6 +248,7 @@ class Request:
             # The bindings expose no tokenizer, but the server rejects an oversized prompt with its exact length.
             return {"prompt": [*self._prompt, *[0] * self._context_tokens], "n_predict": 1, "stream": True}
         self._update_segment()
+        self._draft_counts.append((0, 0))
         sampling, self._pending_delta = self._sampling, None
         is_stepwise = self._constraint is None and _has_occurrence_penalty(sampling)
         prompt = self._segment_prompt + ([] if is_stepwise else self._continue_segment())
@@ -299,7 +301,9 @@ class Request:
             if not self._usage.tokens:
                 self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
             return (TextDelta("", 0, prompt_usage=self._usage if should_report else None),)
-        num_generated = self._resumed_tokens + int((chunk.get("timings") or {}).get("predicted_n", 0))
+        if "draft_n" in (timings := chunk.get("timings") or {}):
+            self._draft_counts[-1] = int(timings["draft_n"]), int(timings["draft_n_accepted"])
+        num_generated = self._resumed_tokens + int(timings.get("predicted_n", 0))
         if not chunk.get("choices"):
             return ()
         [choice], token_id = chunk["choices"], _parse_token_id(chunk)
@@ -321,7 +325,13 @@ class Request:
         logprobs = () if self._logprobs is None else self._logprobs.flush()
         yield from annotate_last_delta(outputs, logprobs=logprobs) if logprobs else outputs
         seconds = time.perf_counter() - self._start_time
-        usage = self._usage.model_copy(update={"seconds": seconds})
+        usage = self._usage.model_copy(
+            update={
+                "seconds": seconds,
+                "draft_tokens": sum(drafted for drafted, _ in self._draft_counts),
+                "accepted_draft_tokens": sum(accepted for _, accepted in self._draft_counts),
+            }
+        )
         yield GenerationResult(self._finish_reason, usage, self._seed, stopped_by=self._parser.stopped_by)
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:

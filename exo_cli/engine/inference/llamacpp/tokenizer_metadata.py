@@ -82,6 +82,12 @@ class TokenizerMetadata:
         return [self.special_token_ids[special_token], prompt.removeprefix(special_token)]
 
 
+def has_same_vocabulary(target: Path, draft: Path) -> bool:
+    """Compare the tokens of two GGUF files, ignoring any padding that only one has."""
+    vocabularies = (_get_list(_read_metadata(file), _TOKENS_KEY) for file in (target, draft))
+    return all(left == right for left, right in zip(*vocabularies, strict=False))
+
+
 def _read_metadata(file: Path) -> dict[str, object]:
     try:
         with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as mapped:

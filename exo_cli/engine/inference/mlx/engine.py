@@ -31,6 +31,7 @@ from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.system.resources import usable_cpu_count
 
 if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.draft_model import DraftModel
     from exo_cli.engine.inference.mlx.loader import ModelDirectory, Precision
     from exo_cli.engine.inference.mlx.model_runner import ModelRunner, StageSpec
     from exo_cli.engine.inference.mlx.parallel import StrategyModule
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
     from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
     from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
+    from exo_cli.engine.inference.mlx.speculation import SpeculationConfig
     from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 _CPU_WARMUP_CHUNK_TOKENS = 2
@@ -66,6 +68,8 @@ class MlxEngine:
         self._profiler: RankProfiler | None = None
         self._disk_cache: DiskPrefixCache | None = None
         self.seats = 1
+        self.draft_path: Path | None = None
+        self._speculation: SpeculationConfig | None = None
         # An instance whose card has no layout may have 0.1.0 ranks, which know neither checkpoints nor memory queries.
         self._may_have_old_ranks = setting.shard.world_size > 1 and setting.instance.model_card.layout is None
         self._all_on_gpu = False
@@ -88,6 +92,7 @@ class MlxEngine:
         from exo_cli.engine.inference.mlx import loader
         from exo_cli.engine.inference.mlx.cpu import ops
         from exo_cli.engine.inference.mlx.model_runner import StageSpec
+        from exo_cli.engine.inference.mlx.speculation import SpeculationConfig, estimate_verify_costs
         from exo_cli.engine.inference.text import tokenizer
 
         # OpenBLAS threads spin: two ranks with two threads each ran 20 times slower on two cores.
@@ -121,6 +126,11 @@ class MlxEngine:
         if kv_bits := self._config.instance.kv_bits:
             self._quantize_kv_cache(model, kv_bits)
             compute_mode += f", {kv_bits}-bit KV cache"
+        if shard.rank == 0 and self._config.instance.effective_draft != "none" and not self._may_have_old_ranks:
+            draft_model, draft_bytes = self._load_draft_model(precision, cancelled)
+            model_bytes += draft_bytes
+            costs = estimate_verify_costs(model, fast_kernels=precision.fast_kernels)
+            self._speculation = SpeculationConfig(costs, draft_model)
         self._create_model_runner(model, folder, stage_spec, eager=eager)
         self._disk_cache = self._open_disk_cache(folder.path, compute_mode)
         self._default_sampling, self._supports_batching = folder.sampling, folder.supports_batching
@@ -207,6 +217,31 @@ class MlxEngine:
             with suppress(Exception):  # Best effort: unsaved prefixes are recomputed.
                 self._scheduler.save_prefixes(self._disk_cache)
         self._model_runner = self._follower = self._tokenizer = self._ring = self._scheduler = self._profiler = None
+        self._speculation = None
+
+    def _load_draft_model(self, precision: "Precision", cancelled: Cancelled) -> "tuple[DraftModel | None, int]":
+        """Return the instance's draft model, if it has one, and the size of its weights."""
+        from exo_cli.engine.inference.mlx import loader
+        from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
+        from exo_cli.engine.inference.mlx.model_runner import Stage, StageSpec
+        from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+
+        draft, target = self._config.instance.draft_instance, self._config.instance.model_card
+        if draft is None or self.draft_path is None or self._tokenizer is None:
+            return None, 0
+        card, folder = draft.model_card, loader.open_model_directory(self.draft_path, self._config.cache_folder)
+        _check_layer_count(folder, card.n_layers)
+        if not has_same_vocabulary(self._tokenizer, load_tokenizer(folder.path, folder.config), card.vocab_size):
+            raise EngineError(
+                f"--draft: {card.model_id} and {target.model_id} have different vocabularies", "bad_model"
+            )
+        stage_spec = StageSpec(range(card.n_layers))
+        model = loader.load_model(folder, stage_spec, precision, lambda *_: None, cancelled)
+        if self.draft_path.is_file() and device.on_gpu():
+            loader.compute_in_weight_dtype(model)
+        model_bytes = loader.model_bytes(model)
+        self._install_cpu_kernels(model, precision)
+        return DraftModel(Stage(model, stage_spec), card, target, draft.context_tokens), model_bytes
 
     def _shard_weights(self, model: object) -> None:
         if self._ring is not None:
@@ -342,6 +377,7 @@ class MlxEngine:
             self._cache_budget,
             device.available_bytes if self._may_have_old_ranks else self._model_runner.available_bytes,
             supports_checkpoints=not self._may_have_old_ranks,
+            speculation=self._speculation,
         )
         return self._model_runner, self._tokenizer, limits
 

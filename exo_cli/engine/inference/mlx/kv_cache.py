@@ -42,6 +42,12 @@ def cache_state(cache: PromptCache) -> list[Any]:
     return [layer_cache.state for layer_cache in cache]
 
 
+def trim_cache(cache: PromptCache, count: int) -> None:
+    """Discard the last `count` positions of a cache that needs no checkpoints."""
+    for leaf in iter_leaf_caches(cache):
+        leaf.trim(count)
+
+
 def quantize_kv_cache(model: Any, bits: int, group_size: int) -> None:
     """Make `model` create quantized caches for its full-attention layers. These cannot be batched."""
     caches = import_model_module("cache")
@@ -169,6 +175,10 @@ class KVCacheStore:
         else:
             source.cache = _extract_row(source.cache, remaining[0]) if remaining else []
         source.count = len(remaining)
+
+    def trim(self, count: int, batch: int) -> None:
+        """Discard the last `count` positions of a batch with one row."""
+        trim_cache(self.batch_cache(batch), count)
 
     def drop(self, cache_id: int) -> None:
         """Free a detached cache."""

@@ -52,7 +52,10 @@ class ModelRunner(Protocol):
         """Move the `count` rows of a detached cache into a batch with no step in flight."""
 
     def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
-        """Start a decode step with one token per row, [B, 1]."""
+        """Start a decode step with tokens [B, 1], or [1, L] to verify a draft. Its logits are [B * L, V]."""
+
+    def trim(self, count: int, batch: int) -> None:
+        """Discard the positions of `count` rejected draft tokens on every rank."""
 
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Detach a row as `cache_id` (0 discards it) from a batch with no step in flight."""
@@ -105,6 +108,11 @@ class GenericModel:
         return hidden[:, -1, :]
 
 
+def positions_to_rows(hidden: mx.array) -> mx.array:
+    """Reshape [B, L, D] to [B * L, 1, D], so that `compute_logits` covers every position."""
+    return hidden if hidden.shape[1] == 1 else hidden.reshape(-1, 1, hidden.shape[2])
+
+
 def release_prefill_buffers() -> None:
     """Empty a GPU's buffer pool. Each chunk needs larger buffers than the last, so the pool would only grow."""
     if device.on_gpu():
@@ -127,6 +135,7 @@ class LocalModelRunner:
             self.kv_caches.remove_from_batch,
         )
         self.drop, self.clear = self.kv_caches.drop, self.kv_caches.clear
+        self.trim = self.kv_caches.trim
         self.save_checkpoint = self.kv_caches.save_checkpoint
         self.restore_checkpoint = self.kv_caches.restore_checkpoint
         self.available_bytes = device.available_bytes
@@ -148,9 +157,9 @@ class LocalModelRunner:
         return None
 
     def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
-        """Start a decode step with one token per row, [B, 1]."""
+        """Start a decode step with tokens [B, 1], or [1, L] to verify a draft. Its logits are [B * L, V]."""
         cache = self.kv_caches.batch_cache(batch)
-        logits = self._model.compute_logits(self._model.forward_tokens(tokens, cache))
+        logits = self._model.compute_logits(positions_to_rows(self._model.forward_tokens(tokens, cache)))
         self._steps += 1
         if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:
             mx.async_eval(cache_state(cache))  # type: ignore[no-untyped-call]  # its stub has no types

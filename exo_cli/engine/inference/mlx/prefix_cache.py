@@ -243,7 +243,7 @@ class KVCacheManager:
             )
             self._running[request] = self._inherit_checkpoints(request, source) if request.num_computed_tokens else {}
             self._plan_checkpoints(request)
-        self._evict_prefixes([len(request.tokens) for request in self._running])
+        self.evict_prefixes([len(request.tokens) for request in self._running])
 
     def _inherit_checkpoints(self, request: Request, source: int) -> Checkpoints:
         """Finish rewinding the request's copy of `source`, and return the checkpoints within that prefix."""
@@ -276,7 +276,7 @@ class KVCacheManager:
         if len(checkpoints) == MAX_CHECKPOINTS:
             del checkpoints[min(checkpoints.keys() - self.checkpoint_positions[request])]
         checkpoints[position] = self.next_cache_id()
-        self._evict_prefixes([len(running.tokens) for running in self._running])
+        self.evict_prefixes([len(running.tokens) for running in self._running])
         self._model_runner.save_checkpoint(checkpoints[position], request.cache_id)
         self._checkpoint_ids.add(checkpoints[position])
 
@@ -317,7 +317,7 @@ class KVCacheManager:
 
     def ensure_capacity(self, lengths: list[int]) -> bool:
         """Evict prefixes to let rows of these lengths grow, padded to the longest. Return whether they fit."""
-        excess_bytes = self._evict_prefixes([max(lengths)] * len(lengths))
+        excess_bytes = self.evict_prefixes([max(lengths)] * len(lengths))
         return excess_bytes == 0 or excess_bytes < self._available_bytes() // 2
 
     def drop(self, request: Request) -> None:
@@ -356,9 +356,9 @@ class KVCacheManager:
     def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints) -> None:
         entry = PrefixEntry(tokens, self._model_runner.kv_caches.is_trimmable(cache_id), checkpoints)
         self._free_caches(self._prefixes.add(cache_id, entry))
-        self._evict_prefixes([])
+        self.evict_prefixes([])
 
-    def _evict_prefixes(self, running_lengths: list[int]) -> int:
+    def evict_prefixes(self, running_lengths: list[int]) -> int:
         """Evict prefixes until they fit in the budget beside the running sequences. Return the remaining excess."""
         while True:
             lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]

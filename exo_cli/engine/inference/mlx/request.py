@@ -72,6 +72,9 @@ class Request:
         if self._parser.uses_grammar:
             processors.append(lambda logits: logits if self._grammar is None else self._grammar(logits))
         self.sampler = Sampler(params.sampling, self._seed, processors, self._logprobs)
+        # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
+        self.draft_sampler = Sampler(params.sampling, self._seed)
+        self.draft_tokens = self.accepted_draft_tokens = 0
         self.error: Exception | None = None
         self.is_benchmark = bool(params.benchmark)
         self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
@@ -88,9 +91,14 @@ class Request:
         return self.prompt + self.output_tokens
 
     @property
+    def remaining_tokens(self) -> int:
+        """The number of tokens left before the token limit or the end of the context."""
+        return self._max_tokens - self._num_generated
+
+    @property
     def is_last_step(self) -> bool:
         """Whether the next token reaches the token limit."""
-        return self._num_generated + 1 >= self._max_tokens
+        return self.remaining_tokens <= 1
 
     def append_token(self, token: int) -> list[ParsedOutput]:
         """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
@@ -147,6 +155,8 @@ class Request:
             prompt_tokens=len(self.prompt),
             cached_tokens=self.cached_tokens,
             tokens=self._num_generated,
+            draft_tokens=self.draft_tokens,
+            accepted_draft_tokens=self.accepted_draft_tokens,
             first_token_seconds=self._first_token_seconds,
             seconds=time.perf_counter() - self._start_time,
         )

@@ -21,6 +21,7 @@ from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, Gener
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.prefix_cache import KVCacheManager
 from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 
@@ -134,6 +135,7 @@ class DecodeBatch:
         self._num_emitted = 0
         self._next_logits: mx.array | None = None
         self._in_flight: LogitsFuture | None = None
+        self._num_unverified = 0
 
     def __len__(self) -> int:
         """Return the batch size."""
@@ -166,6 +168,31 @@ class DecodeBatch:
         yield from self.emit_tokens()
         if self.requests:
             self._in_flight = self._start_forward()
+
+    def speculate(self, draft: list[int]) -> Iterator[tuple[str, EngineOutput]]:
+        """Verify a draft for the only request, whose tokens must all be emitted, in one forward pass.
+
+        Each position is sampled and emitted as in plain decoding, up to the first token that differs from the draft.
+        """
+        [request] = self.requests
+        logits = self._model_runner.decode(mx.array([[request.output_tokens[-1], *draft]]), self._batch_id)()
+        request.draft_tokens += len(draft)
+        for index, draft_token in enumerate([*draft, None]):
+            request.num_computed_tokens += 1
+            self._num_unverified = len(draft) - index
+            self._sampled, self._num_emitted = sample_batch(self.requests, logits[index : index + 1]), 0
+            is_accepted = self._sampled[0].item() == draft_token
+            request.accepted_draft_tokens += is_accepted
+            yield from self.emit_tokens()
+            if not is_accepted or not self.requests:
+                break
+        self._discard_unverified()
+
+    def _discard_unverified(self) -> None:
+        """Trim the rest of a draft from the KV cache."""
+        if self._num_unverified:
+            self._model_runner.trim(self._num_unverified, self._batch_id)
+            self._num_unverified = 0
 
     def synchronize(self) -> Iterator[tuple[str, EngineOutput]]:
         """Wait for the in-flight step, if any, and emit its tokens."""
@@ -229,6 +256,7 @@ class DecodeBatch:
 
     def _detach_row(self, index: int) -> Request:
         """Remove a row and its queued results. Return its request, with the KV cache detached under a new ID."""
+        self._discard_unverified()
         remaining_rows = mx.array([row for row in range(len(self)) if row != index], mx.int32)
         request = self.requests.pop(index)
         request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
@@ -273,6 +301,7 @@ class SchedulerConfig:
     budget: CacheBudget
     available_bytes: Callable[[], int]
     supports_checkpoints: bool = True
+    speculation: SpeculationConfig | None = None
 
 
 class Scheduler:
@@ -288,6 +317,9 @@ class Scheduler:
         self._reset_decode_batches()
         self._prefill_tokens_since_decode = 0
         self._steps = 0
+        # A rejected draft cannot be trimmed from a sliding window or a recurrent state.
+        self._speculation = None if model_runner.kv_caches.needs_checkpoints() else config.speculation
+        self._drafter: Drafter | None = None
 
     @property
     def has_unfinished_requests(self) -> bool:
@@ -407,13 +439,39 @@ class Scheduler:
         yield from self._preempt_if_needed()
         yield from self._rebalance()
         busy = [batch for batch in self._decode_batches if batch]
+        drafter = self._select_drafter()
         for decode_batch in busy:
-            yield from decode_batch.decode()
+            yield from decode_batch.decode() if drafter is None else self._speculate(decode_batch, drafter)
         if len(busy) == 1:
             yield from busy[0].synchronize()
         self._steps += 1
         if self._steps % _CLEAR_EVERY_STEPS == 0:
             mx.clear_cache()
+
+    def _select_drafter(self) -> Drafter | None:
+        """Return the drafter of a request that decodes alone, if it is likely to propose a draft.
+
+        A draft needs the latest token. Waiting for that in every step would leave a lazy runner's device idle.
+        """
+        decoding = self._decoding
+        if self._speculation is None or len(decoding) != 1 or decoding[0].is_benchmark:
+            self._drafter = None
+            return None
+        if self._drafter is None or self._drafter.request is not decoding[0]:
+            self._drafter = Drafter(decoding[0], self._speculation)
+        return self._drafter if self._drafter.is_promising() else None
+
+    def _speculate(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
+        yield from decode_batch.synchronize()
+        yield from decode_batch.emit_tokens()
+        if not decode_batch:
+            return
+        if draft := drafter.propose():
+            # The cache grows faster than `_preempt_if_needed` assumes.
+            self._cache_manager.evict_prefixes([drafter.request.num_computed_tokens + len(draft)])
+            yield from decode_batch.speculate(draft)
+        else:
+            yield from decode_batch.decode()
 
     def _preempt_if_needed(self) -> Iterator[tuple[str, EngineOutput]]:
         """Preempt the newest requests while the KV caches exceed the available memory."""

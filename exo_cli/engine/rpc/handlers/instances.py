@@ -24,6 +24,7 @@ from exo_cli.engine.core.gguf import Header
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
+from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
 from exo_cli.engine.core.placement.explain import format_model_argument, format_place_command
 from exo_cli.engine.core.protocol.commands import (
@@ -50,7 +51,7 @@ from exo_cli.engine.core.scheduler.instances import (
     select_context,
     select_engine,
 )
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.shards import DRAFT_KEYWORDS, Draft, Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.probe import supports_architecture
@@ -67,7 +68,6 @@ _PARAM_FLAGS = {
     "min_nodes": "--min-nodes",
     "context_tokens": "--context",
     "kv_bits": "--kv-bits",
-    "draft": "--draft",
     "strategy": "--strategy",
     "nodes": "--nodes",
     "planned_at": "--plan",
@@ -115,7 +115,8 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
         InfeasibleError: the engine cannot run the model.
     """
     card, feature = request.model_card, unsupported_feature(headers) if headers else None
-    if request.engine == AUTO and request.kv_bits:
+    has_safetensors_draft = isinstance(request.draft, ModelCard) and request.draft.source != "gguf"
+    if request.engine == AUTO and (request.kv_bits or has_safetensors_draft):
         request = request.model_copy(update={"engine": "mlx"})
     elif request.engine == AUTO:
         request = select_engine(state, request, mlx_supported=feature is None)
@@ -137,6 +138,14 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
         reason = f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}"
         raise InfeasibleError(reason, *hints, code="unsupported_model")
     return request.model_copy(update={"model_card": converted_card(card, headers)})
+
+
+def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
+    """Return the command's local models that have no digest yet, by field name."""
+    cards = {"model_card": command.model_card, "draft": command.draft}
+    return {
+        key: card for key, card in cards.items() if isinstance(card, ModelCard) and card.origin and not card.revision
+    }
 
 
 def _check_kv_bits(command: PlaceInstance) -> None:
@@ -304,14 +313,17 @@ class InstanceHandlers:
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
             default_keep_alive = last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
-        requested = resolve_engine(state, command, headers)
+        draft = await self._resolve_draft(str_param(params, "draft"), engine)
+        requested = await self._prepare_draft(
+            resolve_engine(state, command.model_copy(update={"draft": draft}), headers)
+        )
         _check_kv_bits(requested)
         command = select_context(state, requested)
         if params.get("dry_run"):
             if params.get("all"):
                 return {"revision": state.index, "items": plan_alternative_items(state, requested)}
             return self._item_response(plan_item(state, command, name) | warning)
-        if not card.revision and card.origin and self._may_have_peers() and not find_existing_instance(state, command):
+        if _unpinned_cards(command) and self._may_have_peers() and not find_existing_instance(state, command):
             requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
             command = select_context(state := self._node.state, requested)
         shortfall, evicted = (
@@ -332,6 +344,21 @@ class InstanceHandlers:
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return self._item_response(item | warning)
+
+    async def _resolve_draft(self, name: str | None, engine: str) -> Draft | None:
+        if name is None or name in DRAFT_KEYWORDS:
+            return cast("Draft | None", name)
+        return await self._resolve_card(await resolve_model_name(self._node, name), engine)
+
+    async def _prepare_draft(self, command: PlaceInstance) -> PlaceInstance:
+        """Size a draft model for the command's engine. Raises InfeasibleError if the draft source is unusable."""
+        if isinstance(draft := command.draft, ModelCard):
+            alone = PlaceInstance(model_card=draft, engine=command.engine)
+            draft = resolve_engine(self._node.state, alone, await self._node.store.gguf_headers(draft)).model_card
+        if reason := validate_draft(command.model_card, draft, command.engine):
+            hint = format_place_command(command.model_copy(update={"draft": None}))
+            raise InfeasibleError(f"--draft: {reason}", hint, code="unsupported_model")
+        return command.model_copy(update={"draft": draft})
 
     async def _known_nodes(self, params: Params) -> list[Item]:
         """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
@@ -355,9 +382,10 @@ class InstanceHandlers:
         return len(self._node.state.nodes) > 1 or self._node.secret is not None
 
     async def _pin_model(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
-        """Add the digest of a local model to a command."""
+        """Add the digests of local models to a command."""
         try:
-            return command.model_copy(update={"model_card": await self._node.store.pin(command.model_card)})
+            pinned = {key: await self._node.store.pin(card) for key, card in _unpinned_cards(command).items()}
+            return command.model_copy(update=pinned)
         except UnavailableError:
             if not client_retries:
                 return command

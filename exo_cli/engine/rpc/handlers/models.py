@@ -149,7 +149,7 @@ class LocalModelHandlers:
         """Return the IDs of the instances that run a model on this node."""
         return [
             instance.instance_id
-            for instance in self._node.state.instances.values()
+            for instance in self._node.state.instance_components()
             if instance.shard_on_node(self._node.node_id)
             and resolve_short_name(name)
             in (resolve_short_name(instance.model_card.model_id), stored_name(instance.model_card))
@@ -160,7 +160,7 @@ class LocalModelHandlers:
         node = self._node
         local = [
             instance
-            for instance in node.state.instances.values()
+            for instance in node.state.instance_components()
             if instance.engine == "mlx" and instance.shard_on_node(node.node_id)
         ]
         return await trio.to_thread.run_sync(

@@ -12,7 +12,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UsageError, format_validation_error
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol.views import Item
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.shards import DRAFT_KEYWORDS, Instance
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
@@ -88,6 +88,8 @@ class PresetHandlers:
             raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
         if preset.kv_bits and card.source != "gguf":  # A GGUF card gets its layout at placement.
             check_kv_quantization(card, _HELP)
+        if preset.draft and preset.draft not in DRAFT_KEYWORDS:
+            await store.resolve(preset.draft)  # Compatibility depends on the engine, so placement checks it.
         await trio.to_thread.run_sync(store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}

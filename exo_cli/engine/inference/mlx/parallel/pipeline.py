@@ -6,6 +6,7 @@ protocol until CLEAR, so that no rank blocks forever.
 """
 
 from collections import deque
+from dataclasses import replace
 from typing import Any
 
 import mlx.core as mx
@@ -92,13 +93,15 @@ class Follower(FollowerRank):
             self._ring.send(reply, hidden)
         elif header.needs_logits:
             # Rank 0 may also be sending, so a blocking send could deadlock.
-            self._ring.send(reply if hidden is None else header.last_position(), hidden, blocking=False)
+            self._ring.send(
+                reply if hidden is None else replace(header, rows=len(hidden), positions=1), hidden, blocking=False
+            )
 
     def _run_layers(self, incoming: mx.array, header: FrameHeader) -> mx.array:
-        """Run this rank's layers and return the hidden states. The last rank returns only the final position."""
+        """Run this rank's layers and return the hidden states. The last rank returns only those that need logits."""
         cache = self._select_cache(header)
         hidden = self._stage.forward_hidden(incoming, cache)
         if self._is_last_rank:
-            hidden = hidden[:, -1:, :]
+            hidden = header.select_outputs(hidden)
         mx.eval(hidden if header.needs_logits or not self._is_last_rank else [], cache_state(cache))
         return hidden

@@ -27,7 +27,7 @@ import mlx.core as mx
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
-from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, release_prefill_buffers
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, positions_to_rows, release_prefill_buffers
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 from exo_cli.engine.system.resources import usable_cpu_count
 
@@ -59,6 +59,7 @@ class Op(IntEnum):
     CHECKPOINT = 9
     RESTORE = 10
     HEADROOM = 11
+    TRIM = 12
     START_TIMER = 20
     STOP_TIMER = 21
 
@@ -73,6 +74,7 @@ class FrameHeader:
     STOP_TIMER returns with the compute time of rank `target`: `source` seconds (-1: unknown), `positions` microseconds.
 
     COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
+    TRIM discards the last `positions` of that cache.
     """
 
     op: Op
@@ -84,9 +86,9 @@ class FrameHeader:
     needs_logits: bool = False
     dtype_index: int = 0
 
-    def last_position(self) -> "FrameHeader":
-        """Return a copy of this header for sending only the last position."""
-        return replace(self, positions=1)
+    def select_outputs(self, hidden: mx.array) -> mx.array:
+        """Return the positions of [B, L, D] that need logits, as [N, 1, D]: the last in prefill, all in decode."""
+        return hidden[:, -1:, :] if self.target else positions_to_rows(hidden)
 
     def to_ints(self) -> list[int]:
         """Serialize the fields in wire order."""
@@ -232,7 +234,7 @@ class LeaderRank(ABC):
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
         """Start a forward pass of tokens [B, L] on all ranks.
 
-        Return a function that gives the last position's logits. Call it only if `header.needs_logits` is set.
+        Return a function that gives the logits. Call it only if `header.needs_logits` is set.
         """
 
     def fork(self, cache_id: int, source: int, length: int) -> None:
@@ -279,6 +281,10 @@ class LeaderRank(ABC):
         """Move a row out of a decode batch, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.LEAVE, cache_id, row, batch=batch))
 
+    def trim(self, count: int, batch: int) -> None:
+        """Discard the last positions of a batch with one row, on all ranks."""
+        self._broadcast_cache_op(FrameHeader(Op.TRIM, positions=count, batch=batch))
+
     def drop(self, cache_id: int) -> None:
         """Free an unbatched KV cache on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.DROP, cache_id))
@@ -297,8 +303,8 @@ class LeaderRank(ABC):
         return logits() if return_logits else None
 
     def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
-        """Start a decode step for a batch on all ranks, with tokens [B, 1]."""
-        header = FrameHeader(Op.COMPUTE, positions=1, rows=len(tokens), batch=batch, needs_logits=True)
+        """Start a decode step for a batch on all ranks, with tokens [B, 1] or [1, L]."""
+        header = FrameHeader(Op.COMPUTE, positions=tokens.shape[1], rows=len(tokens), batch=batch, needs_logits=True)
         return self._forward(tokens, self.kv_caches.batch_cache(batch), header)
 
     def finish_tasks(self, tasks: int) -> None:
@@ -365,7 +371,7 @@ class FollowerRank(ABC):
     def _release_buffers(self, header: FrameHeader) -> None:
         """Keep MLX's buffer pool from growing with the context, as the scheduler does on rank 0."""
         self._steps += 1
-        if header.positions > 1:
+        if header.target and header.positions > 1:
             release_prefill_buffers()
         elif self._steps % _CLEAR_POOL_EVERY_STEPS == 0:
             mx.clear_cache()
@@ -394,6 +400,8 @@ def apply_cache_op(caches: KVCacheStore, header: FrameHeader) -> None:
             caches.add_to_batch(header.target, header.rows, header.batch)
         case Op.LEAVE:
             caches.remove_from_batch(header.source, header.target, header.batch)
+        case Op.TRIM:
+            caches.trim(header.positions, header.batch)
         case Op.DROP:
             caches.drop(header.target)
         case Op.CLEAR:

@@ -52,7 +52,7 @@ class Leader(LeaderRank):
         hidden = self._stage.embed(tokens)
         self._ring.send(header, hidden)
         hidden = _run_layers(self._stage, self._ring, hidden, cache)
-        return lambda: self._stage.compute_logits(hidden)
+        return lambda: self._stage.compute_logits(header.select_outputs(hidden))
 
 
 class Follower(FollowerRank):

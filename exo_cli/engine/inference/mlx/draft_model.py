@@ -1,0 +1,66 @@
+"""A small model on rank 0 that drafts tokens for speculative decoding."""
+
+from collections.abc import Callable
+
+import mlx.core as mx
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.placement.runtime_memory import RuntimeMemory
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state, trim_cache
+from exo_cli.engine.inference.mlx.model_runner import ModelAdapter, release_prefill_buffers
+from exo_cli.engine.inference.mlx.prefix_cache import common_prefix_length
+from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
+
+_CHUNK_TOKENS = 256
+_STEP_OVERHEAD = 0.03
+_VOCABULARY_SAMPLES = 2000
+
+
+def has_same_vocabulary(target: ModelTokenizer, draft: ModelTokenizer, vocab_size: int) -> bool:
+    """Compare a sample of tokens. Both ends are skipped, because related models differ in their special tokens."""
+    margin = vocab_size // 20
+    tokens = list(range(margin, vocab_size - margin, 1 + vocab_size // _VOCABULARY_SAMPLES))
+    return target.decode(tokens) == draft.decode(tokens)
+
+
+class DraftModel:
+    """A model with one trimmable KV cache. `token_cost` is the time per token, in decode steps of the target."""
+
+    def __init__(self, model: ModelAdapter, card: ModelCard, target: ModelCard, context_tokens: int) -> None:
+        self._model, self.context_tokens = model, context_tokens
+        self._vocab_size, self._target_vocab_size = card.vocab_size, target.vocab_size
+        self._memory = RuntimeMemory(card, context_tokens, on_cpu=not device.on_gpu())
+        self.token_cost = _STEP_OVERHEAD + card.storage_bytes / max(1, target.storage_bytes)
+        self._cache: PromptCache = []
+        self._cached_tokens: list[int] = []
+
+    def propose(self, tokens: list[int], length: int, sample: Callable[[mx.array, int], int]) -> list[int]:
+        """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft.
+
+        A long prompt is prefilled one chunk per call, without a draft, so that it does not stall the response.
+        """
+        cached, self._cached_tokens = self._cached_tokens, []  # An error below leaves the cache unusable.
+        if start := min(common_prefix_length(cached, tokens), len(tokens) - 1):
+            trim_cache(self._cache, len(cached) - start)
+        else:
+            self._cache = self._model.new_cache()
+        end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, len(tokens) - start), start)
+        logits, draft = self._forward(tokens[start:end]), list[int]()
+        if end == len(tokens):
+            draft.append(sample(logits, 0))
+            for offset in range(1, length):
+                draft.append(sample(self._forward(draft[-1:]), offset))
+        mx.eval(cache_state(self._cache))
+        if not draft:
+            release_prefill_buffers()
+        self._cached_tokens = tokens[:end] + draft[:-1]
+        return draft
+
+    def _forward(self, tokens: list[int]) -> mx.array:
+        """Return the last position's logits over the target's vocabulary, which may be padded differently."""
+        inputs = mx.array([[min(token, self._vocab_size - 1) for token in tokens]])
+        logits = self._model.compute_logits(self._model.forward_tokens(inputs, self._cache))
+        if (padding := self._target_vocab_size - logits.shape[1]) > 0:
+            return mx.pad(logits, [(0, 0), (0, padding)], constant_values=-float("inf"))
+        return logits[:, : self._target_vocab_size]

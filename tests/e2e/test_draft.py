@@ -1,0 +1,54 @@
+"""`--draft` from the command line to the runner."""
+
+import shutil
+
+import pytest
+
+from tests.e2e.cluster import wait_until
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.support.tiny_architectures import write_tiny_model
+
+pytestmark = pytest.mark.long
+
+
+def test_draft_model_is_validated_reserved_and_loaded_on_a_peer(new_home, tmp_path):
+    model = write_tiny_model(tmp_path / "large", "llama")
+    draft = shutil.copytree(model, tmp_path / "small")
+    home, peer = new_home(), new_home()
+    home.start()
+    peer.start(peer=home)
+    for unusable, reason in (
+        (write_tiny_model(tmp_path / "other", "llama", vocab_size=2048), "different vocabularies"),
+        (write_tiny_model(tmp_path / "hybrid", "qwen3_5"), "recurrent layers"),
+    ):
+        refusal = home.exo("place", model, "--draft", unusable)
+        assert (refusal.code, reason in refusal.err) == (9, True), refusal.err
+    plain, drafted = (
+        home.call("place", model=str(model), draft=name, dry_run=True)["item"] for name in ("none", str(draft))
+    )
+    assert drafted["needed_bytes"] > plain["needed_bytes"]
+
+    wait_until(lambda: len(home.nodes()) == 2, "both nodes")
+    home.exo("models", "add", "fast", "--from", model, "--draft", draft).ok()
+    assert (
+        home.exo("place", "fast", "--nodes", peer.show()["node_id"], "-o", "json", seconds=200).ok().item["draft"]
+        == "small"
+    )
+    assert "100% of" in home.exo("chat", "-m", "fast", "--max-tokens", 6, "--seed", 1, "--stats", "hello").ok().err
+
+    file = tmp_path / "models.toml"
+    for name, actions in ((draft, ["unchanged"]), ("none", ["created", "deleted"])):
+        file.write_text(f'[models."{model}"]\ndraft = "{name}"\n')
+        changes = home.exo("apply", "-f", file, "--no-wait", "-o", "json").ok().items
+        assert [change["action"] for change in changes] == actions
+
+
+@pytest.mark.model
+def test_llamacpp_prompt_lookup(new_home, homes_root):
+    home = new_home(cache=homes_root / "cache-with-llamacpp")
+    home.environment |= require_llamacpp_env()
+    home.start()
+    home.exo("place", "smollm2", "--engine", "llamacpp", "--draft", "lookup", "--context", 256, seconds=100).ok()
+    prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
+    usage = home.exo("chat", "--temperature", 0, "--max-tokens", 40, "-o", "json", prompt).ok().item["usage"]
+    assert 0 < usage["accepted_draft_tokens"] <= usage["draft_tokens"]

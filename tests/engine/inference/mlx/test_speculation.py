@@ -1,0 +1,147 @@
+"""Speculative decoding gives the output of plain decoding, whatever is drafted."""
+
+import random
+from contextlib import ExitStack
+from dataclasses import replace
+
+import mlx.core as mx
+import pytest
+
+from exo_cli.engine.core.tasks import Sampling
+from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
+from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
+from exo_cli.engine.inference.mlx.scheduler import Scheduler
+from exo_cli.engine.inference.mlx.speculation import Drafter, PromptLookup, SpeculationConfig
+from exo_cli.engine.store.inventory import card_from_folder
+from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, write_model
+from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.inference.rank_worker import load_stage
+from tests.support.tiny_architectures import CONFIGS
+
+pytestmark = pytest.mark.long
+COSTS = {3: 1.3, 7: 2.0}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def llama(tmp_path_factory):
+    mx.disable_compile()
+    return write_model(tmp_path_factory.mktemp("speculation") / "m", "llama")
+
+
+def chat(**sampling):
+    return FIRST.model_copy(
+        update={"sampling": Sampling(**{"temperature": 1, "seed": 3, "max_tokens": 20, **sampling})}
+    )
+
+
+def enable_speculation(server, draft_model=None):
+    server.runner.clear()
+    config = replace(server.scheduler._config, speculation=SpeculationConfig(COSTS, draft_model))
+    server.scheduler = Scheduler(server.runner, server.scheduler._tokenizer, config)
+    return server
+
+
+def compare_with_plain(monkeypatch, server, params):
+    """Draft the plain response with every fifth token wrong, and compare the output and the cached prefix."""
+    plain = server.run(params)
+    script = [token ^ (index % 5 == 4) for index, token in enumerate([*plain.output_tokens, *[9] * 7])]
+    monkeypatch.setattr(Drafter, "is_promising", lambda _: True)
+    monkeypatch.setattr(Drafter, "propose", lambda self: script[len(self.request.output_tokens) :][:7])
+    request = enable_speculation(server).run(params)
+    assert (request.output_tokens, request.finish_reason) == (plain.output_tokens, plain.finish_reason)
+    assert server.texts[request.task_id] == server.texts[plain.task_id]
+    assert server.logprobs[request.task_id] == pytest.approx(server.logprobs[plain.task_id], abs=1e-3)
+    if request.draft_tokens:
+        [(cache_id, entry)] = server.scheduler._cache_manager._prefixes.entries.items()
+        assert max(leaf.offset for leaf in iter_leaf_caches(server.runner.kv_caches.get(cache_id))) == len(entry.tokens)
+    return request
+
+
+@pytest.mark.parametrize("name", CONFIGS)
+def test_every_architecture_speculates_exactly_or_not_at_all(monkeypatch, tmp_path, name):
+    server = Server(write_model(tmp_path / "m", name))
+    request = compare_with_plain(monkeypatch, server, chat(max_tokens=7))
+    assert request.accepted_draft_tokens == (0 if server.runner.kv_caches.needs_checkpoints() else 5)
+
+
+@pytest.mark.parametrize("eager", [False, True])
+@pytest.mark.parametrize(
+    ("sampling", "options"),
+    [
+        ({"temperature": 0}, {"kv_bits": 8}),
+        ({"top_k": 5, "frequency_penalty": 1.5, "repetition_penalty": 1.3}, {}),
+        ({"max_tokens": None}, {"context": 72}),
+    ],
+)
+def test_sampling_and_limits_are_unchanged(monkeypatch, llama, eager, sampling, options):
+    server = Server(llama, **options)
+    server.runner._eager = eager
+    request = compare_with_plain(monkeypatch, server, chat(**sampling))
+    assert 0 < request.accepted_draft_tokens < request.draft_tokens
+
+
+def test_grammar_and_stop_string_apply_within_a_draft(monkeypatch, llama):
+    for stop, text in (((), '"abcdefghijk"'), (("ef",), '"abcd')):
+        server = Server(llama)
+        server.scheduler._tokenizer = replace(server.scheduler._tokenizer, eos_token_ids=frozenset({0}))
+        params = chat().model_copy(update={"stop": stop, "json_schema": '{"const": "abcdefghijk"}'})
+        request = compare_with_plain(monkeypatch, server, params)
+        assert request.accepted_draft_tokens
+        assert server.texts[request.task_id].strip() == text
+
+
+def test_draft_model_follows_a_request_into_and_out_of_a_batch(llama):
+    server, card = Server(llama), card_from_folder(llama, "m", "folder")
+    params = chat(max_tokens=50), chat(seed=4, max_tokens=5)
+    expected = [server.run(each).output_tokens for each in params]
+    large = card.model_copy(update={"storage_bytes": 20 * card.storage_bytes})
+    first = enable_speculation(server, DraftModel(load_stage(llama), card, large, 1024)).submit(params[0])
+    for _ in range(3):
+        server.step()
+    drafted, second = first.draft_tokens, server.run(params[1])
+    assert [first.output_tokens, second.output_tokens] == expected
+    assert first.accepted_draft_tokens == first.draft_tokens > drafted > 0, "the same weights draft perfectly"
+
+
+def test_vocabularies_of_equal_size_are_compared_by_token(llama):
+    tokenizer = Server(llama).scheduler._tokenizer
+    shifted = replace(tokenizer, decode=lambda tokens: tokenizer.decode([token + 1 for token in tokens]))
+    assert [has_same_vocabulary(tokenizer, other, tokenizer.vocab_size) for other in (tokenizer, shifted)] == [
+        True,
+        False,
+    ]
+
+
+def test_lookup_continues_the_longest_match():
+    assert PromptLookup([1, 2, 3, 4, 5, 9, 3, 8, 2, 3]).propose(2) == [4, 5]
+    assert PromptLookup([7, 1, 2, 1, 2]).propose(5) == [1, 2, 1, 2, 1]
+    assert PromptLookup([1]).acceptance_rates()[0] == 0
+
+
+def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
+    request = Server(llama).submit(chat(max_tokens=900))
+    drafter, drafts = Drafter(request, SpeculationConfig(COSTS)), []
+    noise = random.Random(0).choices(range(10), k=800)
+    for token in noise + noise[:20]:
+        request.output_tokens.append(token)
+        drafts.append(drafter.propose())
+    assert sum(map(bool, drafts[600:800])) < 20
+    assert drafts[-1] == noise[20:27]
+
+
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
+def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
+    server = Server(llama)
+    # One token repeats until the penalty outweighs its bias, which ends a draft midway.
+    [token] = server.scheduler._tokenizer.encode("a")
+    params = chat(max_tokens=26, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 36.0),)})
+    plain, card = server.run(params), card_from_folder(llama, "m", "folder")
+    with ExitStack() as stack:
+        group = RunnerGroup(
+            stack, llama, 2, precisions=["stored"] * 2, strategy=strategy, model_card=card, draft="lookup"
+        )
+        group.submit_params("t-1", params)
+        usage = group.done("t-1")[0].usage
+        assert group.text("t-1") == server.texts[plain.task_id]
+        assert 0 < usage.accepted_draft_tokens < usage.draft_tokens
+        group.stop()
