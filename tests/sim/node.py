@@ -115,6 +115,11 @@ class SimNode:
         for subscribers in self.world.subscribers.values():
             subscribers.discard(self.name)
 
+    def sleep(self, seconds: float) -> None:
+        """Like `freeze`, but the monotonic clock stops too, as it does when a machine sleeps."""
+        self._skew -= seconds
+        self.freeze(seconds)
+
     def freeze(self, seconds: float) -> None:
         """Suspend the node for `seconds`, like SIGSTOP followed by SIGCONT."""
         self.world.log_trace(self.name, "is frozen for", seconds)

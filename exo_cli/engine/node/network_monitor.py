@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import trio
 
-from exo_cli.engine.core.consensus.effects import AddressChanged, Now
-from exo_cli.engine.core.consensus.membership import LOST_SECONDS
+from exo_cli.engine.core.consensus.effects import AddressChanged
+from exo_cli.engine.core.consensus.election import has_slept
 from exo_cli.engine.net.addresses import (
     default_route_ip,
     is_local_ip,
@@ -40,11 +40,6 @@ def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: boo
     routes = [ip for address in peer_addresses if is_usable(ip := source_ip(address.rpartition(":")[0].strip("[]")))]
     candidates = routes or list(filter(is_usable, [default_route_ip()]))
     return current if current in candidates or not candidates else candidates[0]
-
-
-def has_slept(before: Now, after: Now) -> bool:
-    """Return whether peers may have timed this node out between two polls. Monotonic clocks stop during sleep."""
-    return max(after.seconds - before.seconds, (after.at - before.at).total_seconds()) > LOST_SECONDS
 
 
 class NetworkMonitor:

@@ -34,6 +34,11 @@ STRICT_STEP_DOWN_SECONDS = 5.0
 """How long a strict master stays in its role without a quorum."""
 
 
+def has_slept(before: Now, after: Now) -> bool:
+    """Return whether peers may have timed this node out between two ticks. Monotonic clocks stop during sleep."""
+    return max(after.seconds - before.seconds, (after.at - before.at).total_seconds()) > LOST_SECONDS
+
+
 @dataclass(slots=True)
 class _Campaign:
     """One round of voting or pre-voting. The node may campaign again after `deadline`."""
@@ -63,6 +68,7 @@ class Election:
         self._highest_voter_term = -1
         self.is_expected_master = False
         self._current_campaign: _Campaign | None = None
+        self._last_tick: Now | None = None
 
     def reset_vote(self, effects: Effects) -> None:
         """Clear the vote and any campaign on joining another cluster."""
@@ -82,8 +88,11 @@ class Election:
         """Check the quorum as master. Otherwise, campaign or start an epoch once the timeout expires."""
         context = self._context
         context.last_master_contact += slept_seconds
+        last_tick, self._last_tick = self._last_tick or now, now
         if context.is_master:
-            self._check_quorum(now, effects, slept_seconds)
+            # Protocol 1 consulted only the monotonic clock.
+            was_suspended = has_slept(last_tick, now) if context.manages_placements else slept_seconds > LOST_SECONDS
+            self._check_quorum(now, effects, was_suspended=was_suspended)
             return
         state, elapsed = context.state, now.seconds - context.last_master_contact
         if context.node_id not in state.nodes or (
@@ -179,14 +188,14 @@ class Election:
 
     # Epochs ------------------------------------------------------------------------------------------------------
 
-    def _check_quorum(self, now: Now, effects: Effects, slept_seconds: float) -> None:
+    def _check_quorum(self, now: Now, effects: Effects, *, was_suspended: bool) -> None:
         """Start a new epoch after losing the quorum, or step down if the cluster is strict.
 
         A master that wakes from a long suspend also steps down, since it may have been replaced.
         """
         context = self._context
-        if slept_seconds > LOST_SECONDS and len(context.state.nodes) > 1:
-            self._transitions.step_down("", now, effects)
+        if was_suspended and len(context.state.nodes) > 1:
+            self._transitions.step_down_after_suspend(now, effects)
         elif self._progress.has_quorum(now.seconds) or not context.term_started:
             context.record_master_contact(now.seconds)
         elif context.state.is_strict:

@@ -5,6 +5,7 @@ from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Su
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals
+from exo_cli.engine.core.consensus.terms import next_epoch_term
 from exo_cli.engine.core.events import By, MajorityRequired, TermStarted, VotersChanged
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.protocol.commands import Submission
@@ -22,13 +23,18 @@ class RoleTransitions:
         self._proposals = proposals
         self._progress = progress
         self._is_sole_voter = True
+        self._suspended_term: int | None = None
 
     def become_master(self, term: int, now: Now, effects: Effects, *, sole_voter: bool = False) -> None:
         """Start a term as master and decide all pending commands. `sole_voter` removes the other voters."""
         context = self._context
-        context.master_since_term = context.follower.master_since_term = (
-            context.master_since_term if context.is_master else term
-        )
+        if not context.is_master:
+            since = term
+            if context.state.term == self._suspended_term:
+                # Re-elected after waking, perhaps before the network is up. Lose a tie against a node that took over
+                # meanwhile, which it did in the next epoch.
+                since = next_epoch_term(next_epoch_term(term, context.node_id), context.node_id)
+            context.master_since_term = context.follower.master_since_term = since
         context.log.become_master(term)
         context.tentative, self._is_sole_voter = context.state.copy(), sole_voter
         peers = context.membership.peer_addresses(context.state, context.node_id)
@@ -71,6 +77,14 @@ class RoleTransitions:
         self._master_role.step_down()
         context.follower.outbox = self._proposals.step_down(effects)
         context.follower.contact_master(address, effects)
+
+    def step_down_after_suspend(self, now: Now, effects: Effects) -> None:
+        """Step down, and give up this node's seniority over any master that replaced it while it slept."""
+        context = self._context
+        if context.manages_placements:
+            self._suspended_term = context.state.term
+            context.follower.follower_count = 0  # or this tick's `Hello` would claim the former followers
+        self.step_down("", now, effects)
 
     def resubmit_reports(self, after_index: int, now: Now, effects: Effects) -> None:
         """Send a new master the reports it may lack beyond `after_index`, ahead of other queued commands."""
