@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import trio
 
 from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Finish
-from exo_cli.engine.core.errors import BadStateError, FailedError, UnavailableError, UsageError
+from exo_cli.engine.core.errors import BadStateError, FailedError, UnavailableError
 from exo_cli.engine.core.protocol.messages import (
     CancelGeneration,
     ErrorResponse,
@@ -16,7 +16,6 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
 )
-from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.streams import Stream
 
 POLL_SECONDS = 2.0
@@ -41,16 +40,9 @@ class RemoteRequests:
         self._poll_groups: dict[tuple[str, str | int], _PollGroup] = {}
 
     async def open(self, address: str, request: StartGeneration) -> None:
-        """Submit a request to rank 0's node. Raises UnavailableError, BadStateError or UsageError."""
+        """Submit a request to rank 0's node. Raises UnavailableError or BadStateError."""
         deadline = trio.current_time() + CATCH_UP_SECONDS
         while isinstance(response := await self._request_admission(address, request), ErrorResponse):
-            if response.code == "malformed":
-                # A 0.1.0 node rejects unknown fields. Retry without those that do not constrain the response.
-                if (reduced := _without_hints(request)) == request:
-                    reason = f"the node at {address} does not support this request: upgrade exo there"
-                    raise UsageError(reason, "exo node list -o wide", code="bad_request")
-                request = reduced
-                continue
             # That node's state may lag ours and not show all runners as ready yet.
             if response.code != "not_ready" or trio.current_time() > deadline:
                 raise BadStateError(response.reason, response.hint or "exo runners", code=response.code)
@@ -183,14 +175,6 @@ class _PollGroup:
     def _fail_stream(self, task_id: str, error: Exception) -> None:
         if (stream := self.streams.pop(task_id, None)) is not None:
             stream.fail(error)
-
-
-def _without_hints(request: StartGeneration) -> StartGeneration:
-    if not isinstance(params := request.params, ChatParams):
-        return request
-    think = False if params.think is None and params.reasoning_effort == "none" else params.think
-    params = params.model_copy(update={"report_prompt": None, "reasoning_effort": None, "think": think})
-    return request.model_copy(update={"params": params})
 
 
 def _rejection_error(address: str, response: Message) -> UnavailableError:

@@ -282,9 +282,10 @@ def _require_rescheduling(state: State, pending: Sequence[PendingPlacement]) -> 
         if placement.reason is PendingReason.RESCHEDULING:
             return placement.instance
     instance = pending[0].instance
+    is_deferred = pending[0].reason is PendingReason.DOWNLOAD_DEFERRED
     raise UnavailableError(
         f"{instance.model_card.model_id} is pending: {describe_pending(state, pending[0])}",
-        "exo status",
+        f"exo runners restart {instance.instance_id}  # to download now" if is_deferred else "exo status",
         f"exo delete {instance.instance_id}  # to place it differently",
         code="placement_pending",
     )

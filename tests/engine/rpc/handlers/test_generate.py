@@ -5,13 +5,18 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.core.chunks import Finish, GeneratedToken, TokenChunk
-from exo_cli.engine.core.errors import BadStateError, NotFoundError, UsageError
-from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, RunnerStatusUpdated
-from exo_cli.engine.core.protocol.messages import Ack, ErrorResponse, StartGeneration
+from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError, UsageError
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    InstanceCreated,
+    InstanceDeleted,
+    PendingReason,
+    RunnerStatusUpdated,
+)
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import RunnerReady
+from exo_cli.engine.core.state import PendingPlacement
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.dataplane.forwarding import RemoteRequests
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.server import discard_event
 from tests.support.builders import make_card, make_instance, make_record, make_state
@@ -99,25 +104,6 @@ async def test_context_overflow_suggests_a_longer_context_if_the_model_has_one(l
     assert hint in raised.value.hints[0]
 
 
-async def test_older_peer_gets_request_without_hints_but_never_without_constraints():
-    accepted = []
-
-    async def older_peer(_address, request, _timeout):
-        if {"report_prompt", "reasoning_effort", "suffix"} & request.params.model_dump().keys():
-            return ErrorResponse(code="malformed", reason="unknown field")
-        accepted.append(request.params)
-        return Ack()
-
-    async def send(**fields):
-        params = ChatParams(messages=CHAT_PARAMS["messages"], report_prompt=True, **fields)
-        await RemoteRequests(older_peer, None).open("b:1", StartGeneration(task_id="t", instance_id="i", params=params))
-
-    await send(reasoning_effort="none")
-    with pytest.raises(UsageError, match="upgrade exo"):
-        await send(suffix="x")
-    assert accepted == [ChatParams(messages=CHAT_PARAMS["messages"], think=False)]
-
-
 @pytest.mark.parametrize(("context_tokens", "error_code"), [(513, None), (512, "context_overflow")])
 async def test_context_overflow_retries_on_instance_with_larger_context(context_tokens, error_code):
     node = FakeNode("Ready", streams=[[CONTEXT_OVERFLOW], [SUCCESS]])
@@ -176,3 +162,13 @@ async def test_plugin_engine_is_retried_only_before_its_first_output(output, cod
     events, error_code = await run_chat(node)
     assert (events.count("chunk"), error_code) == (1, code)
     assert node.params == ChatParams(messages=CHAT_PARAMS["messages"])
+
+
+async def test_deferred_download_suggests_starting_it():
+    node = FakeNode("Ready", streams=[])
+    node.state.pending_placements["i"] = PendingPlacement(
+        instance=node.state.instances.pop("i"), node_names=("a",), reason=PendingReason.DOWNLOAD_DEFERRED
+    )
+    with pytest.raises(UnavailableError) as raised:
+        await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)
+    assert raised.value.hints[0].startswith("exo runners restart i ")
