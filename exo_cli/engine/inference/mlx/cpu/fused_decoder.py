@@ -142,8 +142,12 @@ class _CacheBuffers:
     def __init__(self, caches: list[Any], shape: tuple[int, ...], dtype: mx.Dtype) -> None:
         """Append zeros through MLX, which grows each buffer, or copies it if a fork shares it."""
         for each in caches:
+            old_bytes = each.nbytes
             each.update_and_fetch(mx.zeros(shape, dtype), mx.zeros(shape, dtype))
             each.keys, each.values = mx.contiguous(each.keys), mx.contiguous(each.values)
+            if each.nbytes != old_bytes:
+                # Evaluating all layers together would hold most of their old and new buffers at once.
+                mx.eval(each.keys, each.values)
         arrays = [array for each in caches for array in (each.keys, each.values)]
         mx.eval(arrays)
         self.addresses = np.reshape([buffer_address(np.asarray(array)) for array in arrays], (-1, 2))

@@ -78,6 +78,18 @@ def test_forks_trims_and_growth_do_not_overwrite_each_other(monkeypatch):
     assert_same(scenario)
 
 
+def test_growing_the_cache_copies_one_layer_at_a_time():
+    fused, _ = make_models(num_hidden_layers=12)
+    cache = CACHE.make_prompt_cache(fused)
+    for layer in cache:
+        mx.eval(layer.update_and_fetch(*(mx.zeros((1, 2, 8192, 32), mx.float16) for _ in "kv")))
+    mx.synchronize()
+    mx.reset_peak_memory()
+    before = mx.get_active_memory()
+    step(fused, cache, 1)
+    assert mx.get_peak_memory() - before < 3 * cache[0].nbytes
+
+
 def test_rows_join_and_leave_a_padded_batch():
     def scenario(model, single):
         batch = [CACHE.BatchKVCache([0, 3]) for _ in single]
