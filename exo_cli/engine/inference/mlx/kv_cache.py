@@ -202,7 +202,8 @@ class KVCacheStore:
 
     def is_trimmable(self, cache_id: int) -> bool:
         """Whether the cache can be trimmed to a prefix. A sliding window that has advanced cannot."""
-        return all(layer_cache.is_trimmable() for layer_cache in self.get(cache_id))
+        # Llama 4's chunked cache claims to be trimmable even after it has dropped its first positions.
+        return all(each.is_trimmable() and not getattr(each, "start_position", 0) for each in self.get(cache_id))
 
     @property
     def size_bytes(self) -> int:

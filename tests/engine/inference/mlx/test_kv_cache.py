@@ -22,3 +22,23 @@ def test_detached_cache_does_not_retain_batch_memory():
         mx.eval([entry.state for entry in store.batch_cache(0)])
     assert store.batch_size(0) == 0
     assert mx.get_active_memory() - before < 1.5 * ROWS * 2 * kv.nbytes
+
+
+def test_chunked_cache_that_dropped_positions_rewinds_by_checkpoint():
+    store = KVCacheStore(lambda: [import_model_module("cache").ChunkedKVCache(4)])
+
+    def append(cache_id, *positions):
+        [cache], kv = store.get(cache_id), mx.array(positions).reshape(1, 1, -1, 1)
+        cache.maybe_trim_front()
+        return cache.update_and_fetch(kv, kv)[0].flatten().tolist()
+
+    store.fork(1, 0, 0)
+    append(1, 0, 1)
+    assert store.is_trimmable(1)
+    store.save_checkpoint(2, 1)
+    append(1, *range(2, 9))
+    append(1, 9)
+    assert not store.is_trimmable(1)
+    store.fork(3, 1, 2)
+    store.restore_checkpoint(3, 2)
+    assert append(3, 20) == [0, 1, 20]
