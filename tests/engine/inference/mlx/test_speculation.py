@@ -3,6 +3,7 @@
 import random
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 import mlx.core as mx
 import pytest
@@ -12,10 +13,12 @@ from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabu
 from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx.scheduler import Scheduler
 from exo_cli.engine.inference.mlx.speculation import Drafter, PromptLookup, SpeculationConfig
+from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, write_model
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.rank_worker import load_stage
+from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.tiny_architectures import CONFIGS
 
 pytestmark = pytest.mark.long
@@ -136,9 +139,10 @@ def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
     [token] = server.scheduler._tokenizer.encode("a")
     params = chat(max_tokens=26, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 36.0),)})
     plain, card = server.run(params), card_from_folder(llama, "m", "folder")
+    child = partial(RunnerProcess, env=blas_environment(llama.parent, 1))  # Without kernels, drafts rarely pay.
     with ExitStack() as stack:
         group = RunnerGroup(
-            stack, llama, 2, precisions=["stored"] * 2, strategy=strategy, model_card=card, draft="lookup"
+            stack, llama, 2, child=child, precisions=["stored"] * 2, strategy=strategy, model_card=card, draft="lookup"
         )
         group.submit_params("t-1", params)
         usage = group.done("t-1")[0].usage
