@@ -18,7 +18,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.ui.output import TABLE_FORMATS
-from exo_cli.ui.views import field_formatter
+from exo_cli.ui.views import Item, field_formatter
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 MAX_CONCURRENCY = 64
@@ -34,7 +34,7 @@ def _format_seconds(seconds: float | None) -> str:
     return f"{seconds * 1000:.1f}ms" if seconds < 1 else f"{seconds:.2f}s"
 
 
-def _format_range(item: Message) -> str:
+def _format_range(item: Item) -> str:
     rates = [rate for rate in item["samples"] if rate is not None]
     return f"{min(rates):.1f}-{max(rates):.1f}" if len(rates) > 1 else "-"
 
