@@ -137,7 +137,7 @@ def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
     server = Server(llama)
     # One token repeats until the penalty outweighs its bias, which ends a draft midway.
     [token] = server.scheduler._tokenizer.encode("a")
-    params = chat(max_tokens=26, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 36.0),)})
+    params = chat(max_tokens=26, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 32.0),)})
     plain, card = server.run(params), card_from_folder(llama, "m", "folder")
     child = partial(RunnerProcess, env=blas_environment(llama.parent, 1))  # Without kernels, drafts rarely pay.
     with ExitStack() as stack:
