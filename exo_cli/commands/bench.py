@@ -92,7 +92,7 @@ def bench(
     """Measure the throughput and latency of a placed model.
 
     Reports the median run of each test: tokens per second over all streams, time to first token (TTFT) and inter-token
-    latency (ITL). Prompts are random, and the built-in engines neither stop early nor decode speculatively.
+    latency (ITL). Prompts are random, and the built-in engines ignore end-of-sequence tokens.
 
     For a split model, a second table shows how long each rank computed and how long it waited for the network or other
     ranks. The rank that waits least is the bottleneck.

@@ -124,6 +124,8 @@ class _BenchmarkSession:
             warnings.append("the instance served other requests during the benchmark")
         if test == "decode" and any(request.usage.tokens < max_tokens for run in runs for request in run):
             warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
+        if any(request.usage.draft_tokens for run in runs for request in run):
+            warnings.append("the figures include speculative decoding: place the model without --draft to exclude it")
         return summarize_runs(self._instance, self._node_names, test, runs, warnings)
 
     async def _time_run(self, streams: int, words: int, max_tokens: int) -> Run:
