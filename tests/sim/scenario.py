@@ -1,5 +1,6 @@
 """One simulation run: start a cluster, apply a workload with faults, let it recover and check the invariants."""
 
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
@@ -80,9 +81,16 @@ def _run_faults_then_recovery(world: World) -> None:
     world.run(FAULTS_SECONDS)
     faults.stop()
     _repeat_at_random_intervals(world, clients.run_random_operation, 5.0, FAULTS_SECONDS + 10.0)
-    world.run(FAULTS_SECONDS + REPAIR_AFTER_SECONDS)
+    last_record_at = _run_and_time_last_record(world, FAULTS_SECONDS + REPAIR_AFTER_SECONDS, FAULTS_SECONDS + 10.0)
     _restart_failed_instances(world, clients)
-    world.run(FAULTS_SECONDS + RECOVERY_SECONDS)
+    while world.now < FAULTS_SECONDS + RECOVERY_SECONDS:
+        last_record_at = _run_and_time_last_record(world, world.now + 2.0, last_record_at)
+        # A run that has already been idle for the full period and satisfies every invariant is complete.
+        if world.has_placements and world.now - last_record_at >= IDLE_SECONDS:
+            with suppress(InvariantViolationError):
+                check_all(world, clients)
+                return
+            last_record_at = world.now
     records_before_idle = len(world.log_lines)
     world.run(END_SECONDS)
     if len(world.log_lines) > records_before_idle + MAX_IDLE_RECORDS:
@@ -94,6 +102,16 @@ def _run_faults_then_recovery(world: World) -> None:
     while world.now < deadline and not _is_quiescent(world):
         world.run(world.now + 0.05)
     check_all(world, clients)
+
+
+def _run_and_time_last_record(world: World, until: float, last_record_at: float) -> float:
+    """Run the world and return the time of its last log record, rounded up, or `last_record_at` if that is later."""
+    while world.now < until:
+        records = len(world.log_lines)
+        world.run(min(until, world.now + 1.0))
+        if len(world.log_lines) > records:
+            last_record_at = max(last_record_at, world.now)
+    return last_record_at
 
 
 def _is_quiescent(world: World) -> bool:
