@@ -237,8 +237,8 @@ StrictOption = Annotated[
 CpuDtypeOption = Annotated[
     str | None,
     typer.Option(
-        metavar="DTYPE", show_default="stored",
-        help="MLX weight dtype on CPU: stored, or float32 (slower, uses more memory).",
+        metavar="DTYPE", show_default="fastest kernels",
+        help="Compute in float32 on a CPU, which is slower: with the weights as stored, or converted to float32.",
     ),
 ]  # fmt: skip
 
