@@ -10,7 +10,7 @@ from typing import Self
 from pydantic import Field, model_validator
 
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.models.config_layout import layout_from_config, nemotron_pattern
+from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, nemotron_pattern
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
 from exo_cli.engine.core.models.weight_files import get_text_config
@@ -134,7 +134,8 @@ def card_from_config(
         splittable=is_splittable(config),
         tensor_sizes=tensor_parallel_sizes(config),
     )
-    return card.model_copy(update={"layout": layout_from_config(card, fields)})
+    dimensions = CardDimensions(*(getattr(card, name) for name in CardDimensions._fields))
+    return card.model_copy(update={"layout": layout_from_config(dimensions, fields)})
 
 
 _CONFIG_ALIASES = {

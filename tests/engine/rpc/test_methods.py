@@ -53,6 +53,7 @@ async def test_image_request_is_not_routed_to_text_engine(engines, code, message
 async def test_router_resolves_short_model_name():
     instance = make_instance("i", card=make_card("mlx-community/Qwen3-4B-4bit"))
     node = SimpleNamespace(state=make_state(instances=[instance], runners={"i-0": "Ready"}), node_id="a")
+    node.replica = SimpleNamespace(membership=FailureDetector())
     for name in ("qwen3-4b", "mlx-community/Qwen3-4B-4bit", None):
         rank_0 = await RequestRouter(node).route(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)
         assert rank_0.instance == instance

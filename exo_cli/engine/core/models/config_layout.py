@@ -8,7 +8,7 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import NamedTuple, cast
 
 from exo_cli.engine.core.models.layout import (
     AttentionSpec,
@@ -18,9 +18,6 @@ from exo_cli.engine.core.models.layout import (
     mlp_activation_size,
 )
 from exo_cli.engine.core.models.weight_files import is_known_architecture, parse_layer_index
-
-if TYPE_CHECKING:
-    from exo_cli.engine.core.cards import ModelCard
 
 _SPARSE_ATTENTION = {"deepseek_v32", "glm_moe_dsa"}
 _LATENT_ATTENTION = {
@@ -67,7 +64,23 @@ class _Block:
     state_size: int = 0
 
 
-def layout_from_config(card: "ModelCard", fields: Mapping[str, object]) -> ModelLayout:
+class CardDimensions(NamedTuple):
+    """The fields of a model card that its layout depends on."""
+
+    family: str
+    n_layers: int
+    hidden_size: int
+    n_heads: int
+    n_kv_heads: int
+    head_dim: int
+    vocab_size: int
+    storage_bytes: int
+    embedding_bytes: int
+    bits: int | None
+    group_size: int | None
+
+
+def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> ModelLayout:
     """Describe each layer, given the language model's config. The stored bytes are divided by weight counts."""
     config = _Config(card, fields)
     blocks = [config.blocks(index) for index in range(card.n_layers)]
@@ -121,7 +134,7 @@ def _read_size(fields: Mapping[str, object], *keys: str, default: int = 0) -> in
 class _Config:
     """An untrusted config. Implausible values count as missing, and are left for the loader to report."""
 
-    def __init__(self, card: "ModelCard", fields: Mapping[str, object]) -> None:
+    def __init__(self, card: CardDimensions, fields: Mapping[str, object]) -> None:
         self._card, self._fields, self._hidden = card, fields, card.hidden_size
         self._family = "" if "model_file" in fields else card.family
         if self._family == "mistral3" and fields.get("model_type") == "mistral4":

@@ -34,7 +34,8 @@ def node(tmp_path):
     state = make_state(
         instances=[small, make_instance("large", card=card)], runners={"small-0": "Ready", "large-0": "Ready"}
     )
-    return SimpleNamespace(node_id="a", state=state, store=make_store(tmp_path))
+    replica = SimpleNamespace(membership=FailureDetector())
+    return SimpleNamespace(node_id="a", state=state, replica=replica, store=make_store(tmp_path))
 
 
 async def add_preset(node, **params):
@@ -154,7 +155,6 @@ async def test_placement_plan_uses_preset_context_and_base_model(node):
     await add_preset(node, **PRESET_PARAMS)
     node.options = SimpleNamespace(keep_alive_seconds=None)
     node.engine_name = lambda _: "mlx"
-    node.replica = SimpleNamespace(membership=FailureDetector())
     for params, tokens in (({}, 64), ({"context_tokens": 128}, 128)):
         plan = await InstanceHandlers(node).place({"model": "brief", "dry_run": True, "new": True, **params}, None)
         assert (plan["item"]["wish"]["model"], plan["item"]["context_tokens"]) == ("org/tiny", tokens)
