@@ -56,7 +56,7 @@ def test_node_joins_with_code_serves_chats_and_leaves(pair, script):
     assert not second.paths.secret.exists()
     assert second.exo("replay", archived_log, "--check").ok()
     wait_until(lambda: len(first.nodes()) == 1, "one node", 2)
-    assert first.runners() == []
+    assert [(row["model"], row["node_id"]) for row in first.runners()] == [("wide", None)], "only a pending placement"
     assert first.exo("cluster", "rotate", "-o", "json").ok().item["outside"] == [], "a departed node is not locked out"
     assert second.exo("cluster", "leave", "--yes").ok().out == ""
 
