@@ -5,6 +5,7 @@ Observed pitfalls:
 * A canceled `asend` leaks its message, so it is freed here.
 * nng resends requests by default, so resending is disabled.
 * A peer can claim any message size, so every socket has a limit.
+* Closing a dialer or listener can abort the process; see `_close_endpoint`.
 * Callbacks run on nng's own threads.
 * Forking after nng is used aborts, so child processes must be spawned.
 
@@ -13,6 +14,7 @@ which are checked at socket creation so that an incompatible version fails at st
 """
 
 import contextlib
+import ctypes
 import functools
 import socket
 import threading
@@ -31,6 +33,9 @@ from exo_cli.engine.system.installation import pip_command
 
 _PSK_IDENTITY = b"exo"  # required by TLS and sent in cleartext
 _REBIND_TIMEOUT_SECONDS = 5.0
+# Time for a preempted nng thread to finish with a closed endpoint. The shorter one applies where the caller waits.
+_GRACE_SECONDS = 0.25
+_BLOCKING_GRACE_SECONDS = 0.02
 
 WRONG_SECRET = "wrong_secret"
 # Rejection reasons by nng listener or dialer statistic. The other statistics count normal disconnects.
@@ -65,6 +70,64 @@ def psk_tls_config(secret: Secret | None, *, is_server: bool) -> pynng.TLSConfig
     return config
 
 
+@functools.cache
+def _load_refcount_api(kind: str) -> tuple[Any, Any] | None:
+    """Return nng 1.11's private functions that acquire and release a "dialer" or "listener", if it exports them."""
+    if pynng.ffi.string(pynng.lib.nng_version()).startswith(b"1.11."):
+        with contextlib.suppress(AttributeError, OSError):
+            library = ctypes.CDLL(pynng._nng.__file__)
+            return library[f"nni_{kind}_find"], library[f"nni_{kind}_rele"]
+    return None
+
+
+def _close_endpoint(
+    endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float, *, close_socket: bool = False
+) -> None:
+    """Close an endpoint now, but free it after a grace period. Until then, closing its socket blocks.
+
+    nng 1.11 frees an endpoint without waiting for a connect or accept that is just completing. The completing thread
+    then locks a freed mutex and aborts. nng 1.12 fixes the cause (`nni_task_abort`), but pynng 0.9 bundles 1.11.
+    """
+    api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
+    reference = ctypes.c_void_p()
+
+    def release() -> None:  # the closure also keeps the socket alive, whose finalizer would block
+        if api and reference:
+            api[1](reference)
+        if close_socket:
+            endpoint.socket.close()
+
+    try:
+        if api:
+            api[0](ctypes.byref(reference), endpoint.id)
+        endpoint.close()
+    finally:
+        if reference:
+            _call_later(grace_seconds, release)
+        else:
+            release()
+
+
+def _call_later(seconds: float, callback: Callable[[], None]) -> None:
+    timer = threading.Timer(seconds, callback)
+    timer.daemon = False  # must finish before pynng's exit handler shuts nng down
+    try:
+        timer.start()
+    except RuntimeError:  # out of threads, or the interpreter is exiting
+        callback()
+
+
+def _close_socket(sock: pynng.Socket) -> None:
+    """Close a socket, with a grace period for TLS listeners and for dialers that may be connecting."""
+    dialers = sock.dialers if len(sock.pipes) < len(sock.dialers) else ()
+    if dialers and isinstance(sock, pynng.Req0):  # routine while a peer is down, so it must not block
+        _close_endpoint(dialers[0], _GRACE_SECONDS, close_socket=True)
+        return
+    for endpoint in (*dialers, *(listener for listener in sock.listeners if listener.url.startswith("tls"))):
+        _close_endpoint(endpoint, _BLOCKING_GRACE_SECONDS)
+    sock.close()
+
+
 class NngSocket:
     """A base class that adds secret rotation and connection statistics to an nng socket."""
 
@@ -74,8 +137,10 @@ class NngSocket:
         """Drop all established and pending connections, then listen or dial again with a new secret."""
         listeners, dialers = self._socket.listeners, self._socket.dialers
         addresses = [endpoint.url.partition("://")[2] for endpoint in (*listeners, *dialers)]
-        for endpoint in (*listeners, *dialers):
-            endpoint.close()
+        for listener in listeners:
+            _close_endpoint(listener, _BLOCKING_GRACE_SECONDS)
+        for dialer in dialers:
+            _close_endpoint(dialer, _GRACE_SECONDS)
         self._socket.tls_config = psk_tls_config(secret, is_server=bool(listeners))
         for address in addresses:
             if listeners:
@@ -257,7 +322,7 @@ class ReqRepSocket(NngSocket):
 
     def close(self) -> None:
         """Close the socket. Pending sends and receives raise ClosedResourceError."""
-        self._socket.close()
+        _close_socket(self._socket)
 
 
 def open_reply_socket(host: str, port: int, limits: TransportLimits, secret: Secret | None) -> ReqRepSocket:
@@ -312,7 +377,7 @@ class Publisher(NngSocket):
 
     def close(self) -> None:
         """Close the socket, dropping any buffered messages."""
-        self._socket.close()
+        _close_socket(self._socket)
 
 
 class Subscriber:
@@ -343,7 +408,7 @@ class Subscriber:
         """Disconnect from a node's publisher."""
         dialer = self._dialers.pop(address, None)
         if dialer is not None:
-            dialer.close()
+            _close_endpoint(dialer, _GRACE_SECONDS)
 
     def rekey(self, secret: Secret) -> None:
         """Reconnect to all publishers with a new secret."""
@@ -394,7 +459,7 @@ class Subscriber:
 
     def close(self) -> None:
         """Close the socket and all its connections."""
-        self._socket.close()
+        _close_socket(self._socket)
 
 
 class BlockingRequestSocket:
@@ -443,7 +508,7 @@ class BlockingRequestSocket:
 
     def close(self) -> None:
         """Close the socket."""
-        self._socket.close()
+        _close_socket(self._socket)
 
 
 @contextlib.contextmanager
