@@ -92,7 +92,7 @@ def _close_endpoint(
     reference = ctypes.c_void_p()
 
     def release() -> None:  # the closure also keeps the socket alive, whose finalizer would block
-        if api and reference:
+        if api and reference.value:
             api[1](reference)
         if close_socket:
             endpoint.socket.close()
@@ -102,7 +102,7 @@ def _close_endpoint(
             api[0](ctypes.byref(reference), endpoint.id)
         endpoint.close()
     finally:
-        if reference:
+        if reference.value:
             _call_later(grace_seconds, release)
         else:
             release()
