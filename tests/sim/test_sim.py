@@ -29,6 +29,10 @@ def test_invariants_hold_with_drains_and_leadership_transfers(seed):
     run(seed, admin_operations=True)
 
 
+def test_orphaned_task_ends_when_a_crash_cut_off_its_last_records():
+    run(1162, admin_operations=True)
+
+
 def test_same_seed_produces_same_trace():
     assert run(7).format_trace(20000) == run(7).format_trace(20000)
 

@@ -252,4 +252,7 @@ def orphan_cleanup_commands(state: State) -> Iterator[tuple[str, Command]]:
             yield runner_id, ForgetRunner(runner_id=runner_id)
     for task_id, task in state.tasks.items():
         if task.instance_id not in state.instances and isinstance(task, GenerationTask):
-            yield task_id, ReportTask(task=task, begins=False)
+            # A crash of the master can cut off the records that ended the task.
+            is_active = task.task_status in ACTIVE_TASK_STATUSES
+            ended = task.model_copy(update={"task_status": TaskStatus.FAILED}) if is_active else task
+            yield task_id, ReportTask(task=ended, begins=False)
