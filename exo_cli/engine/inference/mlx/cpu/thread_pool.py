@@ -131,7 +131,8 @@ class ThreadPool:
 
     def set_thread_count(self, count: int) -> None:
         """Start workers so that `count` threads, including the caller, run tasks."""
-        self._workers = [_Worker(self._work_until_idle) for _ in range(count - 1)]
+        if count != self.thread_count:
+            self._workers = [_Worker(self._work_until_idle) for _ in range(count - 1)]
 
     @property
     def thread_count(self) -> int:
