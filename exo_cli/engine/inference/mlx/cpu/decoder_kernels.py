@@ -20,6 +20,11 @@ class AttentionShape(NamedTuple):
     interleaved_rope: bool = False
     """Whether RoPE pairs adjacent features, as in GGUF, instead of the two halves."""
 
+    @property
+    def qkv_width(self) -> int:
+        """The size of one position's concatenated queries, keys and values."""
+        return (self.n_heads + 2 * self.n_kv_heads) * self.head_dim
+
 
 @cache
 def compile_add() -> CompiledKernel:

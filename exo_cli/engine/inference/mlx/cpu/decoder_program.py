@@ -49,11 +49,10 @@ class Workspace:
         self.positions = positions = padded_positions(positions)
         width = layers[0].input_layernorm.weight.size
         mlp = max((layer.mlp.up_proj.cpu_matmul.matrix.rows for layer in layers if has_dense_mlp(layer)), default=0)
-        qkv = (shape.n_heads + 2 * shape.n_kv_heads) * shape.head_dim
         self.hidden = aligned_zeros(positions * width).reshape(positions, -1)
         self.rotation = aligned_zeros(positions * shape.head_dim).reshape(positions, -1)
-        self.matmul_input = aligned_zeros(input_floats(positions, max(width, mlp, qkv)))
-        self.matmul_output = aligned_zeros(positions * max(width, 2 * mlp, qkv))
+        self.matmul_input = aligned_zeros(input_floats(positions, max(width, mlp, shape.qkv_width)))
+        self.matmul_output = aligned_zeros(positions * max(width, 2 * mlp, shape.qkv_width))
 
 
 class DecoderProgram:
@@ -71,7 +70,6 @@ class DecoderProgram:
         self._shape, self._workspace, self._batch_shape = shape, workspace, batch_shape
         self._positions = np.arange(batch_shape[0] * batch_shape[1])
         self._width = workspace.hidden.shape[1]
-        self._qkv_width = (shape.n_heads + 2 * shape.n_kv_heads) * shape.head_dim
         self._kv_position_bytes = np.dtype(kv_dtype).itemsize * shape.head_dim
         self._is_decode = batch_shape[1] <= _MAX_DECODE_POSITIONS
         self._is_dense = all(map(has_dense_mlp, layers))
@@ -170,7 +168,7 @@ class DecoderProgram:
 
     def _plan_rope(self, attention: Any, kv_dtype: str) -> Array:
         norms = [self._retain(attention[name].weight) if name in attention else 0 for name in ("q_norm", "k_norm")]
-        qkv = self._rows(self._workspace.matmul_output, self._qkv_width)
+        qkv = self._rows(self._workspace.matmul_output, self._shape.qkv_width)
         rotation = self._rows(self._workspace.rotation, self._shape.head_dim)
         return build_tasks(compile_rope_and_store(self._shape, kv_dtype), qkv, 0, 0, rotation, *norms)
 
@@ -181,7 +179,7 @@ class DecoderProgram:
         row, head, position = np.mgrid[:batch_size, :n_heads, :length:tile_size].reshape(3, -1)
         self._attention_indices = row, head // (n_heads // n_kv_heads), position
         index, head_bytes = row * length + position, 4 * head * head_dim
-        queries = self._rows(self._workspace.matmul_output, self._qkv_width)[index] + head_bytes
+        queries = self._rows(self._workspace.matmul_output, self._shape.qkv_width)[index] + head_bytes
         out = self._rows(self._workspace.matmul_input, width)[index] + head_bytes
         if self._is_decode:
             return build_tasks(compile_attention(head_dim, kv_dtype, has_mask=False), queries, 0, 0, out, 1)
@@ -189,4 +187,4 @@ class DecoderProgram:
             compile_prefill_attention(head_dim, kv_dtype, tile_size),
             np.minimum(tile_size, length - position),
         )
-        return build_tasks(kernel, queries, 0, 0, out, count, 0, self._qkv_width, width)
+        return build_tasks(kernel, queries, 0, 0, out, count, 0, self._shape.qkv_width, width)

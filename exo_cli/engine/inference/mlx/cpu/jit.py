@@ -271,9 +271,9 @@ def call_external(builder: Any, name: str, return_type: Any, *args: Any) -> Any:
     )
 
 
-def broadcast_lane(builder: Any, vector: Any, lane: int = 0) -> Any:
-    """Emit a broadcast of one lane of a vector to all eight lanes."""
-    return builder.shuffle_vector(vector, vector, ir.Constant(INT_VECTOR, [lane] * LANES))
+def broadcast_lane(builder: Any, vector: Any) -> Any:
+    """Emit a broadcast of the first lane of a vector to all eight lanes."""
+    return builder.shuffle_vector(vector, vector, ir.Constant(INT_VECTOR, [0] * LANES))
 
 
 def splat(builder: Any, scalar: Any) -> Any:

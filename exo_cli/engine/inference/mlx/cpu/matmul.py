@@ -97,9 +97,8 @@ def input_floats(positions: int, columns: int) -> int:
 
 def plan_matmul(matrices: Sequence[WeightMatrix], positions: int, x_address: int, out_address: int) -> list[Array]:
     """Return the rounds of tasks that multiply an input buffer by each matrix, concatenated as [P, sum of O]."""
-    *quantize, multiply = _plan_rounds(tuple(matrices), padded_positions(positions), pool.thread_count)
-    rounds = [tasks.copy() for tasks in (*quantize, multiply)]
-    if quantize:
+    rounds = [tasks.copy() for tasks in _plan_rounds(tuple(matrices), padded_positions(positions), pool.thread_count)]
+    if len(rounds) > 1:  # The first round quantizes x.
         rounds[0][:, _QUANTIZE_SLOTS] += x_address
     rounds[-1][:, _INPUT_SLOT : _OUTPUT_SLOT + 1] += (x_address, out_address)
     return rounds
