@@ -65,10 +65,10 @@ class NetworkMonitor:
 
     async def _check_address(self) -> None:
         replica, now = self._event_loop.replica, trio.current_time()
-        is_heard = replica.is_member and any(
-            replica.membership.is_heard_by(peer_id, replica.node_id, now) for peer_id in replica.state.nodes
+        is_reachable = replica.is_member and any(
+            replica.membership.is_reachable_from(peer_id, replica.node_id, now) for peer_id in replica.state.nodes
         )
-        self._isolated_polls = 0 if is_heard else self._isolated_polls + 1
+        self._isolated_polls = 0 if is_reachable else self._isolated_polls + 1
         is_isolated = self._isolated_polls == ISOLATED_POLLS
         self._isolated_polls %= ISOLATED_POLLS
         current, port = split_address(self._address)

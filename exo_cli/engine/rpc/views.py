@@ -179,9 +179,9 @@ def _node_problems(node: NodeInfo, link: Item, nodes: list[Item]) -> Iterator[It
         yield _problem_item(node.node_id, isolation)
     for member in nodes:
         member_id = str(member["node_id"])
-        # A node that boots alone and takes over has never heard its peers, but does not suspect them yet.
-        is_heard = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
-        if member["state"] == "suspect" or (node.replica.is_master and not is_heard):
+        # A node that boots alone and takes over has no heartbeats from its peers, but does not suspect them yet.
+        is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
+        if member["state"] == "suspect" or (node.replica.is_master and not is_alive):
             yield _problem_item(member_id, f"({member['name']}) is not responding")
 
 

@@ -88,7 +88,7 @@ class FailureDetector:
         peer = self.peers.get(node_id)
         return peer is not None and peer.address != "" and now - peer.seen_at <= SUSPECT_SECONDS
 
-    def is_heard_by(self, peer_id: str, node_id: str, now: float) -> bool:
+    def is_reachable_from(self, peer_id: str, node_id: str, now: float) -> bool:
         """Return whether a peer is alive and does not report `node_id` as unreachable."""
         return self.is_alive(peer_id, now) and node_id not in (self.peers[peer_id].unreachable_peers or ())
 

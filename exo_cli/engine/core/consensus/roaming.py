@@ -62,7 +62,7 @@ class AddressAnnouncer:
         targets = [
             address
             for peer_id, address in members.items()
-            if to_all or not context.membership.is_heard_by(peer_id, context.node_id, now.seconds)
+            if to_all or not context.membership.is_reachable_from(peer_id, context.node_id, now.seconds)
         ]
         if targets:  # those peers may have moved too
             targets += [address for address in follower.discovered_addresses if address not in members.values()]
