@@ -8,9 +8,9 @@ compile() {
         --no-emit-index-url --no-emit-find-links --no-header --no-annotate ${UPGRADE:+--upgrade} "$@"
 }
 
-compile pyproject.toml --extra cpu --extra serve --group dev --output-file requirements/lock.txt
+compile pyproject.toml --extra cpu --extra multimodal --extra serve --group dev --output-file requirements/lock.txt
 # Pin the same versions, except for the backend.
-compile pyproject.toml --extra cuda --extra serve --group dev --constraints requirements/lock.txt \
+compile pyproject.toml --extra cuda --extra multimodal --extra serve --group dev --constraints requirements/lock.txt \
     --output-file requirements/lock-cuda.txt
 # The llamacpp extra is installed separately and has no dependencies.
 sed -n 's/^llamacpp = \["\(.*\)"\]$/\1/p' pyproject.toml |
