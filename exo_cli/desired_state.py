@@ -21,7 +21,7 @@ _HELP_HINT = "exo apply --help"
 # File key -> (parameter of the `place` RPC, type).
 _PLACE_PARAMS: Mapping[str, tuple[str, type]] = {
     "nodes": ("nodes", list), "min-nodes": ("min_nodes", int), "strategy": ("strategy", str),
-    "engine": ("engine", str), "context": ("context_tokens", int),
+    "engine": ("engine", str), "context": ("context_tokens", int), "transport": ("transport", str),
     "kv-bits": ("kv_bits", int), "draft": ("draft", str), "reschedule": ("reschedule", bool),
 }  # fmt: skip
 _KEY_TYPES: Mapping[str, type] = {

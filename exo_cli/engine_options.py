@@ -1,4 +1,4 @@
-"""The `--kv-bits` and `--draft` options of `exo place`, presets and placement files."""
+"""The engine options of `exo place`, presets and placement files."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -16,6 +16,20 @@ class KvBits(StrEnum):
     EIGHT = "8"
 
 
+class Transport(StrEnum):
+    """The transports between the ranks of a split model."""
+
+    TLS = "tls"
+    TCP = "tcp"
+
+
+TransportOption = Annotated[
+    Transport | None,
+    typer.Option(
+        help="How the nodes of a split model exchange activations. Only tls is encrypted.",
+        show_default="tls for a pipeline in a cluster with a secret",
+    ),
+]
 KvBitsOption = Annotated[KvBits | None, typer.Option(help="Quantize the KV cache. Requests then run one at a time.")]
 DraftOption = Annotated[
     str | None,
@@ -34,6 +48,6 @@ def normalize_draft(draft: str) -> str:
 
 def require_option_support(params: Message, item: Message) -> None:
     """Raise UsageError if the node ignored an option, as a running 0.1.0 node does. `item` is a plan or preset."""
-    for key, flag in (("kv_bits", "--kv-bits"), ("draft", "--draft")):
+    for key, flag in (("kv_bits", "--kv-bits"), ("draft", "--draft"), ("transport", "--transport")):
         if params.get(key) and key not in item.get("wish", item):
             raise UsageError(f"{flag}: the running node is too old for this option", "exo node stop && exo node start")

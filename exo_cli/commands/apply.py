@@ -35,7 +35,7 @@ def apply(
     Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing.
 
     The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1) and the exo
-    place options keep-alive, nodes, min-nodes, strategy, kv-bits, draft, engine, context and reschedule.
+    place options keep-alive, nodes, min-nodes, strategy, transport, kv-bits, draft, engine, context and reschedule.
 
     Old instances are deleted once the new ones are ready, or first if there is not enough memory for both.
     """

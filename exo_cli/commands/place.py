@@ -21,7 +21,7 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.strategies import STRATEGIES
-from exo_cli.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
+from exo_cli.engine_options import DraftOption, KvBitsOption, TransportOption, normalize_draft, require_option_support
 from exo_cli.input_files import load_json
 from exo_cli.settings import implicit_options
 from exo_cli.ui import views
@@ -67,6 +67,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
     params |= {"engine": options["--engine"]} if options["--engine"] else {}
     params |= {"kv_bits": int(options["--kv-bits"])} if options.get("--kv-bits") else {}
     params |= {"draft": normalize_draft(options["--draft"])} if options.get("--draft") is not None else {}
+    params |= {"transport": options["--transport"]} if options.get("--transport") else {}
     keep_alive = parse_keep_alive(options["--keep-alive"])
     params |= {} if keep_alive is None else {"keep_alive_seconds": keep_alive}
     return params | (parse_layer_split(options["--layers"]) if options["--layers"] is not None else {})
@@ -75,7 +76,7 @@ def build_place_params(options: Mapping[str, Any], implicit: Collection[str] = (
 _CONFLICTING_OPTIONS = {
     "--plan": (
         "MODEL", "--min-nodes", "--strategy", "--nodes", "--layers", "--context", "--new", "--force", "--all",
-        "--evict", "--keep-alive", "--engine", "--kv-bits", "--draft", "--no-reschedule",
+        "--evict", "--keep-alive", "--engine", "--kv-bits", "--draft", "--transport", "--no-reschedule",
     ),
     "--layers": ("--nodes", "--min-nodes"),
 }  # fmt: skip
@@ -201,6 +202,7 @@ def place(
     context: ContextOption = None,
     kv_bits: KvBitsOption = None,
     draft: DraftOption = None,
+    transport: TransportOption = None,
     new: NewOption = False,
     force: ForceOption = False,
     evict: EvictOption = False,
@@ -231,6 +233,7 @@ def place(
             "--context": context,
             "--kv-bits": kv_bits,
             "--draft": draft,
+            "--transport": transport,
             "--new": new,
             "--force": force,
             "--evict": evict,
@@ -243,7 +246,7 @@ def place(
         [flag.replace("--reschedule", "--no-reschedule") for flags in implicit_options(ctx).values() for flag in flags],
     )
     with host.connect() as client:
-        if params.get("kv_bits") or params.get("draft"):
+        if params.get("kv_bits") or params.get("draft") or params.get("transport"):
             probe = {**params, "dry_run": True, "all": False, "force": True}
             require_option_support(params, call_place(client, host.console.info, **probe)["item"])
         if dry_run:
@@ -290,6 +293,8 @@ def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float 
 def _print_warnings(host: Host, item: Message) -> None:
     for instance_id in item.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
+    if (is_encrypted := item.get("encrypted")) is not None:
+        host.console.info(f"activations between nodes are {'encrypted (TLS)' if is_encrypted else 'unencrypted'}")
     if item.get("missing_bytes"):
         host.console.info(views.format_force_warning(item))
     if item.get("warning"):

@@ -190,6 +190,8 @@ class Instance(BaseModel):
     context_tokens: int | None = None
     kv_bits: int | None = None
     draft: str | None = None
+    transport: str | None = None
+    encrypted: bool | None = None
     keep_alive_seconds: int | None = None
     placement_id: str | None = None
     reschedule: bool | None = None

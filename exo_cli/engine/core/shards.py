@@ -26,6 +26,8 @@ Precision = Literal["stored", "float32"]
 Draft = ModelCard | Literal["lookup", "none"]
 """The source of draft tokens for speculative decoding: a draft model, prompt lookup, or none."""
 DRAFT_KEYWORDS = ("lookup", "none")
+Transport = Literal["tls", "tcp"]
+"""How ranks exchange activations. Without a choice, they use TLS where they can."""
 
 
 def draft_name(draft: Draft) -> str:
@@ -100,6 +102,17 @@ class Instance(FrozenModel):
     placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
     kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
     draft: Draft | None = Field(default=None, exclude_if=lambda value: value is None)
+    transport: Transport | None = Field(default=None, exclude_if=lambda value: value is None)
+
+    @property
+    def prefers_tls(self) -> bool:
+        """Whether the traffic between ranks is encrypted, provided that the cluster has a secret."""
+        return self.transport in (None, "tls") and self.engine == "mlx" and self.strategy == "pipeline"
+
+    @property
+    def effective_transport(self) -> Transport:
+        """The transport in a cluster with a secret."""
+        return self.transport or ("tls" if self.prefers_tls else "tcp")
 
     @property
     def effective_draft(self) -> Draft:

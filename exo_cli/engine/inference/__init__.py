@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
@@ -178,6 +179,13 @@ class SupportsDraftModel(Protocol):
     """An engine that can use a draft model. On rank 0, the runner sets `draft_path` before it calls `load`."""
 
     draft_path: Path | None
+
+
+@runtime_checkable
+class SupportsEncryptedRing(Protocol):
+    """An engine that can encrypt the traffic between ranks. The runner sets `ring_key` before it calls `connect`."""
+
+    ring_key: Secret | None
 
 
 Factory = Callable[[EngineConfig, str], Engine]

@@ -511,6 +511,72 @@ class BlockingRequestSocket:
         _close_socket(self._socket)
 
 
+class RingLink:
+    """Blocking TLS connections from the previous rank of a ring and to the next one. Not thread-safe.
+
+    nng reconnects by itself and drops the messages in flight. That would desynchronize the ranks, so any change of
+    connection or gap in the message sequence raises ConnectionError.
+    """
+
+    _POLL_SECONDS = 0.2
+    _SEQUENCE_BYTES = 8
+
+    def __init__(self, own_address: str, next_address: str, key: Secret, receive_buffer: int) -> None:
+        """Listen and start dialing, with room for `receive_buffer` unread messages. Raises ExoError or OSError."""
+        timeout = _to_milliseconds(self._POLL_SECONDS)
+        server, client = psk_tls_config(key, is_server=True), psk_tls_config(key, is_server=False)
+        self._incoming = pynng.Pair0(
+            tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
+        )
+        _listen(self._incoming, *split_address(own_address), key)
+        self._outgoing = pynng.Pair0(tls_config=client, send_timeout=timeout, **_RECONNECT)
+        with _translate_to_os_errors():
+            self._outgoing.dial(_build_url(next_address, 0, key), block=False)
+        self._pipe_ids = set[int]()
+        self._sent = self._received = 0
+
+    def wait_connected(self, timeout_seconds: float) -> None:
+        """Wait until both neighbors have authenticated. Raises OSError."""
+        deadline = time.monotonic() + timeout_seconds
+        while not all(pipes := (self._incoming.pipes, self._outgoing.pipes)):
+            if time.monotonic() > deadline:
+                neighbor = "previous" if pipes[1] else "next"
+                raise TimeoutError(f"no authenticated connection to the {neighbor} rank within {timeout_seconds:g} s")
+            time.sleep(0.01)
+        self._pipe_ids = {first.id for first, *_ in pipes}
+
+    def send(self, payload: bytes) -> None:
+        """Queue a message for the next rank, waiting while the connection is busy."""
+        message = self._sent.to_bytes(self._SEQUENCE_BYTES) + payload
+        self._sent += 1
+        while True:
+            self._check_connections()
+            with _translate_to_os_errors(), contextlib.suppress(pynng.Timeout):
+                self._outgoing.send(message)
+                return
+
+    def receive(self) -> memoryview:
+        """Wait for the previous rank's next message."""
+        while True:
+            with _translate_to_os_errors(), contextlib.suppress(pynng.Timeout):
+                message = memoryview(self._incoming.recv())
+                break
+            self._check_connections()
+        if int.from_bytes(message[: self._SEQUENCE_BYTES]) != self._received:
+            raise ConnectionError("a message was lost")
+        self._received += 1
+        return message[self._SEQUENCE_BYTES :]
+
+    def _check_connections(self) -> None:
+        if not self._pipe_ids <= {pipe.id for pipe in (*self._incoming.pipes, *self._outgoing.pipes)}:
+            raise ConnectionError("the connection was closed")
+
+    def close(self) -> None:
+        """Close both connections, dropping any queued messages."""
+        _close_socket(self._outgoing)
+        _close_socket(self._incoming)
+
+
 @contextlib.contextmanager
 def _translate_to_os_errors() -> Iterator[None]:
     try:

@@ -9,6 +9,7 @@ from typing import Literal
 import trio
 
 from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.shards import Instance
@@ -95,11 +96,13 @@ class ActionExecutor:
         ring_host: Callable[[], str],
         ring_ports: range,
         threads: Callable[[], int],
+        secret: Callable[[], Secret | None],
     ) -> None:
         """`threads()` returns a new runner's thread count. Each runner of a sharded instance gets a ring port."""
         self._nursery, self._enqueue, self._state, self._local_runner = nursery, enqueue, state, local_runner
         self._host, self._downloads, self._requests, self._node_id = host, downloads, requests, node_id
         self._ring_host, self._ring_ports, self._threads = ring_host, deque(ring_ports), threads
+        self._secret = secret
         self._processes: dict[str, _RunnerProcess] = {}
 
     @property
@@ -237,7 +240,8 @@ class ActionExecutor:
         # Peers dial the advertised host, but this rank must bind to a local one.
         rank = process.local.shard.rank
         ring[rank] = f"{choose_bind_host(self._ring_host())}:{ring[rank].rpartition(':')[2]}"
-        process.enqueue(Connect(ring=tuple(ring)))
+        secret = self._secret() if instance.prefers_tls else None
+        process.enqueue(Connect(ring=tuple(ring), key=secret and secret.derive_ring_key(instance_id).text))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
         # Look up the process first: a restart may reuse the runner ID during the download.

@@ -204,6 +204,7 @@ class Node:
                 ring_host=lambda: split_address(self.address)[0],
                 ring_ports=RING_PORTS,
                 threads=self._threads_per_runner,
+                secret=lambda: self.secret,
             )
             self.discovery = Discovery(self.options, self.paths, self.event_loop)
             method_table = build_method_table(self, nursery)

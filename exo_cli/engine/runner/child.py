@@ -21,6 +21,7 @@ import traceback
 from pathlib import Path
 
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
+from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.runners import (
     RunnerConnected,
     RunnerConnecting,
@@ -42,6 +43,7 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     RunnerOptions,
     SupportsDraftModel,
+    SupportsEncryptedRing,
     create_engine,
 )
 from exo_cli.engine.options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
@@ -125,9 +127,13 @@ class RunnerLoop:
                 return
             case Assign():
                 self._assign_shard(entry)
-            case Connect(ring=ring):
+            case Connect(ring=ring, key=key):
                 self._require_status(entry, "RunnerIdle")
                 self._report_status(RunnerConnecting())
+                if key is not None:
+                    if not isinstance(self._engine, SupportsEncryptedRing):
+                        raise RunnerCommandError("the engine cannot encrypt its ring")
+                    self._engine.ring_key = parse_secret(key)
                 self._engine.connect(ring, self._assigned_setting.shard.rank)
                 self._report_status(RunnerConnected())
             case Load(model_path=model_path, draft_path=draft_path):

@@ -31,10 +31,11 @@ class Assign(FrozenModel):
 
 
 class Connect(FrozenModel):
-    """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order."""
+    """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order. `key` enables TLS."""
 
     type: Literal["Connect"] = "Connect"
     ring: tuple[str, ...]
+    key: str | None = Field(default=None, repr=False, exclude_if=lambda value: value is None)
 
 
 class Load(FrozenModel):

@@ -287,6 +287,7 @@ def format_place_command(command: PlaceInstance) -> str:
     argv += ["--strategy", command.strategy] if command.strategy else []
     argv += ["--engine", command.engine] if engine_profile(command.engine).is_optional else []
     argv += ["--context", str(command.context_tokens)] if command.context_tokens else []
+    argv += ["--transport", command.transport] if command.transport else []
     argv += ["--kv-bits", str(command.kv_bits)] if command.kv_bits else []
     argv += ["--draft", format_model_argument(command.draft)] if command.draft else []
     argv += ["--keep-alive", format_duration(command.keep_alive_seconds)] if command.keep_alive_seconds else []

@@ -59,6 +59,7 @@ class Plan:
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
             kv_bits=self.problem.command.kv_bits,
+            transport=self.problem.command.transport,
             draft=self.problem.command.draft,
         )
 

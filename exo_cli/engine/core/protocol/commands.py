@@ -13,7 +13,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Draft, Instance, StrategyName
+from exo_cli.engine.core.shards import Draft, Instance, StrategyName, Transport
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -46,6 +46,7 @@ class PlaceInstance(FrozenModel):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     reschedule: bool | None = None
     kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
+    transport: Transport | None = Field(default=None, exclude_if=lambda value: value is None)
     draft: Draft | None = Field(default=None, exclude_if=lambda value: value is None)
 
 

@@ -3,6 +3,7 @@
 import base64
 import binascii
 import hashlib
+import hmac
 
 SECRET_BYTES = 32
 _PREFIX = "exo-secret-1-"
@@ -27,6 +28,10 @@ class Secret:
 
     def __repr__(self) -> str:
         return f"<Secret {self.fingerprint}>"
+
+    def derive_ring_key(self, instance_id: str) -> "Secret":
+        """Return the key for one instance's ranks, which admits neither to the cluster nor to another instance."""
+        return Secret(hmac.digest(self.key, f"exo ring {instance_id}".encode(), "sha256"))
 
     @property
     def fingerprint(self) -> str:

@@ -97,6 +97,7 @@ def instance_item(state: State, instance: Instance) -> Item:
         "strategy": instance.strategy,
         "engine": instance.engine,
         "context_tokens": instance.context_tokens,
+        **({"transport": instance.transport} if instance.transport else {}),
         **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
         **({"draft": draft_name(instance.draft)} if instance.draft else {}),
         "keep_alive_seconds": instance.keep_alive_seconds,

@@ -66,6 +66,7 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
     return (
         instance.model_card.model_id == command.model_card.model_id
         and instance.engine == command.engine
+        and command.transport in (None, instance.effective_transport)
         and command.kv_bits in (None, instance.kv_bits)
         and (command.draft is None or draft_name(command.draft) == draft_name(instance.effective_draft))
         and len(instance.shards) >= command.min_nodes
@@ -170,6 +171,7 @@ def replacement_command(instance: Instance) -> PlaceInstance:
         keep_alive_seconds=instance.keep_alive_seconds,
         kv_bits=instance.kv_bits,
         draft=instance.draft,
+        transport=instance.transport,
         new=True,
     )
 

@@ -31,6 +31,7 @@ from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.system.resources import usable_cpu_count
 
 if TYPE_CHECKING:
+    from exo_cli.engine.core.protocol.secret import Secret
     from exo_cli.engine.inference.mlx.draft_model import DraftModel
     from exo_cli.engine.inference.mlx.loader import ModelDirectory, Precision
     from exo_cli.engine.inference.mlx.model_runner import ModelRunner, StageSpec
@@ -68,6 +69,7 @@ class MlxEngine:
         self._profiler: RankProfiler | None = None
         self._disk_cache: DiskPrefixCache | None = None
         self.seats = 1
+        self.ring_key: Secret | None = None
         self.draft_path: Path | None = None
         self._speculation: SpeculationConfig | None = None
         # An instance whose card has no layout may have 0.1.0 ranks, which know neither checkpoints nor memory queries.
@@ -82,10 +84,13 @@ class MlxEngine:
         if len(ring) != self._config.shard.world_size:
             raise EngineError(f"got {len(ring)} ring addresses for {self._config.shard.world_size} ranks", "no_ring")
         if len(ring) > 1:
+            from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
             from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
+            channel = self.ring_key and TlsChannel(ring, rank, self.ring_key)
             # An instance that 0.1.0 placed may still have 0.1.0 ranks.
-            self._ring = Ring(ring, rank, float32_wire=self._config.instance.model_card.splittable is None)
+            float32_wire = self._config.instance.model_card.splittable is None
+            self._ring = Ring(ring, rank, float32_wire=float32_wire, channel=channel)
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the shard's layers, and the tokenizer on rank 0."""
@@ -123,6 +128,10 @@ class MlxEngine:
             loader.compute_in_weight_dtype(model)
         model_bytes = loader.model_bytes(model)
         eager, compute_mode = self._install_cpu_kernels(model, precision)
+        if self._ring is not None and self._tensor_parallel_size > 1 and not self._may_have_old_ranks:
+            from exo_cli.engine.inference.mlx.parallel.tensor import connect_fused_decoder
+
+            connect_fused_decoder(model, self._ring)
         if kv_bits := self._config.instance.kv_bits:
             self._quantize_kv_cache(model, kv_bits)
             compute_mode += f", {kv_bits}-bit KV cache"

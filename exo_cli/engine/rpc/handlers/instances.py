@@ -68,6 +68,7 @@ _PARAM_FLAGS = {
     "min_nodes": "--min-nodes",
     "context_tokens": "--context",
     "kv_bits": "--kv-bits",
+    "transport": "--transport",
     "strategy": "--strategy",
     "nodes": "--nodes",
     "planned_at": "--plan",
@@ -116,7 +117,7 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
     """
     card, feature = request.model_card, unsupported_feature(headers) if headers else None
     has_safetensors_draft = isinstance(request.draft, ModelCard) and request.draft.source != "gguf"
-    if request.engine == AUTO and (request.kv_bits or has_safetensors_draft):
+    if request.engine == AUTO and (request.kv_bits or request.transport == "tls" or has_safetensors_draft):
         request = request.model_copy(update={"engine": "mlx"})
     elif request.engine == AUTO:
         request = select_engine(state, request, mlx_supported=feature is None)
@@ -158,6 +159,22 @@ def _check_kv_bits(command: PlaceInstance) -> None:
     check_kv_quantization(command.model_card, hint)
 
 
+def require_tls_support(command: PlaceInstance, *, has_secret: bool) -> PlaceInstance:
+    """Restrict a command that requires TLS to pipelines. Raises InfeasibleError if it cannot be encrypted."""
+    if command.transport != "tls":
+        return command
+    if command.engine != "mlx" or command.strategy == "tensor":
+        hint = format_place_command(command.model_copy(update={"engine": "mlx", "strategy": "pipeline"}))
+        raise InfeasibleError("--transport tls requires the mlx engine and the pipeline strategy", hint)
+    if not has_secret:
+        raise InfeasibleError("--transport tls requires a cluster secret", "exo cluster init")
+    return command.model_copy(update={"strategy": "pipeline"})
+
+
+def _encryption_field(instance: Instance, *, has_secret: bool) -> Item:
+    return {"encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else {}
+
+
 def check_architecture(command: PlaceInstance) -> None:
     """Raise InfeasibleError if mlx-lm cannot load the model's architecture, before anything is downloaded."""
     card = command.model_card
@@ -183,7 +200,7 @@ def _resolve_node_id(name: str, nodes: list[Item], fields: dict[str, object]) ->
         raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
 
 
-def plan_item(state: State, command: PlaceInstance, name: str) -> Item:
+def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bool = False) -> Item:
     """Describe a dry run: the planned instance, its memory figures, and the params that apply it (`wish`).
 
     Raises:
@@ -212,6 +229,7 @@ def plan_item(state: State, command: PlaceInstance, name: str) -> Item:
             for shard in instance.shards
         ],
         **fit.json_fields,
+        **_encryption_field(instance, has_secret=has_secret),
         "wish": _pinned_params(instance, command, name),
         **({"evicted": [other.instance_id for other in evicted]} if evicted else {}),
     }
@@ -229,6 +247,7 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Ite
         "layers": [len(shard.layers) for shard in instance.shards] if splits_by_layer else None,
         "context_tokens": instance.context_tokens,
         **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
+        **({"transport": command.transport} if command.transport else {}),
         **({"draft": format_model_argument(command.draft)} if command.draft else {}),
         "new": command.new,
         "force": command.force,
@@ -318,11 +337,13 @@ class InstanceHandlers:
             resolve_engine(state, command.model_copy(update={"draft": draft}), headers)
         )
         _check_kv_bits(requested)
+        has_secret = self._node.secret is not None
+        requested = require_tls_support(requested, has_secret=has_secret)
         command = select_context(state, requested)
         if params.get("dry_run"):
             if params.get("all"):
                 return {"revision": state.index, "items": plan_alternative_items(state, requested)}
-            return self._item_response(plan_item(state, command, name) | warning)
+            return self._item_response(plan_item(state, command, name, has_secret=has_secret) | warning)
         if _unpinned_cards(command) and self._may_have_peers() and not find_existing_instance(state, command):
             requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
             command = select_context(state := self._node.state, requested)
@@ -333,6 +354,7 @@ class InstanceHandlers:
         result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
         item = {**instance_item(self._node.state, instance), "changed": result.changed, "replicated": result.replicated}
+        item |= _encryption_field(instance, has_secret=has_secret)
         item |= {"preset": preset.name} if preset else {}
         if result.changed == "created":
             item |= {"missing_bytes": shortfall} if shortfall else {}

@@ -21,6 +21,7 @@ from exo_cli.engine.inference.mlx.cpu.kernels import compile_rms_norm, compile_s
 from exo_cli.engine.inference.mlx.cpu.matmul import input_floats, padded_positions, plan_matmul
 from exo_cli.engine.inference.mlx.cpu.prefill_attention import compile_prefill_attention, query_tile_size
 from exo_cli.engine.inference.mlx.cpu.thread_pool import Program, build_tasks, pool
+from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 
 _MAX_DECODE_POSITIONS = 8
@@ -65,8 +66,10 @@ class DecoderProgram:
         workspace: Workspace,
         batch_shape: tuple[int, int],
         kv_dtype: str,
+        all_reduce: SocketAllReduce | None,
     ) -> None:
         """Plan the tasks of all layers."""
+        self._all_reduce = all_reduce
         self._shape, self._workspace, self._batch_shape = shape, workspace, batch_shape
         self._positions = np.arange(batch_shape[0] * batch_shape[1])
         self._width = workspace.hidden.shape[1]
@@ -130,13 +133,24 @@ class DecoderProgram:
         matrices = [module.cpu_matmul.matrix for module in modules]
         steps: list[Any] = plan_matmul(matrices, len(self._positions), buffer_address(x), buffer_address(out))
         if group is not None:
-            steps.append(self._plan_callback(partial(_all_sum, group=group), out))
+            steps.append(self._plan_all_reduce(group))
         rows = self._rows(out, sum(matrix.rows for matrix in matrices))
         for module, matrix in zip(modules, matrices, strict=True):
             if "bias" in module:
                 steps.append(build_tasks(compile_add(), rows, self._retain(module.bias), matrix.rows))
             rows += 4 * matrix.rows
         return steps
+
+    def _plan_all_reduce(self, group: Any) -> Callable[[], None]:
+        all_reduce, out = self._all_reduce, self._workspace.matmul_output[: len(self._positions) * self._width]
+        if all_reduce is None or not all_reduce.is_efficient(out.nbytes):
+            return self._plan_callback(partial(_all_sum, group=group), out)
+
+        def call() -> None:
+            with rank_timer.waiting():
+                all_reduce(out)
+
+        return call
 
     def _plan_output(self, module: Any) -> list[Any]:
         return [*self._plan_linear(module, group=getattr(module, "group", None)), self._plan_residual()]

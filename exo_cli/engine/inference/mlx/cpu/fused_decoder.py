@@ -6,7 +6,7 @@ The caches remain ordinary mlx-lm caches, so batching, forking and trimming are 
 
 import weakref
 from functools import cache, lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import mlx.core as mx
 import numpy as np
@@ -15,6 +15,9 @@ from exo_cli.engine.inference.mlx.cpu.decoder_kernels import AttentionShape
 from exo_cli.engine.inference.mlx.cpu.decoder_program import DecoderProgram, Workspace
 from exo_cli.engine.inference.mlx.cpu.jit import LANES, Array, buffer_address, host_features
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
 
 _LAYER_TYPES = {
     "mlx_lm.models.llama.TransformerBlock",
@@ -76,6 +79,7 @@ class FusedDecoder:
         self._layers, self._shape = layers, shape
         self._workspace = Workspace(layers, shape, 1)
         self._program = lru_cache(_MAX_PROGRAMS)(self._plan)
+        self.all_reduce: SocketAllReduce | None = None
         self._caches: list[Any] = []
         self._buffers: weakref.WeakKeyDictionary[Any, _CacheBuffers] = weakref.WeakKeyDictionary()
         module = import_model_module("cache")
@@ -106,7 +110,9 @@ class FusedDecoder:
         return dtype if not layouts and dtype in _KV_DTYPES else None
 
     def _plan(self, batch_size: int, length: int, kv_dtype: str) -> DecoderProgram:
-        return DecoderProgram(self._layers, self._shape, self._workspace, (batch_size, length), kv_dtype)
+        return DecoderProgram(
+            self._layers, self._shape, self._workspace, (batch_size, length), kv_dtype, self.all_reduce
+        )
 
     def _forward(self, x: mx.array, caches: list[Any], dtype: mx.Dtype) -> mx.array:
         batch_size, length, _ = x.shape

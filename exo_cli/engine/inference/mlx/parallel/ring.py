@@ -1,4 +1,4 @@
-"""The protocol between ranks over MLX's ring backend, shared by all parallelism strategies.
+"""The protocol between ranks, shared by all parallelism strategies.
 
 Rank 0 owns the prompts, LM head, sampling and scheduling; other ranks never see text or tokens. KV cache operations
 travel around the ring, so every rank holds the same requests in the same order. When no request is running, rank 0
@@ -8,10 +8,8 @@ A frame is a `FrameHeader`, followed by hidden states for COMPUTE. MLX does not 
 a dtype, so the header records it.
 """
 
-import json
 import os
 import sys
-import tempfile
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -24,10 +22,12 @@ from typing import cast
 
 import mlx.core as mx
 
-from exo_cli.engine.inference import EngineError, GroupLostError
+from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, positions_to_rows, release_prefill_buffers
+from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
+from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 from exo_cli.engine.system.resources import usable_cpu_count
 
@@ -103,8 +103,10 @@ class Ring:
     awake, because a core is slow for a while after each sleep.
     """
 
-    def __init__(self, addresses: Sequence[str], rank: int, *, float32_wire: bool = False) -> None:
-        """Join the ring and block until all ranks have joined.
+    def __init__(
+        self, addresses: Sequence[str], rank: int, *, float32_wire: bool = False, channel: Channel | None = None
+    ) -> None:
+        """Use `channel`, or join MLX's TCP ring and block until all ranks have joined.
 
         `float32_wire` widens hidden states in transit, as 0.1.0 ranks expect. All ranks must agree on it.
 
@@ -113,12 +115,13 @@ class Ring:
         """
         self.rank, self.size = rank, len(addresses)
         self._float32_wire = float32_wire
-        self.group = _init_group(addresses, rank)
+        self._tcp_addresses = None if channel else addresses
+        self._channel = channel or MlxChannel(init_tcp_group(addresses, rank))
+        self.group = self._channel.group
         self._next, self._previous = (rank + 1) % self.size, (rank - 1) % self.size
         hosts = [address.rpartition(":")[0] for address in addresses]
         self.local_ranks = hosts.count(hosts[rank])
-        self._is_oversubscribed = self.local_ranks > usable_cpu_count()
-        self._async_stream = mx.new_stream(mx.cpu)
+        self._is_oversubscribed = self.group is not None and self.local_ranks > usable_cpu_count()
         self._recent_waits: deque[float] = deque(maxlen=_WAIT_HISTORY_SIZE)
         self._waiting_since: float | None = None
         self._timeout_seconds = float(os.environ.get(RING_TIMEOUT_ENV, _TIMEOUT_SECONDS))
@@ -133,13 +136,7 @@ class Ring:
             # Evaluate before sending the header, so that a rank that fails here can still send FAILED.
             mx.eval(parts)
         with self.guard_communication(self._next):
-            for part in (mx.array(header.to_ints(), mx.int32), *parts):
-                sent = mx.distributed.send(
-                    part, self._next, group=self.group, stream=None if blocking else self._async_stream
-                )
-                mx.async_eval(sent)  # type: ignore[no-untyped-call]  # its stub has no types
-            if blocking:
-                mx.eval(sent)
+            self._channel.send([mx.array(header.to_ints(), mx.int32), *parts], blocking=blocking)
 
     def receive(self) -> FrameHeader:
         """Block until the previous rank sends a header, and return it."""
@@ -148,7 +145,7 @@ class Ring:
             with rank_timer.waiting():
                 time.sleep(_SLEEP_FRACTION * min(self._recent_waits))
         with self.guard_communication(self._previous):
-            fields = mx.distributed.recv((len(FrameHeader.__slots__),), mx.int32, self._previous, group=self.group)
+            fields = self._channel.receive((len(FrameHeader.__slots__),), mx.int32)
             op, target, source, positions, rows, batch, needs_logits, dtype_index = cast("list[int]", fields.tolist())
         self._recent_waits.append(time.perf_counter() - start)
         return FrameHeader(Op(op), target, source, positions, rows, batch, bool(needs_logits), dtype_index)
@@ -156,24 +153,29 @@ class Ring:
     def receive_hidden(self, header: FrameHeader, hidden_size: int) -> mx.array:
         """Receive the hidden states [B, L, D] that follow a COMPUTE header, restoring their original dtype."""
         with self.guard_communication(self._previous):
-            shape = (header.rows, header.positions, hidden_size)
-            hidden = mx.distributed.recv(shape, self._wire_dtype(header), self._previous, group=self.group)
-            mx.eval(hidden)
+            hidden = self._channel.receive((header.rows, header.positions, hidden_size), self._wire_dtype(header))
         return hidden.astype(_DTYPES[header.dtype_index])
 
     def all_agree(self, vote: bool) -> bool:
         """Block until every rank has voted, and return whether all voted True."""
         with self.guard_communication():
-            return mx.distributed.all_sum(mx.array(int(vote)), group=self.group).item() == self.size
+            return self._channel.all_agree(vote)
+
+    def open_all_reduce(self, is_usable: bool) -> SocketAllReduce | None:
+        """Connect a direct all-reduce, if the ring uses TCP and every rank can use one. All ranks must call this."""
+        if self._tcp_addresses is None or not self.all_agree(is_usable):
+            return None
+        with self.guard_communication():
+            return SocketAllReduce.connect(self._tcp_addresses, self.rank, self._channel.all_agree)
 
     @contextmanager
     def guard_communication(self, peer_rank: int | None = None) -> Iterator[None]:
-        """Arm the watchdog and convert MLX errors to GroupLostError while communicating with one rank or all."""
+        """Arm the watchdog and raise errors as GroupLostError while communicating with one rank or all."""
         self._waiting_since = time.monotonic()
         try:
             with rank_timer.collective_pass() if peer_rank is None else rank_timer.waiting():
                 yield
-        except RuntimeError as error:
+        except (RuntimeError, OSError) as error:
             peer = "its group" if peer_rank is None else f"rank {peer_rank}"
             raise GroupLostError(f"rank {self.rank} lost its connection to {peer}: {error}") from error
         finally:
@@ -196,26 +198,6 @@ class Ring:
                 )
                 sys.stderr.flush()
                 os._exit(1)
-
-
-def _init_group(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
-    try:
-        # MLX requires a hostfile. An anonymous file leaves nothing behind if the rank is killed here.
-        with tempfile.TemporaryFile("w+") as file:
-            json.dump([[address] for address in addresses], file)
-            file.seek(0)
-            os.environ["MLX_HOSTFILE"], os.environ["MLX_RANK"] = f"/dev/fd/{file.fileno()}", str(rank)
-            group = mx.distributed.init(backend="ring", strict=True)
-    except (RuntimeError, ValueError) as error:
-        raise EngineError(f"rank {rank} cannot join the ring {', '.join(addresses)}: {error}", "no_ring") from error
-    finally:
-        for variable in ("MLX_HOSTFILE", "MLX_RANK"):
-            os.environ.pop(variable, None)
-    if (group.rank(), group.size()) != (rank, len(addresses)):
-        raise EngineError(
-            f"MLX reports rank {group.rank()} of {group.size()}, expected {rank} of {len(addresses)}", "no_ring"
-        )
-    return group
 
 
 class LeaderRank(ABC):

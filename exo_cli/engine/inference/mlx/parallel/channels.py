@@ -1,0 +1,119 @@
+"""Transports that move arrays from each rank to the next: MLX's own backends, and TLS."""
+
+import json
+import math
+import os
+import tempfile
+from collections.abc import Sequence
+from typing import Protocol
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.inference import EngineError
+
+_TLS_CONNECT_SECONDS = 60.0
+_MAX_REPLIES_PER_RANK = 4
+"""Bounds the frames on their way back to rank 0, which has about one decode batch or query in flight per rank."""
+
+
+class Channel(Protocol):
+    """An ordered connection to the neighboring ranks. Its methods raise RuntimeError or OSError once it is lost."""
+
+    group: mx.distributed.Group | None
+    """The group for collective operations, if MLX carries the traffic."""
+
+    def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
+        """Send arrays to the next rank. Only sends to rank 0 may be non-blocking."""
+
+    def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
+        """Block until the previous rank has sent an array, and return it."""
+
+    def all_agree(self, vote: bool) -> bool:
+        """Block until every rank has voted, and return whether all voted True."""
+
+
+class MlxChannel(Channel):
+    """A channel over an MLX distributed group, which neither authenticates nor encrypts."""
+
+    def __init__(self, group: mx.distributed.Group) -> None:
+        self.group, self._size = group, group.size()
+        self._next, self._previous = (group.rank() + 1) % self._size, (group.rank() - 1) % self._size
+        self._async_stream = mx.new_stream(mx.cpu)
+
+    def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
+        stream = None if blocking else self._async_stream
+        for array in arrays:
+            sent = mx.distributed.send(array, self._next, group=self.group, stream=stream)
+            mx.async_eval(sent)  # type: ignore[no-untyped-call]  # its stub has no types
+        if blocking:
+            mx.eval(sent)
+
+    def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
+        array = mx.distributed.recv(shape, dtype, self._previous, group=self.group)
+        mx.eval(array)
+        return array
+
+    def all_agree(self, vote: bool) -> bool:
+        return mx.distributed.all_sum(mx.array(int(vote)), group=self.group).item() == self._size
+
+
+class TlsChannel(Channel):
+    """A channel over the TLS-PSK transport that nodes use. It has no all-reduce, so it serves only pipelines."""
+
+    group = None
+
+    def __init__(self, addresses: Sequence[str], rank: int, key: Secret) -> None:
+        """Block until both neighbors have proved that they hold `key`. Raises EngineError."""
+        from exo_cli.engine.net.nng import RingLink
+
+        self._size, self._unread = len(addresses), memoryview(b"")
+        # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
+        buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
+        try:
+            self._link = RingLink(addresses[rank], addresses[(rank + 1) % self._size], key, buffer)
+            self._link.wait_connected(_TLS_CONNECT_SECONDS)
+        except (ExoError, OSError) as error:
+            raise _join_error(addresses, rank, error) from error
+
+    def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
+        self._link.send(b"".join(memoryview(array).tobytes() for array in arrays))
+
+    def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
+        data, size = self._unread or self._link.receive(), math.prod(shape) * dtype.size
+        self._unread = data[size:]
+        array = mx.array(np.frombuffer(data[:size], f"i{dtype.size}").reshape(shape))
+        return array if array.dtype == dtype else array.view(dtype)
+
+    def all_agree(self, vote: bool) -> bool:
+        for _ in range(self._size - 1):
+            self._link.send(bytes([vote]))
+            vote &= bool(self._link.receive()[0])
+        return vote
+
+
+def _join_error(addresses: Sequence[str], rank: int, error: Exception) -> EngineError:
+    return EngineError(f"rank {rank} cannot join the ring {', '.join(addresses)}: {error}", "no_ring")
+
+
+def init_tcp_group(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
+    """Join MLX's TCP ring, blocking until both neighbors have. Raises EngineError."""
+    try:
+        # MLX requires a hostfile. An anonymous file leaves nothing behind if the rank is killed here.
+        with tempfile.TemporaryFile("w+") as file:
+            json.dump([[address] for address in addresses], file)
+            file.seek(0)
+            os.environ["MLX_HOSTFILE"], os.environ["MLX_RANK"] = f"/dev/fd/{file.fileno()}", str(rank)
+            group = mx.distributed.init(backend="ring", strict=True)
+    except (RuntimeError, ValueError) as error:
+        raise _join_error(addresses, rank, error) from error
+    finally:
+        for variable in ("MLX_HOSTFILE", "MLX_RANK"):
+            os.environ.pop(variable, None)
+    if (group.rank(), group.size()) != (rank, len(addresses)):
+        raise EngineError(
+            f"MLX reports rank {group.rank()} of {group.size()}, expected {rank} of {len(addresses)}", "no_ring"
+        )
+    return group

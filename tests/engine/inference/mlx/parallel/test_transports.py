@@ -1,0 +1,121 @@
+"""The TLS channel and the direct all-reduce, with one thread per rank on loopback."""
+
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import mlx.core as mx
+import numpy as np
+import pynng
+import pytest
+
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
+from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
+from exo_cli.engine.net.nng import RingLink, count_rejections
+from tests.e2e.cluster import free_port, wait_until
+
+SECRET = Secret(bytes(range(32)))
+KEY = SECRET.derive_ring_key("i-1")
+
+
+@pytest.fixture
+def own():
+    with ExitStack() as stack:
+        yield lambda resource: stack.enter_context(closing(resource))
+
+
+def make_addresses(size):
+    return [f"127.0.0.1:{free_port()}" for _ in range(size)]
+
+
+def on_all_ranks(size, function):
+    with ThreadPoolExecutor(size) as pool:
+        return list(pool.map(function, range(size)))
+
+
+def connect_tls(size, own):
+    addresses = make_addresses(size)
+    channels = on_all_ranks(size, lambda rank: TlsChannel(addresses, rank, KEY))
+    return channels, [own(channel._link) for channel in channels]
+
+
+def connect_all_reduce(addresses):
+    barrier, votes = threading.Barrier(len(addresses)), []
+
+    def all_agree(vote):
+        votes.append(vote)
+        barrier.wait(60)
+        return all(votes)
+
+    return on_all_ranks(len(addresses), lambda rank: SocketAllReduce.connect(addresses, rank, all_agree))
+
+
+@pytest.mark.parametrize("dtype", [mx.float32, mx.float16, mx.bfloat16], ids=str)
+def test_tls_carries_strided_arrays_exactly(dtype, own):
+    (first, last), _ = connect_tls(2, own)
+    hidden = mx.random.normal((2, 3, 8), key=mx.random.key(0)).astype(dtype)[:, -1:]
+    first.send([mx.array([7, -1]), hidden], blocking=True)
+    assert last.receive((2,), mx.int32).tolist() == [7, -1]
+    assert mx.array_equal(last.receive(hidden.shape, dtype), hidden)
+
+
+def test_last_rank_sends_large_replies_before_rank_0_reads(own):
+    _, (first, last) = connect_tls(2, own)
+    replies = [bytes([index]) * (8 << 20) for index in range(4)]
+    for reply in replies:
+        last.send(reply)
+    assert all(bytes(first.receive()) == reply for reply in replies)
+
+
+def test_one_vote_against_reaches_every_tls_rank(own):
+    channels, _ = connect_tls(3, own)
+    outcomes = on_all_ranks(3, lambda rank: [channels[rank].all_agree(rank != against) for against in range(4)])
+    assert outcomes == [[False, False, False, True]] * 3
+
+
+@pytest.mark.parametrize("key", [None, Secret(bytes(32)), SECRET.derive_ring_key("i-2")])
+def test_host_without_the_key_cannot_take_the_place_of_a_rank(key, own):
+    addresses = make_addresses(3)
+    first = own(RingLink(addresses[0], addresses[1], KEY, 1))
+    if key is None:
+        own(pynng.Pair0()).dial(f"tcp://{addresses[0]}", block=False)
+    else:
+        own(RingLink(addresses[2], addresses[0], key, 1))
+    wait_until(lambda: count_rejections(first._incoming).total(), "a rejected connection", 60)
+    assert not first._incoming.pipes
+    second = own(RingLink(addresses[1], addresses[0], KEY, 1))
+    for link in (first, second):
+        link.wait_connected(60)
+    second.send(b"activations")
+    assert first.receive() == b"activations"
+
+
+def test_reconnection_fails_both_ranks(own):
+    _, links = connect_tls(2, own)
+    links[0]._outgoing.pipes[0].close()
+    for link in links:
+        with pytest.raises(ConnectionError, match="closed"):
+            link.receive()
+
+
+@pytest.mark.parametrize(("size", "floats"), [(2, 5), (2, 4 << 20), (3, 2048), (4, 2048)])
+def test_all_reduce_gives_every_rank_the_bits_of_numpy(size, floats, own):
+    ranks = [own(each) for each in connect_all_reduce(make_addresses(size))]
+    buffers = np.random.default_rng(0).standard_normal((size, floats), np.float32)
+    expected = buffers.sum(axis=0)
+    on_all_ranks(size, lambda rank: ranks[rank](buffers[rank]))
+    assert (buffers == expected).all()
+
+
+def test_all_reduce_fails_when_a_rank_exits(own):
+    first, last = map(own, connect_all_reduce(make_addresses(2)))
+    last.close()
+    with pytest.raises(ConnectionError):
+        first(np.zeros(4, np.float32))
+
+
+def test_all_ranks_do_without_the_all_reduce_if_one_port_is_taken(own):
+    taken = own(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+    assert connect_all_reduce([f"127.0.0.1:{taken}", *make_addresses(1)]) == [None, None]
