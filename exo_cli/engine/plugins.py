@@ -5,8 +5,10 @@ one fails only the runner that uses it. Plugins cannot override built-in engines
 """
 
 import re
+from collections.abc import Collection
 from importlib.metadata import EntryPoint, entry_points
 
+from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.placement.engines import AUTO, ENGINES
 
 ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
@@ -20,6 +22,17 @@ def discover_engine_plugins() -> dict[str, EntryPoint]:
         if _ENGINE_NAME_PATTERN.fullmatch(entry_point.name):
             plugins.setdefault(entry_point.name, entry_point)
     return plugins
+
+
+def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
+    """Return `engine:capability` for each plugin among `engines` that is also in `exo.engines.v1.<capability>`."""
+    if not (plugins := {*engines} - ENGINES.keys()):
+        return ()
+    return tuple(
+        f"{name}:{capability}"
+        for capability in CAPABILITY_LABELS
+        for name in sorted(plugins & entry_points(group=f"{ENGINE_ENTRY_POINT_GROUP}.{capability}").names)
+    )
 
 
 def validate_engine(engine: str) -> str | None:

@@ -24,7 +24,7 @@ from exo_cli import __version__
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.plugins import discover_engine_plugins
+from exo_cli.engine.plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
@@ -40,6 +40,7 @@ _DISTRIBUTIONS = (
     "mlx-cuda-12",
     "mlx-cuda-13",
     "mlx-lm",
+    "mlx-vlm",
     "exo-cli",
     "xllamacpp",
 )
@@ -102,6 +103,7 @@ def probe_node(
         cores=usable_cpu_count(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],
         engines=capabilities.engines,
+        plugin_capabilities=discover_plugin_capabilities(capabilities.engines),
         log_dir=log_dir,
         trusts_code=options.trust_remote_code or None,
         votes=None if options.votes else False,

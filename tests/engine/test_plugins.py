@@ -46,6 +46,6 @@ def test_probe_lists_plugin_engines_without_shadowing_builtins(package, monkeypa
     monkeypatch.setenv("PYTHONPATH", str(package))
     command = [sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe"]
     report = json.loads(subprocess.run(command, capture_output=True, timeout=60, check=True).stdout)
-    assert [name for name in report["engines"] if name != "llamacpp"] == ["mlx", "scripted", "acme", "broken"]
+    assert report["engines"][report["engines"].index("mlx") :] == ["mlx", "scripted", "acme", "broken"]
     assert validate_engine("acme") is None
     assert "known: auto, llamacpp, mlx" in validate_engine("missing")

@@ -10,6 +10,7 @@ from typing import Self
 from pydantic import Field, model_validator
 
 from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, capabilities_from_config
 from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, nemotron_pattern
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
@@ -58,6 +59,10 @@ class ModelCard(FrozenModel):
     """The node counts that tensor parallelism can use, if the architecture supports it."""
     layout: ModelLayout | None = Field(default=None, exclude_if=lambda value: value is None)
     """Each layer's weights and cache in the MLX engine. Without it, all layers are equal and have full attention."""
+    capabilities: tuple[Capability, ...] | None = Field(
+        default=None, max_length=16, exclude_if=lambda value: value is None
+    )
+    """The kinds of request that the model serves. Absent for a plain language model."""
 
     @model_validator(mode="after")
     def _check_layout(self) -> Self:
@@ -69,6 +74,10 @@ class ModelCard(FrozenModel):
     def revision(self) -> str | None:
         """The digest or commit by which peers request the model's files."""
         return self.digest or self.commit
+
+    def supports(self, capability: Capability) -> bool:
+        """Return whether the model can serve this kind of request, given a suitable engine."""
+        return capability in (self.capabilities or TEXT_ONLY)
 
     def unpinned(self) -> "ModelCard":
         """Return the card without its digest, so that it matches files by path or name alone."""
@@ -93,6 +102,7 @@ def card_from_config(
     path: str | None = None,
     commit: str | None = None,
     own_code: bool = False,
+    has_pooling: bool = False,
 ) -> ModelCard:
     """Build a card from a Hugging Face `config.json` and the total size of the weight files.
 
@@ -131,6 +141,7 @@ def card_from_config(
         path=path,
         commit=commit,
         own_code=own_code or None,
+        capabilities=capabilities_from_config(config, has_pooling=has_pooling),
         splittable=is_splittable(config),
         tensor_sizes=tensor_parallel_sizes(config),
     )

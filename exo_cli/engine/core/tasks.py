@@ -13,6 +13,7 @@ from pydantic import Field
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize
+from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.tools import ToolCall, ToolParams
 
@@ -298,6 +299,11 @@ class ChatParams(ToolParams):
         """The task type that is admitted and logged for this request."""
         return "TextGeneration"
 
+    @property
+    def capability(self) -> Capability:
+        """The capability that an instance needs to serve this request."""
+        return "completion"
+
 
 class ImageParams(FrozenModel):
     """The parameters of an image request: generate `n` images, or edit `image` (base64) if it is set.
@@ -316,6 +322,11 @@ class ImageParams(FrozenModel):
     def kind(self) -> GenerationKind:
         """The task type that is admitted and logged for this request."""
         return "ImageGeneration" if self.image is None else "ImageEdits"
+
+    @property
+    def capability(self) -> Capability:
+        """The capability that an instance needs to serve this request."""
+        return "image" if self.image is None else "image_edit"
 
 
 GenerationParams = ChatParams | ImageParams

@@ -17,6 +17,7 @@ class NodeFacts(FrozenModel):
         gpu_limit_bytes: The most memory that macOS lets the GPU use. Absent on other systems.
         bytes_per_second: The memory bandwidth for reading weights, if known.
         link_megabits: The link speed of the listening interface in Mbit/s, if known.
+        plugin_capabilities: What its engine plugins declare, as `engine:capability`.
         trusts_code: Whether the node runs a model's remote code. Null means false.
         votes: False for a non-voting node. Null means that it votes when needed.
         founds_strict: Whether a cluster created by this node requires a quorum.
@@ -37,6 +38,7 @@ class NodeFacts(FrozenModel):
     link_megabits: int | None = Field(default=None, ge=1)
     platform: str = Field(default="", max_length=64)
     engines: tuple[str, ...] = ()
+    plugin_capabilities: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     log_dir: str | None = None
     trusts_code: bool | None = None
     votes: bool | None = None

@@ -191,11 +191,12 @@ class SupportsEncryptedRing(Protocol):
 Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
+    "embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),
     "llamacpp": ("exo_cli.engine.inference.llamacpp.engine", "LlamaCppEngine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
-_OPTIONAL_DEPENDENCIES = {"llamacpp": "xllamacpp"}
+_OPTIONAL_DEPENDENCIES = {"embedding": "mlx_vlm", "llamacpp": "xllamacpp"}
 """The module each engine needs from an optional extra."""
 
 

@@ -1,6 +1,6 @@
 """Probe the backends, engines and memory available on this machine."""
 
-from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
+from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU, engine_profile
 from exo_cli.engine.inference import EngineError, available_engines
 from exo_cli.engine.inference.mlx.device import detect_backends, measure_memory_bandwidth, working_set_bytes
 from exo_cli.engine.system.resources import memory_bytes
@@ -19,7 +19,7 @@ def probe_capabilities() -> dict[str, object]:
         if "llamacpp" not in engines:
             raise
         backend_names = []
-        engines.remove("mlx")
+        engines = [name for name in engines if not engine_profile(name).backends]
     total, available = memory_bytes()
     memory: dict[str, int] = {"total_bytes": total, "available_bytes": available}
     if "mlx_metal" in backend_names:

@@ -5,7 +5,7 @@ Overheads are measured peaks of a runner with a tiny model. Model-dependent cost
 
 from dataclasses import dataclass
 
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability
 from exo_cli.engine.core.topology import NodeFacts
 
 LLAMACPP_CPU, LLAMACPP_GPU = "llamacpp_cpu", "llamacpp_gpu"
@@ -21,7 +21,8 @@ class EngineProfile:
         runner_bytes: Memory of a runner without a model.
         vocab_token_bytes: Extra memory on rank 0 per vocabulary token.
         step_bytes: CPU working memory per attention head and context position.
-        generates_images: Whether the engine serves image requests as well as chat.
+        capabilities: The kinds of request that the engine serves, given a suitable model.
+        extra: The package extra that installs an optional engine.
         shards_known_architectures_only: Whether the strategy must list the architecture.
         can_shard: Whether the engine can split a model across nodes.
         is_optional: Whether the engine runs only on nodes that report it.
@@ -35,7 +36,8 @@ class EngineProfile:
     runner_bytes: int
     vocab_token_bytes: int = 0
     step_bytes: int = 0
-    generates_images: bool = False
+    capabilities: tuple[Capability, ...] = TEXT_ONLY
+    extra: str | None = None
     shards_known_architectures_only: bool = False
     can_shard: bool = True
     is_optional: bool = False
@@ -45,18 +47,31 @@ class EngineProfile:
     gpu_batch_tokens: int = 0
 
 
+MLX_BACKENDS = ("mlx_metal", "mlx_cuda", "mlx_cpu")
 ENGINES: dict[str, EngineProfile] = {
+    "embedding": EngineProfile(
+        backends=MLX_BACKENDS,
+        runner_bytes=160 << 20,
+        vocab_token_bytes=1280,
+        capabilities=("embedding", "rerank"),
+        extra="multimodal",
+        can_shard=False,
+        is_optional=True,
+        cpu_overhead_bytes=95 << 20,
+    ),
     "llamacpp": EngineProfile(
         backends=(),
         runner_bytes=62 << 20,
         vocab_token_bytes=640,
         can_shard=False,
         is_optional=True,
+        extra="llamacpp",
         n_contexts=3,
         gpu_batch_tokens=512,
     ),
     "mlx": EngineProfile(
-        backends=("mlx_metal", "mlx_cuda", "mlx_cpu"),
+        backends=MLX_BACKENDS,
+        capabilities=("completion", "vision"),
         runner_bytes=72 << 20,
         vocab_token_bytes=640,
         step_bytes=1280,
@@ -64,12 +79,12 @@ ENGINES: dict[str, EngineProfile] = {
         cpu_overhead_bytes=95 << 20,
         shards_known_architectures_only=True,
     ),
-    "scripted": EngineProfile(backends=(), runner_bytes=40 << 20, generates_images=True),
+    "scripted": EngineProfile(backends=(), runner_bytes=40 << 20, capabilities=("completion", "image", "image_edit")),
 }
 
 
 PLUGIN_PROFILE = EngineProfile(backends=(), runner_bytes=72 << 20, can_shard=False, is_optional=True)
-"""The profile assumed for plugin engines, which cannot declare their own."""
+"""The profile assumed for plugin engines, which declare only their capabilities."""
 
 AUTO = "auto"
 """Requests automatic selection by `scheduler.instances.select_engine`. Never stored in an instance."""
@@ -102,8 +117,3 @@ def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
     if engine == "llamacpp":
         return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
     return next((backend for backend in node.backends if backend in engine_profile(engine).backends), "") == "mlx_cpu"
-
-
-def generates_images(instance: Instance) -> bool:
-    """Return whether an instance's engine serves image requests."""
-    return engine_profile(instance.engine).generates_images

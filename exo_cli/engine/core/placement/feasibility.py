@@ -397,8 +397,8 @@ def _eligible_nodes(state: State, command: PlaceInstance) -> Sequence[str] | Rej
     subject = "no node has" if not eligible else f"node {unsupported_node} does not have"
     if (name := engine_name(command.engine)) not in ENGINES:
         return reject_infeasible(f"unknown engine {name!a}: {subject} it", "exo place --help")
-    if engine_profile(name).is_optional:
-        return reject_infeasible(f"{subject} the {name} engine", f"pip install 'exo-cli[{name}]'")
+    if extra := engine_profile(name).extra:
+        return reject_infeasible(f"{subject} the {name} engine", f"pip install 'exo-cli[{extra}]'")
     return reject_infeasible(f"{subject} a backend for the {command.engine} engine", "pip install 'exo-cli[cpu]'")
 
 

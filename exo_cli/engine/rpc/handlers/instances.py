@@ -24,6 +24,7 @@ from exo_cli.engine.core.gguf import Header
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
+from exo_cli.engine.core.placement.capabilities import dedicated_engine
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
 from exo_cli.engine.core.placement.explain import format_model_argument, format_place_command
@@ -56,6 +57,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
+from exo_cli.engine.rpc.handlers.capabilities import check_capabilities
 from exo_cli.engine.rpc.handlers.presets import check_kv_quantization, find_preset, resolve_model_name, warning_field
 from exo_cli.engine.rpc.params import resolve_item, resolve_node, resolve_placement, str_param
 from exo_cli.engine.rpc.server import Emit, Params
@@ -117,7 +119,9 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
     """
     card, feature = request.model_card, unsupported_feature(headers) if headers else None
     has_safetensors_draft = isinstance(request.draft, ModelCard) and request.draft.source != "gguf"
-    if request.engine == AUTO and (request.kv_bits or request.transport == "tls" or has_safetensors_draft):
+    if request.engine in {AUTO, "mlx"} and (dedicated := dedicated_engine(card)):
+        request = request.model_copy(update={"engine": dedicated})
+    elif request.engine == AUTO and (request.kv_bits or request.transport == "tls" or has_safetensors_draft):
         request = request.model_copy(update={"engine": "mlx"})
     elif request.engine == AUTO:
         request = select_engine(state, request, mlx_supported=feature is None)
@@ -316,6 +320,7 @@ class InstanceHandlers:
             again: default to the keep-alive of the model's last instance, unless a user deleted it.
             retry_hashing: the client repeats the call after a `hashing` error. Clients written for 0.1.0 do not, so
                 for them a local model that is slow to hash is placed without a digest.
+            capability: fail unless the instance would serve this kind of request.
             dry_run: return the plan instead of applying it; with `all`, list every alternative.
         """
         name = str_param(params, "model") or ""
@@ -336,6 +341,7 @@ class InstanceHandlers:
         requested = await self._prepare_draft(
             resolve_engine(state, command.model_copy(update={"draft": draft}), headers)
         )
+        check_capabilities(state, requested, str_param(params, "capability"))
         _check_kv_bits(requested)
         has_secret = self._node.secret is not None
         requested = require_tls_support(requested, has_secret=has_secret)
@@ -375,6 +381,10 @@ class InstanceHandlers:
     async def _prepare_draft(self, command: PlaceInstance) -> PlaceInstance:
         """Size a draft model for the command's engine. Raises InfeasibleError if the draft source is unusable."""
         if isinstance(draft := command.draft, ModelCard):
+            if not draft.supports("completion"):
+                raise InfeasibleError(
+                    f"--draft: {draft.model_id} does not generate text", "exo models search", code="unsupported_model"
+                )
             alone = PlaceInstance(model_card=draft, engine=command.engine)
             draft = resolve_engine(self._node.state, alone, await self._node.store.gguf_headers(draft)).model_card
         if reason := validate_draft(command.model_card, draft, command.engine):

@@ -19,8 +19,9 @@ from exo_cli.engine.core.errors import (
     UsageError,
 )
 from exo_cli.engine.core.events import PendingReason
+from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
+from exo_cli.engine.core.placement.capabilities import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
-from exo_cli.engine.core.placement.engines import generates_images
 from exo_cli.engine.core.protocol.views import Item, instance_item, instance_status
 from exo_cli.engine.core.scheduler.migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.shards import Instance
@@ -29,6 +30,7 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, Ch
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.deadline import WaitDeadline
+from exo_cli.engine.rpc.handlers.capabilities import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.presets import serves_model
 from exo_cli.engine.rpc.peers import peer_address
@@ -143,9 +145,11 @@ class RequestRouter:
         requirements = (preset.model, context_tokens or preset.context_tokens) if preset else (model, context_tokens)
         while True:
             state = self._node.state
-            instances = [item for item in state.instances.values() if _can_serve(item, request, *requirements)]
+            instances = [item for item in state.instances.values() if _can_serve(state, item, request, *requirements)]
             pending = [
-                item for item in state.pending_placements.values() if _can_serve(item.instance, request, *requirements)
+                item
+                for item in state.pending_placements.values()
+                if _can_serve(state, item.instance, request, *requirements)
             ]
             ready = [instance for instance in instances if is_instance_ready(state, instance)]
             if model is None:
@@ -165,10 +169,15 @@ class RequestRouter:
                 text = f"waiting for {awaited_id}: rescheduling"
             else:
                 placement = await self._place_on_demand(
-                    self._no_instance_error(model, instances, request), model, auto_place_client, deadline
+                    self._no_instance_error(model, instances, request),
+                    model,
+                    request.capability,
+                    auto_place_client,
+                    deadline,
                 )
                 if isinstance(placement, dict):
                     awaited_id = str(placement["instance_id"])
+                    self._require_capability(awaited_id, request.capability)
                     requirements = requirements if preset else (str(placement["model"]), None)
                     continue
                 text = placement
@@ -209,7 +218,12 @@ class RequestRouter:
         return min((size for size in context_sizes if size > current.context_tokens), default=None)
 
     async def _place_on_demand(
-        self, routing_error: ExoError, model: str | None, client: str | None, deadline: WaitDeadline | None
+        self,
+        routing_error: ExoError,
+        model: str | None,
+        capability: Capability,
+        client: str | None,
+        deadline: WaitDeadline | None,
     ) -> Item | str:
         """Place a missing model, evicting idle instances if needed; return the instance or the reason to wait.
 
@@ -217,7 +231,14 @@ class RequestRouter:
         """
         if routing_error.code != "no_instance" or model is None or client is None:
             raise routing_error
-        params = {"model": model, "evict": True, "again": True, "retry_hashing": True, "client": client}
+        params = {
+            "model": model,
+            "evict": True,
+            "again": True,
+            "retry_hashing": True,
+            "client": client,
+            "capability": capability,
+        }
         try:
             return cast("Item", (await self._commands.place(params, discard_event))["item"])
         except UnavailableError as error:
@@ -233,14 +254,26 @@ class RequestRouter:
             names = ", ".join(map(str, cast("list[object]", in_use)))
             return f"{model} is queued: waiting for {names} to become idle"
 
+    def _require_capability(self, instance_id: str, capability: Capability) -> None:
+        """Raise UsageError if an instance was placed on a node that cannot serve the request."""
+        state = self._node.state
+        instance = state.instances.get(instance_id)
+        if instance and capability not in (served := instance_capabilities(state, instance)):
+            raise missing_capability_error(instance.model_card, instance.engine, served, capability)
+
     def _no_instance_error(self, model: str | None, instances: list[Instance], request: GenerationParams) -> ExoError:
-        name = model or "smollm2"
+        state, capability = self._node.state, request.capability
+        name = model or EXAMPLE_MODELS[capability]
         if not instances:
             if (error := no_master_error(self._node)) is not None:
                 return error
             if isinstance(request, ImageParams):
                 return self._no_image_instance_error(model)
-            message = f"no instance of {model!a}" if model else "no model is placed"
+            for placed in state.instances.values() if model else ():
+                if serves_model(placed, model) and capability not in (served := instance_capabilities(state, placed)):
+                    return missing_capability_error(placed.model_card, placed.engine, served, capability)
+            purpose = f" for {CAPABILITY_LABELS[capability]}" if state.instances or capability != "completion" else ""
+            message = f"no instance of {model!a}" if model else f"no model is placed{purpose}"
             return NotFoundError(message, f"exo place {name}", code="no_instance")
         item = instance_item(self._node.state, instances[0])
         return BadStateError(
@@ -250,7 +283,8 @@ class RequestRouter:
         )
 
     def _no_image_instance_error(self, model: str | None) -> NotFoundError:
-        if any(map(generates_images, self._node.state.instances.values())):
+        state = self._node.state
+        if any("image" in instance_capabilities(state, instance) for instance in state.instances.values()):
             return NotFoundError(
                 f"no instance of {model!a} supports image generation", "exo runners -o wide", code="no_instance"
             )
@@ -271,8 +305,10 @@ class RequestRouter:
         return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id))
 
 
-def _can_serve(instance: Instance, request: GenerationParams, model: str | None, context_tokens: int | None) -> bool:
-    is_capable = isinstance(request, ChatParams) or generates_images(instance)
+def _can_serve(
+    state: State, instance: Instance, request: GenerationParams, model: str | None, context_tokens: int | None
+) -> bool:
+    is_capable = request.capability in instance_capabilities(state, instance)
     return is_capable and serves_model(instance, model, context_tokens)
 
 

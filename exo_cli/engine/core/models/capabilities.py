@@ -1,0 +1,39 @@
+"""The kinds of request that a model can serve, and their detection from its config."""
+
+from collections.abc import Mapping
+from typing import Literal
+
+Capability = Literal["completion", "vision", "embedding", "rerank", "image", "image_edit"]
+"""Named as in the Ollama API where it has a name. `vision` is image input, and `image` is image generation."""
+
+TEXT_ONLY: tuple[Capability, ...] = ("completion",)
+CAPABILITY_LABELS: Mapping[Capability, str] = {
+    "completion": "text generation",
+    "vision": "image input",
+    "embedding": "embeddings",
+    "rerank": "reranking",
+    "image": "image generation",
+    "image_edit": "image edits",
+}
+
+ENCODER_MODULES = {"bert": "bert", "modernbert": "modernbert", "roberta": "xlm_roberta", "xlm-roberta": "xlm_roberta"}
+"""The module of `mlx_vlm.models` for each architecture that can embed or rerank."""
+EMBEDDING_MODULES = ENCODER_MODULES | {"qwen3": "qwen3_embedding", "gemma3_text": "gemma3_embedding"}
+
+
+def capabilities_from_config(config: Mapping[str, object], *, has_pooling: bool) -> tuple[Capability, ...] | None:
+    """Return a model's capabilities, or None for a plain language model.
+
+    `has_pooling` is whether it has a sentence-transformers pooling module. Nothing else distinguishes an embedding
+    model from the decoder that it was trained from.
+    """
+    classes, labels = config.get("architectures"), config.get("id2label")
+    model_class = str(classes[0]) if isinstance(classes, list) and classes else ""
+    if has_pooling:
+        return ("embedding",)
+    if model_class.endswith("ForSequenceClassification"):
+        n_labels = len(labels) if isinstance(labels, dict) else config.get("num_labels")
+        return ("rerank",) if n_labels == 1 else None
+    if str(config.get("model_type")) in ENCODER_MODULES and model_class.endswith(("Model", "ForMaskedLM")):
+        return ("embedding",)
+    return None
