@@ -9,6 +9,14 @@ from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.runners import FrozenModel
 
 
+class Endpoint(FrozenModel):
+    """An address (`host:port`) that a node listens on. `is_preferred` marks an interface named by `--prefer-link`."""
+
+    address: str = Field(max_length=256)
+    interface: str | None = Field(default=None, max_length=64)
+    is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
+
+
 class NodeFacts(FrozenModel):
     """A node's resources and capabilities, reported when it joins and after significant changes.
 
@@ -22,6 +30,7 @@ class NodeFacts(FrozenModel):
         votes: False for a non-voting node. Null means that it votes when needed.
         founds_strict: Whether a cluster created by this node requires a quorum.
         widens: Whether its CPU backend upcasts weights to float32 when memory allows.
+        endpoints: All its usable addresses, starting with the advertised one in `addresses`.
         protocol: Its peer protocol version. Null means 1, so that recordings of that version rerun with its rules.
     """
 
@@ -45,14 +54,28 @@ class NodeFacts(FrozenModel):
     founds_strict: bool | None = None
     widens: bool | None = None
     protocol: int | None = None
+    endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
 class Edge(FrozenModel):
-    """`source` can reach `sink` at `address` (`host:port`)."""
+    """The link from `source` to `sink` at `address` (`host:port`). Upstream exo logs have no measurements.
+
+    Attributes:
+        interface: The interface of `source` that the link uses.
+        rtt_seconds: The shortest round-trip time.
+        bytes_per_second: The throughput from `source` to `sink` over the cluster transport.
+        is_broken: Whether `source` cannot connect, although `sink` is alive.
+        is_preferred: Whether either node named its end with `--prefer-link`.
+    """
 
     source: Identifier
     sink: Identifier
     address: str = Field(max_length=256)
+    interface: str | None = Field(default=None, max_length=64, exclude_if=lambda value: value is None)
+    rtt_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False, exclude_if=lambda value: value is None)
+    bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60, exclude_if=lambda value: value is None)
+    is_broken: bool = Field(default=False, exclude_if=lambda value: not value)
+    is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 _MEMORY_FIELDS = ("memory_available_bytes", "model_memory_bytes")
