@@ -292,12 +292,13 @@ class MlxEngine:
             return False, compute_mode
         from exo_cli.engine.inference.mlx.cpu.fused_decoder import fuse_layers
         from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+        from exo_cli.engine.inference.mlx.prefix_cache import FAST_KERNELS_MODE
 
         device.set_blas_threads(1)
         eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
         if precision.fast_kernels and hasattr(model, "model"):
             fuse_layers(model.model)
-        return eager, f"{compute_mode}, by kernels"
+        return eager, f"{compute_mode}, by kernels{FAST_KERNELS_MODE if precision.fast_kernels else ''}"
 
     def _quantize_kv_cache(self, model: object, bits: int) -> None:
         from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache

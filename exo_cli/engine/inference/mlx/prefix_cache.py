@@ -110,6 +110,8 @@ def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:
 
 
 _SUFFIX = ".safetensors"
+FAST_KERNELS_MODE = ", fast"
+"""Marks the compute mode of caches from int8 activations or in float16."""
 _TEMP_SUFFIX = ".draft"
 _MTIME_STEP_NANOSECONDS = 1_000
 """File mtimes encode LRU order. The step is small so that new files never appear older than earlier saves."""
@@ -122,13 +124,17 @@ class DiskPrefixCache:
     """
 
     def __init__(self, folder: Path, model: Path, compute_mode: str, limit_bytes: int) -> None:
-        """Key the cache by the model's files, the library versions and `compute_mode`."""
+        """Key the cache by the model's files, the library versions and `compute_mode`.
+
+        The fast kernels start from the exact kernels' cache, but never write to it.
+        """
         self._folder, self._limit_bytes = folder, limit_bytes
         self._model_cache_dir = folder / _fingerprint_model(model, compute_mode)
+        self._exact_cache_dir = folder / _fingerprint_model(model, compute_mode.replace(FAST_KERNELS_MODE, ""))
 
     def read(self) -> Iterator[tuple[list[int], PromptCache]]:
         """Yield (tokens, lazily loaded cache) pairs, least recently used first."""
-        for file in _list_files_by_mtime(self._model_cache_dir):
+        for file in _list_files_by_mtime(self._model_cache_dir) or _list_files_by_mtime(self._exact_cache_dir):
             if _TEMP_SUFFIX in file.name:
                 continue  # Another runner is still writing it; files left by a crash are evicted by age.
             try:
