@@ -16,6 +16,8 @@ from pathlib import Path
 import psutil
 
 from bench.measure import pin_to_core
+from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
+from exo_cli.engine.system.cluster_files import write_secret
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import free_port, wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
@@ -71,8 +73,10 @@ def exo_server(model: Path, *options: object, pinned_nodes: int = 0, context: in
     """Place a model with `options` on one node with all cores, or on `pinned_nodes` nodes with one core each."""
     with ExitStack() as stack:
         nodes: list[Node] = []
+        secret = Secret(os.urandom(SECRET_BYTES))
         for core in range(pinned_nodes or 1):
             home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            write_secret(home / "exo" / "data" / "secret", secret)
             with pin_to_core(core) if pinned_nodes else nullcontext():
                 nodes.append(stack.enter_context(Node(EXO, home, {}, *nodes[:1])))
             nodes[0].exo("wait", f"node/{nodes[-1].name}")

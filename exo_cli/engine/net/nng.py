@@ -521,17 +521,17 @@ class RingLink:
     _POLL_SECONDS = 0.2
     _SEQUENCE_BYTES = 8
 
-    def __init__(self, own_address: str, next_address: str, key: Secret, receive_buffer: int) -> None:
+    def __init__(self, own: tuple[str, int], following: tuple[str, int], key: Secret, receive_buffer: int) -> None:
         """Listen and start dialing, with room for `receive_buffer` unread messages. Raises ExoError or OSError."""
         timeout = _to_milliseconds(self._POLL_SECONDS)
         server, client = psk_tls_config(key, is_server=True), psk_tls_config(key, is_server=False)
         self._incoming = pynng.Pair0(
             tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
         )
-        _listen(self._incoming, *split_address(own_address), key)
+        _listen(self._incoming, *own, key)
         self._outgoing = pynng.Pair0(tls_config=client, send_timeout=timeout, **_RECONNECT)
         with _translate_to_os_errors():
-            self._outgoing.dial(_build_url(next_address, 0, key), block=False)
+            self._outgoing.dial(_build_url(join_address(*following), 0, key), block=False)
         self._pipe_ids = set[int]()
         self._sent = self._received = 0
 

@@ -14,6 +14,8 @@ from typing import Self
 import numpy as np
 from numpy.typing import NDArray
 
+from exo_cli.engine.inference.mlx.parallel.channels import split_ring_address
+
 _MAX_GATHER_BYTES = 1 << 16
 _CONNECT_SECONDS = 60.0
 _SPIN_SECONDS = 0.005
@@ -34,7 +36,7 @@ class SocketAllReduce:
     def connect(cls, addresses: Sequence[str], rank: int, all_agree: Callable[[bool], bool]) -> Self | None:
         """Connect on the ring's ports, which MLX no longer listens on. Return None if a rank cannot bind its port."""
         size = len(addresses)
-        own, following = (_split_address(addresses[index % size]) for index in (rank, rank + 1))
+        own, following = (split_ring_address(addresses[index % size]) for index in (rank, rank + 1))
         try:
             listener = socket.create_server(own, family=socket.AF_INET6 if ":" in own[0] else socket.AF_INET)
         except OSError:
@@ -84,8 +86,3 @@ class SocketAllReduce:
         """Close the connections."""
         self._incoming.close()
         self._outgoing.close()
-
-
-def _split_address(address: str) -> tuple[str, int]:
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)

@@ -72,8 +72,9 @@ class TlsChannel(Channel):
         self._size, self._unread = len(addresses), memoryview(b"")
         # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
         buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
+        own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
         try:
-            self._link = RingLink(addresses[rank], addresses[(rank + 1) % self._size], key, buffer)
+            self._link = RingLink(own, following, key, buffer)
             self._link.wait_connected(_TLS_CONNECT_SECONDS)
         except (ExoError, OSError) as error:
             raise _join_error(addresses, rank, error) from error
@@ -92,6 +93,12 @@ class TlsChannel(Channel):
             self._link.send(bytes([vote]))
             vote &= bool(self._link.receive()[0])
         return vote
+
+
+def split_ring_address(address: str) -> tuple[str, int]:
+    """Split `host:port`, where an IPv6 host need not be in brackets."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
 
 
 def _join_error(addresses: Sequence[str], rank: int, error: Exception) -> EngineError:

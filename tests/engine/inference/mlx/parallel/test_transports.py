@@ -77,10 +77,10 @@ def test_one_vote_against_reaches_every_tls_rank(own):
 
 @pytest.mark.parametrize("key", [None, Secret(bytes(32)), SECRET.derive_ring_key("i-2")])
 def test_host_without_the_key_cannot_take_the_place_of_a_rank(key, own):
-    addresses = make_addresses(3)
+    addresses = [("127.0.0.1", free_port()) for _ in range(3)]
     first = own(RingLink(addresses[0], addresses[1], KEY, 1))
     if key is None:
-        own(pynng.Pair0()).dial(f"tcp://{addresses[0]}", block=False)
+        own(pynng.Pair0()).dial(f"tcp://127.0.0.1:{addresses[0][1]}", block=False)
     else:
         own(RingLink(addresses[2], addresses[0], key, 1))
     wait_until(lambda: count_rejections(first._incoming).total(), "a rejected connection", 60)
