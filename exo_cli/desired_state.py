@@ -94,6 +94,10 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
     table = cast("dict[str, Any]", raw)
     for key, value in table.items():
         if (expected_type := _KEY_TYPES.get(key)) is None:
+            if isinstance(value, dict):
+                full_name = _join_dotted_name(f"{name}.{key}", value)
+                raise _file_error(f'a model name that contains a dot must be quoted: [models."{full_name}"]')
+            # Not just a warning: ignoring a misspelled `replicas` would delete instances.
             raise _file_error(f"{name}: unknown key {key!a}; expected one of {', '.join(_KEY_TYPES)}")
         if type(value) is not expected_type:
             raise _file_error(f"{name}: {key} must be {_TYPE_NAMES[expected_type]}")
@@ -107,6 +111,14 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
     params = {param: table[key] for key, (param, _) in _PLACE_PARAMS.items() if key in table}
     params |= {"draft": normalize_draft(table["draft"])} if "draft" in table else {}
     return ModelSpec(name, replicas, keep_alive, {"model": normalize_model_name(name), **params})
+
+
+def _join_dotted_name(name: str, table: Mapping[str, object]) -> str:
+    """Restore an unquoted model name that TOML split into nested tables."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            return _join_dotted_name(f"{name}.{key}", value)
+    return name
 
 
 def _file_error(message: str) -> BadDataError:

@@ -1,96 +1,221 @@
-"""Read user-supplied JSON and TOML from a file or stdin, with size and depth limits."""
+"""Read the text, JSON and TOML that users supply in a file or on stdin (`-`).
 
+Encoding and line endings do not affect the result, size and depth are bounded, and errors give `FILE:LINE:COLUMN`.
+Messages start with `option`, the flag or command that named the file, unless it is empty.
+"""
+
+import io
 import json
 import re
 import sys
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.text import TextError, Utf8Reader, decode_text
 
 # Closing quotes are optional so that an unterminated string is scanned only once.
 _TOML_STRING_OR_COMMENT = (
     r'(?s)"{3}(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?|'
     r"'{3}(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?|#[^\n]*+"
 )
+# Common mistakes, as patterns for the text at which the parser stopped.
+_COMMON_MISTAKES = (
+    ("[\u2018\u2019\u201c\u201d\u201e]", "typographic quote; use a straight double quote"),
+    ("[\u00a0\u200b\u202f\ufeff]", "non-breaking or zero-width space"),
+    ("```", "Markdown code fence"),
+    (r"(True|False)\b", "true and false must be lowercase"),
+)
+_JSON_MISTAKES = (
+    *_COMMON_MISTAKES,
+    (r"//|/\*|#", "comments are not allowed"),
+    ("'", "strings need double quotes"),
+    (r"None\b", "use null instead of None"),
+    (r"\Z", "unexpected end of input"),
+)
+_MAX_WARNINGS, _MAX_KEY_CHARACTERS = 10, 80
+
+
+def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
+    """Read up to `max_bytes` from a file. Raises NotFoundError, or BadDataError if it is unreadable."""
+    with _open_input(file, option) as stream:
+        return stream.read(max_bytes)
+
+
+def read_text(file: str, option: str) -> str:
+    """Read a text file. Raises NotFoundError, or BadDataError if it is unreadable, too large or not text."""
+    return decode_input(read_input_bytes(file, option, limits.MAX_FILE_BYTES + 1), file, option)
+
+
+def decode_input(content: bytes, file: str, option: str = "") -> str:
+    """Decode the content of `file`, with LF line endings. Raises BadDataError if it is too large or not text."""
+    if len(content) > limits.MAX_FILE_BYTES:
+        raise BadDataError(
+            f"{_describe(file, option)} is larger than {format_bytes(limits.MAX_FILE_BYTES)}",
+            "wc -c FILE" if file == "-" else f"ls -lh {quote_path(file)}",
+        )
+    try:
+        return decode_text(content)
+    except TextError as error:
+        raise _encoding_error(error, file, option, error.line) from None
+
+
+def iter_lines(file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYTES) -> Iterator[tuple[int, str]]:
+    """Yield the number and text of each non-blank line as it arrives. Raises like `read_text`, but per line."""
+    with (
+        _open_input(file, option) as stream,
+        io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1") as lines,
+    ):
+        # Latin-1 maps bytes to characters, so the wrapper only translates newlines.
+        for number, line in enumerate(iter(partial(lines.readline, max_line_bytes + 1), ""), 1):
+            content = line.removesuffix("\n").encode("latin-1")
+            if len(content) > max_line_bytes:
+                raise BadDataError(
+                    f"{_describe(file, option)}:{number}: line is longer than {format_bytes(max_line_bytes)}",
+                    f"fold -s -w 2000 {quote_path(file)}",
+                )
+            try:
+                text = decode_text(content, "utf-8")
+            except TextError as error:
+                raise _encoding_error(error, file, option, number) from None
+            if text.strip():
+                yield number, text
 
 
 def load_json(file: str, option: str, hint: str) -> object:
-    """Load JSON from a file (`-` for stdin). Errors name `option`; `hint` is a command that writes a valid file.
+    """Load a JSON file. `hint` is a command that explains or produces the expected content.
 
     Raises:
         NotFoundError: the file does not exist.
         BadDataError: the file is unreadable, is invalid JSON or exceeds a limit.
     """
-    try:
-        document = json.loads(_read_document(file, option))
-    except ValueError:
-        raise BadDataError(f"{option}: {file} is not valid JSON", hint) from None
-    except RecursionError:
-        raise _limit_error(f"{option}: {file}", limits.TOO_DEEP, file) from None
-    if violation := limits.find_violation(document, allow_nan=True):
-        raise _limit_error(f"{option}: {file}", violation, file)
-    return document
+    return parse_json(read_text(file, option), file, hint, option=option)
 
 
 def load_toml(file: str, option: str, hint: str) -> dict[str, Any]:
-    """Load TOML from a file (`-` for stdin). Arguments and errors are as for `load_json`."""
+    """Load a TOML file. Arguments and errors are as for `load_json`."""
+    return parse_toml(read_text(file, option), file, hint, option=option)
+
+
+def parse_json(text: str, file: str, hint: str, *, option: str = "", first_line: int = 1) -> object:
+    """Parse the JSON text that starts at `first_line` of `file`. Raises BadDataError."""
     try:
-        return parse_toml(_read_document(file, option).decode(), f"{option}: {file}", file)
-    except ValueError as error:
-        raise BadDataError(f"{option}: {file} is not valid TOML: {error}", hint) from None
+        document = json.loads(text)
+    except json.JSONDecodeError as error:
+        cause = _explain_json_error(error)
+        cause.line += first_line - 1
+        raise _syntax_error("JSON", cause, file, option, hint) from None
+    except ValueError:
+        raise _limit_error(limits.TOO_MANY_DIGITS, file, option) from None
+    except RecursionError:
+        raise _limit_error(limits.TOO_DEEP, file, option) from None
+    if violation := limits.find_violation(document, allow_nan=True):
+        raise _limit_error(violation, file, option)
+    return document
 
 
-def parse_toml(text: str, subject: str, file: str) -> dict[str, Any]:
-    """Parse the TOML text of `file` in bounded time and memory. Error messages begin with `subject`.
-
-    Raises:
-        BadDataError: the text exceeds a limit.
-        ValueError: the text is not valid TOML.
-    """
+def parse_toml(text: str, file: str, hint: str, *, option: str = "") -> dict[str, Any]:
+    """Parse the TOML text of `file` in bounded time and memory. Raises BadDataError."""
     import tomllib
 
     syntax = re.sub(_TOML_STRING_OR_COMMENT, "", text)
     if any(key.count(".") >= limits.MAX_TOML_KEY_PARTS for key in re.findall(r"\.[^\n=,]*", syntax)):
-        raise _limit_error(subject, f"has a key of more than {limits.MAX_TOML_KEY_PARTS} parts", file)
+        raise _limit_error(f"has a key of more than {limits.MAX_TOML_KEY_PARTS} parts", file, option)
     if sum(map(syntax.count, ".=,[")) > limits.MAX_TOML_ITEMS:
-        raise _limit_error(subject, f"has more than {limits.MAX_TOML_ITEMS} keys and values", file)
+        raise _limit_error(f"has more than {limits.MAX_TOML_ITEMS} keys and values", file, option)
     try:
         table = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise _syntax_error("TOML", _explain_toml_error(str(error), text), file, option, hint) from None
+    except ValueError:
+        raise _limit_error(limits.TOO_MANY_DIGITS, file, option) from None
     except RecursionError:
-        raise _limit_error(subject, limits.TOO_DEEP, file) from None
+        raise _limit_error(limits.TOO_DEEP, file, option) from None
     if violation := limits.find_violation(table, allow_nan=True):
-        raise _limit_error(subject, violation, file)
+        raise _limit_error(violation, file, option)
     return table
 
 
-def _limit_error(subject: str, violation: str, file: str) -> BadDataError:
-    return BadDataError(f"{subject} {violation}", f"head -c 500 {quote_path(file)}")
+def format_unknown_keys(file: str, keys: Collection[str], known: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each of `keys` that is not `known`, suggesting the closest known key."""
+    unknown = [key[:_MAX_KEY_CHARACTERS] for key in dict.fromkeys(keys) if key not in known]
+    for key in unknown[:_MAX_WARNINGS]:
+        from difflib import get_close_matches
+
+        suggestion = "".join(f"; did you mean {name!a}?" for name in get_close_matches(key.lower(), known, 1, 0.75))
+        yield f"warning: {_describe(file)}: ignoring unknown key {key!a}{suggestion}"
+    if len(unknown) > _MAX_WARNINGS:
+        yield f"warning: {_describe(file)}: ignoring {len(unknown)} unknown keys in total"
 
 
-def _read_document(file: str, option: str) -> bytes:
-    content = read_input_bytes(file, option, limits.MAX_FILE_BYTES + 1)
-    check_file_size(content, f"{option}: {file}", file)
-    return content
-
-
-def check_file_size(content: bytes, subject: str, file: str) -> None:
-    """Raise BadDataError if the content read from `file` exceeds the size limit."""
-    if len(content) > limits.MAX_FILE_BYTES:
-        raise BadDataError(
-            f"{subject} is larger than {format_bytes(limits.MAX_FILE_BYTES)}", f"ls -lh {quote_path(file)}"
-        )
-
-
-def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
-    """Read up to `max_bytes` from a file (`-` for stdin). Raises NotFoundError, or BadDataError if unreadable."""
+@contextmanager
+def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
+    prefix = option and f"{option}: "
     try:
         with sys.stdin.buffer if file == "-" else Path(file).open("rb") as stream:
-            return stream.read(max_bytes)
+            yield cast("io.BufferedReader", stream)
     except FileNotFoundError:
-        raise NotFoundError(f"{option}: no such file: {file}", f"ls {quote_path(Path(file).parent)}") from None
+        raise NotFoundError(f"{prefix}no such file: {file}", f"ls {quote_path(Path(file).parent)}") from None
     except OSError as error:
-        raise BadDataError(f"{option}: cannot read {file}: {error.strerror}", f"ls -l {quote_path(file)}") from None
+        raise BadDataError(f"{prefix}cannot read {file}: {error.strerror}", f"ls -l {quote_path(file)}") from None
+
+
+def _explain_json_error(error: json.JSONDecodeError) -> TextError:
+    before, rest = error.doc[: error.pos], error.doc[error.pos :]
+    if "trailing comma" in error.msg:  # Python 3.13 and later
+        return TextError("trailing comma", before)
+    if rest.startswith(("]", "}")) and before.rstrip().endswith(","):
+        return TextError("trailing comma", before.rstrip()[:-1])
+    return TextError(_find_mistake(_JSON_MISTAKES, rest, re.sub("( starting)? at$", "", error.msg)), before)
+
+
+def _explain_toml_error(message: str, text: str) -> TextError:
+    """Locate a tomllib error. Before Python 3.14, only its message has the position."""
+    reason, _, location = message.rpartition(" (at ")
+    position = len(text)
+    if match := re.match(r"line (\d+), column (\d+)", location):
+        position += int(match[2]) - 1 - len(text.split("\n", int(match[1]) - 1)[-1])
+    before, rest = text[:position], text[position:]
+    if reason.startswith("Expected ']'") and rest.startswith(("/", ":", "@")):
+        reason = f"a name that contains {rest[0]!a} must be quoted"
+    elif reason.startswith("Cannot overwrite"):
+        reason = "duplicate key"
+    elif re.search(r"=\s*[\d.]*\Z", before) and re.match(r"[\w/~.]", rest):
+        reason = "strings must be quoted"
+    return TextError(_find_mistake(_COMMON_MISTAKES, rest, reason), before)
+
+
+def _find_mistake(mistakes: Collection[tuple[str, str]], rest: str, parser_message: str) -> str:
+    default = parser_message[:1].lower() + parser_message[1:]
+    return next((reason for pattern, reason in mistakes if re.match(pattern, rest)), default)
+
+
+def _describe(file: str, option: str = "") -> str:
+    name = "<stdin>" if file == "-" else file
+    return f"{option}: {name}" if option else name
+
+
+def _syntax_error(language: str, error: TextError, file: str, option: str, hint: str) -> BadDataError:
+    return BadDataError(
+        f"{_describe(file, option)}:{error.line}:{error.column}: invalid {language}: {error}",
+        f"${{EDITOR:-vi}} +{error.line} {quote_path(file)}" if Path(file).is_file() else hint,
+        details={"path": file, "line": error.line, "column": error.column},
+    )
+
+
+def _encoding_error(error: TextError, file: str, option: str, line: int) -> BadDataError:
+    return BadDataError(
+        f"{_describe(file, option)}:{line}:{error.column}: {error}",
+        f"file {quote_path(file)}  # if it is text, save it as UTF-8",
+        details={"path": file, "line": line, "column": error.column},
+    )
+
+
+def _limit_error(violation: str, file: str, option: str) -> BadDataError:
+    return BadDataError(f"{_describe(file, option)} {violation}", f"head -c 500 {quote_path(file)}")

@@ -97,21 +97,14 @@ def read_config(file: Path) -> dict[str, Any]:
         with file.open("rb") as stream:
             # Imported late: most invocations have no config file.
             from exo_cli.engine.core.limits import MAX_FILE_BYTES
-            from exo_cli.input_files import check_file_size, parse_toml
+            from exo_cli.input_files import decode_input, parse_toml
 
             content = stream.read(MAX_FILE_BYTES + 1)
-        check_file_size(content, str(file), str(file))
-        text = content.decode()
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
         raise path_error(file, error, "cannot read") from None
-    except UnicodeDecodeError:
-        raise BadDataError(f"{file} is not UTF-8 text", f"file {file}") from None
-    try:
-        return parse_toml(text, str(file), str(file))
-    except ValueError as error:
-        raise BadDataError(f"{file} is not valid TOML: {error}", f"{NO_CONFIG_ENV}=1 exo config path") from None
+    return parse_toml(decode_input(content, str(file)), str(file), "exo config path")
 
 
 def lookup_key(table: dict[str, Any], key: str) -> object:

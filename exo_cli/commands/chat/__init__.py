@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, normalize_model_name
+from exo_cli.commands.chat.repl import run_session
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
     PROMPT_TOO_LONG,
@@ -18,7 +19,7 @@ from exo_cli.commands.chat.request import (
     read_attachments,
     read_stdin_text,
 )
-from exo_cli.commands.chat.session import Conversation, preload_model, run_session, stream_response
+from exo_cli.commands.chat.session import Conversation, preload_model, stream_response
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.daemon import start_solo
 from exo_cli.engine.core.errors import UnavailableError, UsageError

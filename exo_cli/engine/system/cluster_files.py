@@ -8,6 +8,7 @@ from pathlib import Path
 from exo_cli.engine.core.errors import AuthError, BadDataError
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret, parse_secret
 from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
+from exo_cli.engine.system.text import decode_text
 
 # The log, vote and peer addresses are valid in one cluster only. The node ID and models outlive membership.
 _CLUSTER_FILES = ("log", "vote", "peers")
@@ -57,7 +58,7 @@ def read_secret(file: Path) -> Secret | None:
     if file_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise AuthError(f"secret file {file} is accessible to other users", f"chmod 600 {file}")
     try:
-        return parse_secret(content.decode())
+        return parse_secret(decode_text(content).strip())
     except ValueError as error:
         raise BadDataError(f"{file}: {error}", f"ls -l {file}") from None
 
