@@ -50,5 +50,6 @@ def isolated_home(homes_root, monkeypatch):
         if name != "EXO_TEST_NEED_ALL":
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("OLLAMA_MODELS", str(home / ".ollama/models"))
     monkeypatch.setenv("EXO_HOME", str(home / "exo"))
     return home

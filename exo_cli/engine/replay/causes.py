@@ -13,7 +13,8 @@ from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.replay.incident_report import Item, incident_mentions
-from exo_cli.engine.replay.names import Names, shorten_model_name
+from exo_cli.engine.replay.names import Names
+from exo_cli.engine.store.catalogue import shorten_model_name
 
 MAX_DELETED_LISTED = 3
 _DELETE_REASONS: Final[Mapping[str, str]] = {

@@ -11,7 +11,8 @@ from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import MAX_REQUESTS, RUNNER_KINDS, Incident, Outage, Position
 from exo_cli.engine.core.replay.signals import summarize_error
 from exo_cli.engine.replay.journal import read_journal_entries
-from exo_cli.engine.replay.names import Names, shorten_model_name
+from exo_cli.engine.replay.names import Names
+from exo_cli.engine.store.catalogue import shorten_model_name
 
 CRASH_LOOP_FAILURES = 3
 MAX_REJECTIONS = 20

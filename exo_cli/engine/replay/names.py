@@ -7,7 +7,7 @@ from typing import Any, TypeVar, cast
 
 from exo_cli.engine.core.history import EntityKey
 from exo_cli.engine.core.replay.fold import LogFold
-from exo_cli.engine.store.catalogue import resolve_short_name, short_names
+from exo_cli.engine.store.catalogue import is_model_alias, resolve_short_name, shorten_model_name
 
 NAMED_TYPES = ("node", "model", "download")
 _WORD = re.compile(r"[\w./@-]*\w")
@@ -17,19 +17,12 @@ _T = TypeVar("_T")
 
 
 @lru_cache(maxsize=1024)
-def shorten_model_name(model_id: str) -> str:
-    """Return a model's name in the catalog, or its ID if it has none."""
-    repository, at, revision = model_id.partition("@")
-    names = short_names(repository) if "/" in repository else []
-    return f"{names[0]}{at}{revision}" if names else model_id
-
-
-@lru_cache(maxsize=1024)
 def is_model_name(name: str, model_id: str) -> bool:
-    """Return whether `name` is a model's catalog name or repository, with or without the owner, in any case."""
-    repository = model_id.lower().partition("@")[0]
-    spellings = {model_id.lower(), repository, repository.rpartition("/")[2]}
-    return name.lower() in spellings or resolve_short_name(name).lower() in spellings
+    """Return whether `name` is a name of a model, with or without its revision."""
+    repository = model_id.partition("@")[0]
+    return any(
+        is_model_alias(given, known) for given in (name, resolve_short_name(name)) for known in (model_id, repository)
+    )
 
 
 class Names:

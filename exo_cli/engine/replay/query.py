@@ -24,8 +24,9 @@ from exo_cli.engine.replay.causes import explain_causes
 from exo_cli.engine.replay.incident_report import describe_incidents, incident_mentions
 from exo_cli.engine.replay.index import Sidecar
 from exo_cli.engine.replay.journal import Row, iter_unlogged_entries, read_journal_entries, tail_runner_log
-from exo_cli.engine.replay.names import NAMED_TYPES, Names, shorten_model_name
+from exo_cli.engine.replay.names import NAMED_TYPES, Names
 from exo_cli.engine.replay.source import is_pipe, read_last_index
+from exo_cli.engine.store.catalogue import shorten_model_name
 from exo_cli.engine.system.files import quote_path
 
 FILTER_KEYS = ("type", "id", "node", "client", "term")

@@ -6,8 +6,10 @@ vision tower, or layers at higher precision. A downloaded model gets its card fr
 """
 
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from difflib import get_close_matches
 from functools import cached_property, lru_cache
 from importlib.resources import files
 
@@ -73,3 +75,28 @@ def resolve_short_name(name: str) -> str:
     # The replica of a local model keeps its name, even if the catalog has it too.
     entry = None if revision.startswith("local-") else load_catalog().get(short)
     return f"{entry.repository}{at}{revision}" if entry else normalize_hub_name(name)
+
+
+@lru_cache(maxsize=1024)
+def shorten_model_name(model_id: str) -> str:
+    """Return a model's name in the catalog, or its ID if it has none."""
+    repository, at, revision = model_id.partition("@")
+    names = short_names(repository) if "/" in repository else []
+    return f"{names[0]}{at}{revision}" if names else model_id
+
+
+def is_model_alias(name: str, model_id: str) -> bool:
+    """Return whether `name` is a model's short name or its ID with or without the owner, in any case."""
+    aliases = (model_id, model_id.rpartition("/")[2], shorten_model_name(model_id))
+    return name.lower().removesuffix(":latest") in map(str.lower, aliases)
+
+
+def suggest_model_names(name: str, known: Iterable[str]) -> list[str]:
+    """Return the shortest known name that has all words of `name`, counting its repository, else similar names."""
+
+    def split_words(text: str) -> set[str]:
+        return set(re.split(r"[-:/_ ]", text.lower())) - {"", "latest"}
+
+    words, candidates = split_words(name), sorted(set(known) - {name})
+    matches = [each for each in candidates if words and words <= split_words(f"{each} {resolve_short_name(each)}")]
+    return [min(matches, key=len)] if matches else get_close_matches(name.replace(":", "-"), candidates, n=2)

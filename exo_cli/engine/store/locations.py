@@ -1,7 +1,7 @@
 """Model search paths and their directory layouts. This module never writes.
 
 The models directory and EXO_MODELS_DIRS are writable. The rest are read-only: EXO_MODELS_READ_ONLY_DIRS (which may
-also contain GGUF files), the Hugging Face cache, and the directories of upstream exo and LM Studio.
+also contain GGUF files), the Hugging Face cache, and the directories of upstream exo, LM Studio and Ollama.
 """
 
 import sys
@@ -13,10 +13,13 @@ from typing import Literal
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.ids import validate_model_name
-from exo_cli.engine.store.files import CONFIG, MANIFEST, gguf_parts
+from exo_cli.engine.core.models.hub_names import parse_hub_name
+from exo_cli.engine.store.external_gguf import find_repository_gguf, list_ollama_models, list_repository_ggufs
+from exo_cli.engine.store.files import CONFIG, MANIFEST, gguf_parts, missing_files
 from exo_cli.engine.store.manifest import is_commit, read_manifest
 
 READ_ONLY = "read-only"
+_OLLAMA_SERVICE_MODELS = Path("/usr/share/ollama/.ollama/models")
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,11 +27,12 @@ class ModelLocation:
     """A directory of models. `kind` names the program that owns it.
 
     The `flat` layout uses `org--name[--TAG]`, `nested` uses `org/name`, and `cache` has one snapshot per commit.
+    `blobs` has manifests that refer to GGUF files by digest.
     """
 
     root: Path
     kind: str
-    layout: Literal["flat", "nested", "cache"]
+    layout: Literal["flat", "nested", "cache", "blobs"]
     is_writable: bool = False
 
     def folder(self, name: str, commit: str | None = None) -> Path | None:
@@ -38,7 +42,7 @@ class ModelLocation:
             repo = self.root / f"models--{repository.replace('/', '--')}"
             snapshot = commit or _read_ref(repo / "refs" / (revision or "main")) or revision
             return repo / "snapshots" / snapshot if is_commit(snapshot) else None
-        if revision and not self.is_writable:
+        if self.layout == "blobs" or (revision and not self.is_writable):
             return None
         return self.root / (repository if self.layout == "nested" else _flat_name(name))
 
@@ -47,10 +51,23 @@ class ModelLocation:
         stem = _flat_name(name)
         if self.kind == READ_ONLY and (file := self.root / f"{stem}.gguf").is_file():
             return file
-        return _imported_gguf(self.root / stem) if self.is_writable or self.kind == READ_ONLY else None
+        return find_sole_gguf(self.root / stem) if self.is_writable or self.kind == READ_ONLY else None
+
+    def external_gguf(self, name: str) -> Path | None:
+        """Return the GGUF file that another program downloaded for `org/name[:TAG][@revision]`, if any."""
+        if self.layout == "flat" or "/" not in name or validate_model_name(name):
+            return None
+        if self.layout == "blobs":
+            return dict(list_ollama_models(self.root)).get(name)
+        folder = self.folder(str(parse_hub_name(name)._replace(tag="")))
+        return find_repository_gguf(folder, name) if folder else None
 
     def models(self) -> Iterator[tuple[str, Path]]:
         """Yield the name and path of each directory or GGUF file that may be a model."""
+        entries = list_ollama_models(self.root) if self.layout == "blobs" else self._scan_folders()
+        return ((name, path) for name, path in entries if not validate_model_name(name))
+
+    def _scan_folders(self) -> Iterator[tuple[str, Path]]:
         pattern = {"flat": "*", "nested": "*/*", "cache": "models--*/snapshots/*"}[self.layout]
         for path in sorted(self.root.glob(pattern)):
             name = self._model_name(path)
@@ -61,6 +78,8 @@ class ModelLocation:
             ):
                 file = self.gguf_file(name)
                 yield name, file if file and file.parent == path else path
+                if self.layout != "flat":
+                    yield from list_repository_ggufs(path, name)
 
     def _model_name(self, folder: Path) -> str:
         if self.layout == "nested":
@@ -76,7 +95,7 @@ def _flat_name(name: str) -> str:
     return name.replace("/", "--").replace(":", "--")
 
 
-def _imported_gguf(folder: Path) -> Path | None:
+def find_sole_gguf(folder: Path) -> Path | None:
     """Return the first file of a directory that holds exactly one GGUF model, as `models import` leaves it."""
     try:
         files = sorted(file for file in folder.glob("*.gguf") if file.is_file() and not file.name.startswith("._"))
@@ -111,9 +130,16 @@ def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[Model
         ModelLocation(Path(environment.get("EXO_DEFAULT_MODELS_DIR") or data / "models"), "exo", "flat"),
         ModelLocation(home / ".lmstudio" / "models", "lmstudio", "nested"),
         ModelLocation(cache / "lm-studio" / "models", "lmstudio", "nested"),
+        *(ModelLocation(root, "ollama", "blobs") for root in _ollama_roots(home, environment)),
     ):
         by_root.setdefault(location.root, location)
     return tuple(by_root.values())
+
+
+def _ollama_roots(home: Path, environment: Mapping[str, str]) -> list[Path]:
+    if configured := environment.get("OLLAMA_MODELS"):
+        return [Path(configured).expanduser().absolute()]
+    return [home / ".ollama" / "models", _OLLAMA_SERVICE_MODELS]
 
 
 def find_model_folders(locations: Sequence[ModelLocation], name: str, commit: str | None = None) -> Iterator[Path]:
@@ -122,8 +148,12 @@ def find_model_folders(locations: Sequence[ModelLocation], name: str, commit: st
 
 
 def find_gguf_file(locations: Sequence[ModelLocation], name: str) -> Path | None:
-    """Return the first GGUF file called `name` in search order."""
-    return next((file for location in locations if (file := location.gguf_file(name))), None)
+    """Return the first GGUF file called `name` in search order. Other programs' files yield to a complete directory."""
+    if own := next((file for location in locations if (file := location.gguf_file(name))), None):
+        return own
+    files = (file for location in locations if (file := location.external_gguf(name)))
+    external = next((file for file in files if all(part.is_file() for part in gguf_parts(file))), None)
+    return external if external and all(map(missing_files, find_model_folders(locations, name))) else None
 
 
 def load_path(folder: Path) -> Path:

@@ -103,7 +103,22 @@ class PresetStore:
     def remove(self, name: str) -> Path:
         """Delete a preset's file and return its path."""
         (file := self._preset_path(name)).unlink(missing_ok=True)
+        self._placements_path(name).unlink(missing_ok=True)
         return file
+
+    def placement_ids(self, name: str) -> list[str]:
+        """Return the IDs of the placements that were created through a preset."""
+        with suppress(OSError, ValueError):
+            return self._placements_path(name).read_text().split()
+        return []
+
+    def record_placement(self, name: str, placement_id: str) -> None:
+        """Record that a placement was created through a preset, unless the directory is read-only."""
+        with suppress(OSError), self._placements_path(name).open("a") as stream:
+            stream.write(f"{placement_id}\n")
+
+    def _placements_path(self, name: str) -> Path:
+        return self._folder / f"{name}.placements"
 
     def _preset_path(self, name: str) -> Path:
         return self._folder / f"{name}.json"

@@ -45,7 +45,10 @@ def home(tmp_path):
 
 
 def make_store(home, **environment):
-    return ModelStore(home / "models", {"HOME": str(home), "EXO_OFFLINE": "1"} | environment)
+    return ModelStore(
+        home / "models",
+        {"HOME": str(home), "OLLAMA_MODELS": f"{home}/.ollama/models", "EXO_OFFLINE": "1"} | environment,
+    )
 
 
 def snapshot_mtimes(home):

@@ -1,0 +1,62 @@
+"""Find the GGUF models that Ollama, LM Studio and Hugging Face clients downloaded. Unreadable entries are skipped."""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from exo_cli.engine.core.models.hub_names import (
+    gguf_tags,
+    gguf_variants,
+    match_gguf_tag,
+    normalize_hub_name,
+    parse_hub_name,
+)
+from exo_cli.engine.system.files import read_json
+
+_OLLAMA_WEIGHTS, _OLLAMA_ADAPTER = "application/vnd.ollama.image.model", "application/vnd.ollama.image.adapter"
+
+
+def list_repository_ggufs(folder: Path, name: str) -> Iterator[tuple[str, Path]]:
+    """Yield the name `org/name:TAG[@revision]` and first part of each GGUF model in a copy of the repository `name`."""
+    variants = _list_variants(folder)
+    for tag, path in zip(gguf_tags(list(variants)), variants.values(), strict=True):
+        yield str(parse_hub_name(name)._replace(tag=tag)), folder / path
+
+
+def find_repository_gguf(folder: Path, name: str) -> Path | None:
+    """Return the file that the tag of `name` selects in a copy of its repository, if it selects exactly one."""
+    variants, reference = _list_variants(folder), parse_hub_name(name)
+    matches = match_gguf_tag(list(variants), reference.tag, reference.repository)
+    return folder / variants[matches[0]] if len(matches) == 1 else None
+
+
+def _list_variants(folder: Path) -> dict[str, str]:
+    with suppress(OSError):
+        files = (*folder.glob("[!.]*.gguf"), *folder.glob("[!.]*/[!.]*.gguf"))
+        return gguf_variants(str(file.relative_to(folder)) for file in files if file.is_file())
+    return {}
+
+
+def list_ollama_models(root: Path) -> Iterator[tuple[str, Path]]:
+    """Yield the name and weight blob of each model in `manifests/REGISTRY/OWNER/MODEL/TAG`.
+
+    Only names with an owner can have a tag, so the models of Ollama's library get the owner `ollama`.
+    """
+    with suppress(OSError):
+        for manifest in sorted(root.glob("manifests/*/*/*/*")):
+            owner, model, tag = manifest.parts[-3:]
+            if blob := _find_weight_blob(root, manifest):
+                yield normalize_hub_name(f"{'ollama' if owner == 'library' else owner}/{model}:{tag}"), blob
+
+
+def _find_weight_blob(root: Path, manifest: Path) -> Path | None:
+    """Return the blob with all of a model's weights. A model with a LoRA adapter has none."""
+    with suppress(OSError, ValueError):
+        layers = read_json(manifest).get("layers") if manifest.is_file() else None
+        entries = [layer for layer in layers if isinstance(layer, dict)] if isinstance(layers, list) else []
+        weights = [layer for layer in entries if layer.get("mediaType") in (_OLLAMA_WEIGHTS, _OLLAMA_ADAPTER)]
+        if len(weights) == 1 and re.fullmatch(r"sha256:[0-9a-f]{64}", digest := str(weights[0].get("digest"))):
+            blob = root / "blobs" / digest.replace(":", "-")
+            return blob if blob.is_file() else None
+    return None
