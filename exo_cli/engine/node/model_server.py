@@ -177,7 +177,7 @@ class ModelServer:
             files = {file: folder / file for file in external.files}
             metadata = [path for file, path in files.items() if not integrity.is_weight_file(file)]
             # An edited file would put a size in the manifest that the hub's file does not have.
-            if not integrity.find_damaged(checksums, external, metadata):
+            if not integrity.find_damaged(checksums, folder, external, metadata):
                 external = integrity.fill_checksums(checksums, folder, external, save=False)
                 return ExternalSource(folder, external, files), integrity.unhashed_files(folder, external)
         for folder in own_folders:

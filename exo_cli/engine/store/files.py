@@ -12,6 +12,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError, FailedError
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
+from exo_cli.engine.store import diffusers_layout
 from exo_cli.engine.system.files import create_once, parse_json_object, read_json
 
 CONFIG = "config.json"
@@ -24,6 +25,45 @@ _AUXILIARY_FILE = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
 _SHARD = re.compile(r"model-([0-9]+)-of-([0-9]+)\.safetensors")
 _MAX_HEADER_BYTES = 1 << 27
 FULL_MODEL = FileSelection()
+# sentence-transformers keeps the config of each module in a directory such as 1_Pooling.
+_MODULE_FOLDER = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,40}")
+
+
+def is_model_subfolder(name: str) -> bool:
+    """Return whether a subdirectory with this name may hold model files."""
+    return name in diffusers_layout.COMPONENTS or _MODULE_FOLDER.fullmatch(name) is not None
+
+
+def is_module_config(name: str) -> bool:
+    """Return whether a relative path is the config of a sentence-transformers module."""
+    subfolder, _, file = name.partition("/")
+    return file == CONFIG and _MODULE_FOLDER.fullmatch(subfolder) is not None
+
+
+def list_file_names(folder: Path) -> list[str]:
+    """List a model directory and its model subdirectories as sorted relative paths. Raises OSError."""
+    names = list[str]()
+    for path in folder.iterdir():
+        if is_model_subfolder(path.name) and path.is_dir():
+            names += (f"{path.name}/{file.name}" for file in path.iterdir())
+        else:
+            names.append(path.name)
+    return sorted(names)
+
+
+def relative_name(folder: Path, file: Path) -> str:
+    """Return the name that a manifest uses for a file in the model directory `folder`."""
+    return file.relative_to(folder).as_posix()
+
+
+def is_diffusion_folder(folder: Path) -> bool:
+    """Return whether a directory holds a diffusion model, complete or not."""
+    return diffusers_layout.is_diffusion_model(lambda name: (folder / name).is_file())
+
+
+def read_diffusion_config(folder: Path) -> dict[str, object]:
+    """Return the combined configs of a diffusion model. Raises OSError or ValueError."""
+    return diffusers_layout.read_pipeline_config(list_file_names(folder), lambda name: read_json(folder / name))
 
 
 def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[str]:
@@ -35,6 +75,9 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
         if (folder / MANIFEST).is_file():
             return _missing_manifest_files(folder, read_json(folder / MANIFEST), selection)
         weights = weight_files(folder)
+        if is_diffusion_folder(folder):
+            incomplete = (relative_name(folder, file) for file in weights if not _is_complete_safetensors(file))
+            return [*diffusers_layout.missing_components(list_file_names(folder)), *incomplete]
     except (OSError, ValueError, KeyError):
         return [MANIFEST]
     missing = [] if (folder / CONFIG).is_file() else [CONFIG]
@@ -65,6 +108,9 @@ def weight_files(folder: Path) -> list[Path]:
     Raises:
         OSError, ValueError: the index cannot be read.
     """
+    if is_diffusion_folder(folder):
+        weights = diffusers_layout.select_weights(list_file_names(folder), lambda name: read_json(folder / name))
+        return [folder / name for name in weights]
     index = read_json(folder / INDEX) if (folder / INDEX).is_file() else None
     names = set(os.listdir(folder))  # noqa: PTH208 - needs names, not paths
     # A partial download lacks files that its index rightly names.
@@ -190,12 +236,14 @@ def import_model_files(
         if is_gguf := source.is_file():
             files = gguf_parts(source)
         else:
-            auxiliary = (file for file in source.iterdir() if is_auxiliary_file(file.name) or is_code_file(file.name))
-            files = [*weight_files(source), *(file for file in auxiliary if selection.includes(file.name))]
+            auxiliary = (name for name in list_file_names(source) if is_auxiliary_file(name) or is_code_file(name))
+            files = [*weight_files(source), *(source / name for name in auxiliary if selection.includes(name))]
         copied_bytes, total = 0, sum(file.stat().st_size for file in files)
         for file in files:
+            copy = staging / (file.name if is_gguf else relative_name(source, file))
+            copy.parent.mkdir(exist_ok=True)
             # Resolve symlinks, which would dangle once the Hugging Face cache is cleared.
-            for size in _link_or_copy(file.resolve(), staging / file.name):
+            for size in _link_or_copy(file.resolve(), copy):
                 copied_bytes += size
                 on_progress(copied_bytes, total)
         if not is_gguf and (missing := missing_files(staging)):

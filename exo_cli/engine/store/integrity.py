@@ -18,14 +18,24 @@ from exo_cli.engine.core.models.weight_files import (
     is_known_architecture,
     layers_by_file,
 )
+from exo_cli.engine.store import diffusers_layout
 from exo_cli.engine.store.checksums import ChecksumCache
-from exo_cli.engine.store.files import CONFIG, INDEX, gguf_parts, weight_files
+from exo_cli.engine.store.files import (
+    CONFIG,
+    INDEX,
+    gguf_parts,
+    is_diffusion_folder,
+    is_module_config,
+    list_file_names,
+    relative_name,
+    weight_files,
+)
 from exo_cli.engine.store.manifest import (
     Manifest,
     file_size,
     is_checksum,
     is_intact,
-    is_safe_filename,
+    is_safe_path,
     lock_model_folder,
     read_manifest,
 )
@@ -72,13 +82,17 @@ def list_model_files(path: Path, *, code: bool = False) -> dict[str, Path]:
         if len(parts := gguf_parts(path)) == 1:
             return {"model.gguf": path}
         return {f"model-{i:05}-of-{len(parts):05}.gguf": part for i, part in enumerate(parts, 1)}
-    metadata = (
-        file
-        for file in path.iterdir()
-        if _METADATA_FILE.fullmatch(file.name) or (code and is_code_file(file.name))
-        if is_safe_filename(file.name) and file.is_file()
-    )
-    return {file.name: file for file in sorted([*metadata, *weight_files(path)])}
+    names = list_file_names(path)
+    if is_diffusion_folder(path):
+        names = diffusers_layout.select_metadata(names)
+    else:
+        top_level = (name for name in names if "/" not in name)
+        names = [
+            *(name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))),
+            *filter(is_module_config, names),
+        ]
+    metadata = (path / name for name in names if is_safe_path(name) and (path / name).is_file())
+    return {relative_name(path, file): file for file in sorted([*metadata, *weight_files(path)])}
 
 
 def build_manifest(repository: str, commit: str, files: Mapping[str, Path], hashes: Mapping[str, str]) -> Manifest:
@@ -118,7 +132,11 @@ def unhashed_files(folder: Path, manifest: Manifest) -> list[Path]:
 
 def fill_checksums(checksums: ChecksumCache, folder: Path, manifest: Manifest, *, save: bool) -> Manifest:
     """Add cached checksums where `manifest` has none. `save` also updates it on disk, unless a download is running."""
-    computed = {file.name: sha256 for file in unhashed_files(folder, manifest) if (sha256 := checksums.get(file))}
+    computed = {
+        relative_name(folder, file): sha256
+        for file in unhashed_files(folder, manifest)
+        if (sha256 := checksums.get(file))
+    }
     filled = replace(manifest, hashes=manifest.hashes | computed)
     if computed and save:
         with suppress(OSError), lock_model_folder(folder):
@@ -127,7 +145,7 @@ def fill_checksums(checksums: ChecksumCache, folder: Path, manifest: Manifest, *
     return filled
 
 
-def find_damaged(checksums: ChecksumCache, manifest: Manifest, files: Collection[Path]) -> list[Path]:
+def find_damaged(checksums: ChecksumCache, folder: Path, manifest: Manifest, files: Collection[Path]) -> list[Path]:
     """Return the files that are known to differ from their checksum in `manifest`."""
 
     def is_damaged(file: Path, expected: str) -> bool:
@@ -137,7 +155,9 @@ def find_damaged(checksums: ChecksumCache, manifest: Manifest, files: Collection
     return [
         file
         for file in files
-        if file.is_file() and is_checksum(expected := manifest.hashes.get(file.name, "")) and is_damaged(file, expected)
+        if file.is_file()
+        and is_checksum(expected := manifest.hashes.get(relative_name(folder, file), ""))
+        and is_damaged(file, expected)
     ]
 
 

@@ -17,10 +17,22 @@ from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, NotFoundError
 from exo_cli.engine.core.gguf import Header, card_from_headers, parse_header
 from exo_cli.engine.core.ids import derive_id, validate_model_name
+from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
-from exo_cli.engine.store.files import CONFIG, FULL_MODEL, MANIFEST, folder_has_remote_code, gguf_parts, missing_files
+from exo_cli.engine.store.files import (
+    CONFIG,
+    FULL_MODEL,
+    MANIFEST,
+    folder_has_remote_code,
+    gguf_parts,
+    is_diffusion_folder,
+    list_file_names,
+    missing_files,
+    read_diffusion_config,
+    relative_name,
+)
 from exo_cli.engine.store.gguf_reader import read_headers
 from exo_cli.engine.store.locations import ModelLocation, load_path, read_commit, writable_folders
 from exo_cli.engine.store.manifest import (
@@ -75,6 +87,10 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
     if (file := load_path(folder)) != folder:
         return card_from_gguf_file(file, name).model_copy(update={"path": None, "commit": read_commit(folder)})
     try:
+        if is_diffusion_folder(folder):
+            card = card_from_pipeline_config(name, read_diffusion_config(folder), total_weight_bytes(folder))
+            origin = {"commit": read_commit(folder)} if source == "hub" else {"source": source, "path": str(folder)}
+            return card.model_copy(update=origin)
         config = read_json(folder / CONFIG)
         remote_code = folder_has_remote_code(folder, config)
         storage_bytes = total_weight_bytes(folder)
@@ -88,6 +104,11 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
 def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[ModelCard, list[Header]]:
     """Build a card, and any GGUF headers, from the result of the hub subprocess's `config` operation."""
     match metadata:
+        case {"pipeline": dict() as config, "weight_bytes": int(size), "commit": str(commit)}:
+            try:
+                return card_from_pipeline_config(name, config, size).model_copy(update={"commit": commit}), []
+            except ValueError as error:
+                raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
         case {"gguf": list(parts), "commit": str(commit)}:
             try:
                 headers = [parse_header(base64.b64decode(head), size) for size, head in parts]
@@ -186,7 +207,12 @@ def scan_models(locations: Sequence[ModelLocation]) -> Iterator[StoredModel]:
     """Yield every model in `locations`, including incomplete ones."""
     for location in locations:
         for name, folder in location.models():
-            if folder.is_file() or (folder / CONFIG).exists() or (folder / MANIFEST).exists():
+            if (
+                folder.is_file()
+                or (folder / CONFIG).exists()
+                or (folder / MANIFEST).exists()
+                or is_diffusion_folder(folder)
+            ):
                 yield _inspect_model(name, folder, location)
 
 
@@ -211,7 +237,7 @@ def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredMo
         present_bytes, total = count_downloaded_bytes(folder, required), required.total_bytes
         layers = manifest.layers_without(missing) if missing else ()
         return StoredModel(name, folder, location, manifest.commit, present_bytes, total, missing, layers)
-    present_bytes = sum(file_size(file) for file in folder.iterdir())
+    present_bytes = sum(file_size(folder / file) for file in list_file_names(folder))
     warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(folder) else None
     return StoredModel(
         name,
@@ -229,7 +255,7 @@ def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredMo
 def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:
     """Hash every file of a model and compare it with its checksum, calling `on_progress(read_bytes, total_bytes)`."""
     folder, manifest = model.folder, read_manifest(model.folder)
-    entries = gguf_parts(folder) if folder.is_file() else sorted(folder.iterdir())
+    entries = gguf_parts(folder) if folder.is_file() else [folder / name for name in list_file_names(folder)]
     files = [file for file in entries if file.is_file() and not file.name.startswith(".")]
     sizes = {file: file.stat().st_size for file in files}
     by_result: dict[bool | None, list[str]] = {True: [], False: [], None: []}
@@ -241,14 +267,13 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
         on_progress(read_bytes, total)
 
     for file, size in sizes.items():
+        name = file.name if folder.is_file() else relative_name(folder, file)
         # Hugging Face cache entries are symlinks to blobs named by their hash.
-        expected_hash = (
-            manifest.hashes.get(file.name, "") if manifest else file.resolve().name if file.is_symlink() else ""
-        )
+        expected_hash = manifest.hashes.get(name, "") if manifest else file.resolve().name if file.is_symlink() else ""
         if is_checksum(expected_hash):
-            by_result[is_intact(file, expected_hash, add_progress)].append(file.name)
+            by_result[is_intact(file, expected_hash, add_progress)].append(name)
         else:
-            by_result[None].append(file.name)
+            by_result[None].append(name)
             add_progress(size)
     intact, damaged, unknown = (tuple(by_result[result]) for result in (True, False, None))
     return Verification(folder, intact, damaged, unknown, model.missing, model.layers)

@@ -3,6 +3,7 @@
 The manifest is written before any data. It pins the commit for resumed downloads and defines when a model is complete.
 """
 
+import errno
 import hashlib
 import json
 import os
@@ -15,7 +16,15 @@ from typing import Protocol
 
 from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges, is_code_file, to_layer_ranges
 from exo_cli.engine.store.checksums import record_download
-from exo_cli.engine.store.files import INDEX, MANIFEST, missing_files, weight_files
+from exo_cli.engine.store.files import (
+    INDEX,
+    MANIFEST,
+    is_model_subfolder,
+    list_file_names,
+    missing_files,
+    relative_name,
+    weight_files,
+)
 from exo_cli.engine.system.files import atomic_write, exclusive_lock, read_json
 
 _SAFE_FILENAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
@@ -91,7 +100,7 @@ def parse_manifest(document: Mapping[str, object]) -> Manifest | None:
     """Parse an untrusted manifest from a file or peer. Return None if it is invalid."""
     match document:
         case {"repository": str(repository), "commit": str(commit), "files": dict(files), "hashes": dict(hashes)}:
-            sizes = {name: size for name, size in files.items() if is_safe_filename(name) and isinstance(size, int)}
+            sizes = {name: size for name, size in files.items() if is_safe_path(name) and isinstance(size, int)}
             if not files or len(sizes) != len(files) or min(sizes.values()) < 0:
                 return None
             checksums = {str(name): str(value) for name, value in hashes.items()}
@@ -117,7 +126,7 @@ def total_weight_bytes(folder: Path) -> int:
         OSError, ValueError: the size cannot be determined.
     """
     sizes = manifest.files if (manifest := read_manifest(folder)) else dict[str, int]()
-    return sum(sizes.get(file.name) or file.stat().st_size for file in weight_files(folder))
+    return sum(sizes.get(relative_name(folder, file)) or file.stat().st_size for file in weight_files(folder))
 
 
 def runnable_layers(folder: Path) -> LayerRanges:
@@ -141,11 +150,16 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
         )
 
     old_parts = previous.files if previous and previous.gguf_file else {}
-    for path in [*folder.glob("*.safetensors"), *map(folder.joinpath, [INDEX, *old_parts, *manifest.files])]:
-        if os.path.lexists(path) and not matches_manifest(path.name):
-            path.unlink()
-    for partial in folder.glob(".*.partial"):
-        file = partial.name[1 : -len(".partial")]
+    for path in folder.iterdir():
+        if is_model_subfolder(path.name) and path.is_symlink():
+            path.unlink()  # Never delete or write files outside the store.
+    names = list_file_names(folder)
+    weights = (name for name in names if name.endswith((".safetensors", INDEX)))
+    for file in dict.fromkeys([*weights, *old_parts, *manifest.files]):
+        if os.path.lexists(folder / file) and not matches_manifest(file):
+            (folder / file).unlink()
+    for partial in (path for name in names if (path := folder / name).match(".*.partial")):
+        file = relative_name(folder, partial.parent / partial.name[1 : -len(".partial")])
         if previous is None or file not in manifest.files or previous.hashes.get(file) != manifest.hashes.get(file):
             partial.unlink()
     manifest.write(folder)
@@ -154,6 +168,25 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
 def is_safe_filename(name: str) -> bool:
     """Return whether `name` is a non-hidden file name without path components."""
     return _SAFE_FILENAME.fullmatch(name) is not None
+
+
+def is_safe_path(name: str) -> bool:
+    """Return whether `name` is a safe file name, alone or directly inside a model subdirectory."""
+    subfolder, separator, file = name.rpartition("/")
+    return is_safe_filename(file) and (not separator or is_model_subfolder(subfolder))
+
+
+def is_in_linked_subfolder(folder: Path, file: str) -> bool:
+    """Return whether the subdirectory of `file` is a symlink, which O_NOFOLLOW does not detect."""
+    return "/" in file and (folder / file).parent.is_symlink()
+
+
+def create_subfolder(folder: Path, file: str) -> None:
+    """Create the subdirectory of `file`, if it has one. Raises OSError, also if that is a symlink."""
+    if is_in_linked_subfolder(folder, file):
+        raise OSError(errno.ELOOP, f"{(folder / file).parent} is a symlink")
+    if "/" in file:
+        (folder / file).parent.mkdir(exist_ok=True)
 
 
 def is_commit(revision: str) -> bool:
@@ -201,7 +234,8 @@ def lock_model_folder(folder: Path) -> Iterator[None]:
 
 def partial_path(folder: Path, file: str) -> Path:
     """Return the temporary path of a file being downloaded."""
-    return folder / f".{file}.partial"
+    subfolder, _, name = file.rpartition("/")
+    return folder / subfolder / f".{name}.partial"
 
 
 def count_downloaded_bytes(folder: Path, manifest: Manifest) -> int:
@@ -239,6 +273,7 @@ class PartialFile:
         """
         self.size, self._hash = manifest.files[file], manifest.hashes.get(file, "")
         self._path, self._partial = folder / file, partial_path(folder, file)
+        create_subfolder(folder, file)
         fd = os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         with ExitStack() as cleanup:
             self._stream = cleanup.enter_context(os.fdopen(fd, "r+b", buffering=0))

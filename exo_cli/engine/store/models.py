@@ -323,7 +323,7 @@ class ModelStore:
         await integrity.hash_files(self.checksums, files, on_progress)
 
         def repair() -> None:
-            damaged = integrity.find_damaged(self.checksums, manifest, files)
+            damaged = integrity.find_damaged(self.checksums, folder, manifest, files)
             if folder in self.own_folders(stored_name(card)) and read_manifest(folder):
                 integrity.discard_damaged(damaged)
                 integrity.fill_checksums(self.checksums, folder, manifest, save=True)

@@ -25,6 +25,7 @@ from exo_cli.engine.store.manifest import (
     PartialFile,
     file_size,
     is_checksum,
+    is_in_linked_subfolder,
     lock_model_folder,
     partial_path,
     prepare_download,
@@ -67,7 +68,7 @@ class TransferSource:
             return b""
 
     def _may_serve(self, file: str, _stat: os.stat_result, /) -> bool:
-        return not is_code_file(file)
+        return not is_code_file(file) and not is_in_linked_subfolder(self.folder, file)
 
     def _readable_extent(self, file: str) -> tuple[Path, int]:
         size, complete, partial = self.manifest.files[file], self.folder / file, partial_path(self.folder, file)
@@ -87,7 +88,7 @@ class ExternalSource(TransferSource):
         self._targets = {
             name: file.resolve()
             for name, file in files.items()
-            if is_weight_file(name) or blob_checksum(file) or file.resolve().name == name
+            if is_weight_file(name) or blob_checksum(file) or file.resolve().as_posix().endswith(f"/{name}")
             if not is_code_file(name)
         }
         self._signatures = {name: stat_signature(target.stat()) for name, target in self._targets.items()}

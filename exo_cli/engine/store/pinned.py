@@ -25,7 +25,7 @@ from exo_cli.engine.store.locations import (
     find_model_folders,
     load_path,
 )
-from exo_cli.engine.store.manifest import Manifest, read_manifest, total_weight_bytes
+from exo_cli.engine.store.manifest import Manifest, create_subfolder, read_manifest, total_weight_bytes
 
 _REPLICA_NAME = re.compile(r"([^@]+)@local-[0-9a-f]{12}")
 
@@ -138,6 +138,7 @@ class PinnedModels:
             for name in manifest.files:
                 if not (folder / name).exists() and self._checksums.get(other / name) == manifest.hashes[name]:
                     with suppress(OSError):
+                        create_subfolder(folder, name)
                         (folder / name).hardlink_to(other / name)
                         for file in (folder / name, other / name):  # Linking changes the ctime.
                             record_download(file, manifest.hashes[name])

@@ -22,11 +22,13 @@ from exo_cli.engine.core.models.weight_files import (
     layers_by_file,
     requires_remote_code,
 )
+from exo_cli.engine.store import diffusers_layout
 from exo_cli.engine.store.files import (
     CONFIG,
     INDEX,
     TOKENIZER,
     is_auxiliary_file,
+    is_module_config,
     select_weight_files,
 )
 from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
@@ -78,7 +80,9 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Lis
     top_level = {path: entry for path, entry in entries.items() if "/" not in path}
     has_safetensors = CONFIG in top_level and any(path.endswith(".safetensors") for path in top_level)
     weight_map = dict[str, str]()
-    if accepts_gguf and (parse_hub_name(name).tag or (not has_safetensors and gguf_variants(entries))):
+    if diffusers_layout.is_diffusion_model(entries.__contains__) and not parse_hub_name(name).tag:
+        paths = _select_diffusion_paths(hub, name, commit, entries)
+    elif accepts_gguf and (parse_hub_name(name).tag or (not has_safetensors and gguf_variants(entries))):
         paths = select_gguf_paths(name, entries)
     else:
         index = (
@@ -86,15 +90,28 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Lis
         )
         weights = _require_weight_files(name, top_level, index)
         paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weights)
+        paths += sorted(filter(is_module_config, entries))
         indexed = cast("dict[object, object]", index["weight_map"]) if index else {}
         if set(map(str, indexed.values())) == set(weights):  # A stale index cannot tell which files a shard needs.
             weight_map = {str(weight): str(file) for weight, file in indexed.items()}
     files, hashes, urls = dict[str, int](), dict[str, str](), dict[str, str]()
     for path in paths:
-        file = path.rpartition("/")[2]
+        file = path.rpartition("/")[2] if path.endswith(".gguf") else path
         urls[file] = hub.file_url(name, commit, path)
         files[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
     return Listing(Manifest(name.partition("@")[0], commit, files, hashes), urls, weight_map)
+
+
+def _select_diffusion_paths(hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, object]) -> list[str]:
+    if missing := diffusers_layout.missing_components(entries):
+        message = f"{name} is not a supported diffusion model: it has no {missing[0]}"
+        raise NotFoundError(message, "exo image --help", details=_PERMANENT)
+    weights = diffusers_layout.select_weights(
+        entries, lambda file: _fetch_json(hub, name, hub.file_url(name, commit, file), _MAX_INDEX_BYTES)
+    )
+    if missing := [file for file in weights if file not in entries]:
+        raise BadDataError(f"{name} is missing {missing[0]}", details=_PERMANENT)
+    return [*diffusers_layout.select_metadata(entries), *weights]
 
 
 def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSibling"]]:
@@ -132,11 +149,21 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
     if manifest.gguf_file:
         with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
             return {"gguf": list(pool.map(fetch_part, manifest.files)), "commit": manifest.commit}
+    weight_bytes = sum(size for file, size in manifest.files.items() if file.endswith(".safetensors"))
+    if diffusers_layout.is_diffusion_model(manifest.files.__contains__):
+        pipeline = diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)
+        # A 0.1.0 node reads only `config` and `own_code`, and reports the empty config as invalid.
+        return {
+            "pipeline": pipeline,
+            "weight_bytes": weight_bytes,
+            "commit": manifest.commit,
+            "config": {},
+            "own_code": False,
+        }
     model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
     remote_code = requires_remote_code(
         model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
     )
-    weight_bytes = sum(size for file, size in manifest.files.items() if file.endswith(".safetensors"))
     return {"config": model_config, "weight_bytes": weight_bytes, "commit": manifest.commit, "own_code": remote_code}
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
-from exo_cli.engine.store.files import CONFIG, TOKENIZER
+from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
+from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_diffusion_folder, read_diffusion_config
 from exo_cli.engine.system.files import read_json
 
 _CHECK_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--check-tokenizer")
@@ -16,7 +17,11 @@ _CHECK_TIMEOUT_SECONDS = 120.0
 def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) -> None:
     """Raise BadDataError if the config or the tokenizer in `folder` cannot be loaded."""
     try:
-        read_json(folder / CONFIG)
+        if is_diffusion_folder(folder):
+            read_diffusion_config(folder)
+            folder, trusts_code = folder / TOKENIZER_FOLDER, False
+        else:
+            read_json(folder / CONFIG)
         has_code = (folder / TOKENIZER).is_file() and "auto_map" in read_json(folder / TOKENIZER)
         if has_code or not (folder / "tokenizer.json").is_file():
             _load_in_runner(folder, trusts_code=trusts_code)

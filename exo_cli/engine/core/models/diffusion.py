@@ -1,0 +1,60 @@
+"""Cards and working memory of diffusion models.
+
+The card describes the denoising transformer, except that `inner_size` is the VAE's channel count at full resolution.
+The context length counts image tokens, so an instance's context limits the size of its images.
+"""
+
+from collections.abc import Mapping
+
+from exo_cli.engine.core.cards import ModelCard, parse_optional_size
+from exo_cli.engine.core.images import MAX_IMAGE_PIXELS, PATCH_SIZE
+
+FLUX2, Z_IMAGE = "flux2", "z_image"
+FAMILY_BY_PIPELINE = {"Flux2KleinPipeline": FLUX2, "Flux2KleinKVPipeline": FLUX2, "ZImagePipeline": Z_IMAGE}
+MAX_PROMPT_TOKENS = 512
+KLEIN_9B_LAYERS = 8
+
+
+def component_config(config: Mapping[str, object], component: str) -> Mapping[str, object]:
+    """Return the config of one component of a pipeline; empty if it has none."""
+    return fields if isinstance(fields := config.get(component), dict) else {}
+
+
+def card_from_pipeline_config(model_id: str, config: Mapping[str, object], storage_bytes: int) -> ModelCard:
+    """Build a hub card from the result of `read_pipeline_config`. An unknown pipeline's class name is its family."""
+    transformer, pipeline = component_config(config, "transformer"), str(config.get("_class_name", "unknown"))
+
+    def size(*keys: str, default: int) -> int:
+        return next(filter(None, (parse_optional_size(transformer.get(key)) for key in keys)), default)
+
+    n_layers = size("num_layers", "n_layers", default=1)
+    n_heads = size("num_attention_heads", "n_heads", default=32 if n_layers == KLEIN_9B_LAYERS else 24)
+    hidden_size = size("dim", default=n_heads * size("attention_head_dim", default=128))
+    channels = component_config(config, "vae").get("block_out_channels")
+    vae_channels = parse_optional_size(channels[1]) if isinstance(channels, list) and len(channels) > 1 else None
+    return ModelCard(
+        model_id=model_id,
+        n_layers=n_layers + size("num_single_layers", default=0),
+        hidden_size=hidden_size,
+        n_heads=n_heads,
+        n_kv_heads=n_heads,
+        head_dim=max(1, hidden_size // n_heads),
+        vocab_size=parse_optional_size(component_config(config, "text_encoder").get("vocab_size")) or 151_936,
+        storage_bytes=storage_bytes,
+        embedding_bytes=0,
+        context_length=MAX_IMAGE_PIXELS // PATCH_SIZE**2,
+        family=FAMILY_BY_PIPELINE.get(pipeline, pipeline[:64]),
+        inner_size=vae_channels or 256,
+        splittable=False,
+    )
+
+
+def diffusion_workspace_bytes(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> int:
+    """Estimate the peak size of the activations for one image: the largest stage, in float32."""
+    # A FLUX.2 edit also attends to the tokens of the source image.
+    length = (2 if card.family == FLUX2 else 1) * image_tokens + MAX_PROMPT_TOKENS
+    # Only the CPU backend materializes the transformer's attention scores, and unfolds the input of 3x3 convolutions.
+    transformer = 24 * length * card.hidden_size + on_cpu * 2 * card.n_heads * length**2
+    convolution = (14 if on_cpu else 5) * (card.inner_size or 1) * image_tokens * PATCH_SIZE**2
+    vae_attention = 2 * (4 * image_tokens) ** 2
+    return 4 * max(transformer, convolution, vae_attention)
