@@ -4,12 +4,13 @@ The state and events are passed through from the node. They contain no prompts o
 """
 
 import os
+import shlex
 from typing import Annotated
 
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ExoError, NotFoundError, UnavailableError, UsageError, normalize_model_name
+from exo_cli.api import ExoError, NotFoundError, UnavailableError, UsageError
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import EVENTS_METHOD, ChoiceDelta, ChoiceResult, Generation, JsonObject, NodeRequest
@@ -101,9 +102,15 @@ async def show_model(context: ServerContext, exchange: Exchange, model: str) -> 
 async def find_instance(context: ServerContext, name: str) -> JsonObject:
     """Return the instance that serves a model name, preset or alias. Raises NotFoundError."""
     instances = await _fetch_instances_by_name(context)
-    if (instance := instances.get(name) or instances.get(normalize_model_name(name))) is None:
-        raise NotFoundError(f"model {name!a} is not placed", "exo place smollm2", code="no_instance")
-    return instance
+    if name in instances:
+        return instances[name]
+    reply = await context.node.call("instances", model=name.removeprefix("model/"))
+    matches: list[JsonObject] = [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
+    if not matches:
+        raise NotFoundError(
+            f"model {name!a} is not placed", f"exo place {shlex.quote(name or 'MODEL')}", code="no_instance"
+        )
+    return matches[0]
 
 
 async def _fetch_instances_by_name(context: ServerContext) -> dict[str, JsonObject]:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import EndpointOption, Host, OutputOption
+from exo_cli.api import EndpointOption, Host, OutputOption, normalize_model_name
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
@@ -69,7 +69,7 @@ def delete(
     instances: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="INSTANCE", help="Instance IDs, ID prefixes or models; - reads stdin.", show_default="none"
+            metavar="INSTANCE", help="Models, paths, instance IDs or ID prefixes; - reads stdin.", show_default="none"
         ),
     ] = None,
     every: Annotated[bool, typer.Option("--all", help="Delete all instances.")] = False,
@@ -134,7 +134,7 @@ def _parse_selectors(args: list[str], *, delete_all: bool) -> list[str]:
     for arg in selectors:
         if arg.startswith(("runner/", "node/", "task/")):
             raise UsageError(f"{arg!a} is not an instance", "exo runners -o value=.instance_id | exo delete -")
-    ids = list(dict.fromkeys(arg.removeprefix("instance/").removeprefix("model/") for arg in selectors))
+    ids = list(dict.fromkeys(normalize_model_name(arg.removeprefix("instance/")) for arg in selectors))
     if not all(ids):
         raise UsageError("instance ID is empty", "exo runners")
     return ids

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption
+from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, normalize_model_name
 from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.ui import replay, views
 from exo_cli.ui.console import sanitize
@@ -14,7 +14,9 @@ from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
 WhyOption = Annotated[bool, typer.Option("--why", help="Explain what blocks each runner (same as exo runners why).")]
-RunnerArgument = Annotated[str, typer.Argument(metavar="RUNNER", help="Runner ID or ID prefix.")]
+RunnerArgument = Annotated[
+    str, typer.Argument(metavar="RUNNER", help="Model, host name, or runner or instance ID or prefix.")
+]
 
 
 @app.callback()
@@ -69,7 +71,7 @@ def why(
     """Explain what blocks runners: each planner rule and the condition that prevents it."""
     host = Host.of(ctx)
     with host.connect() as client:
-        reply = client.call("why", id=_strip_kind_prefix(subject))
+        reply = client.call("why", id=_normalize_selector(subject))
     if not host.allows_summary:
         host.show_list(replay.PLANNER_REASON, reply)
     elif not reply["items"]:
@@ -79,9 +81,9 @@ def why(
             host.console.data(line)
 
 
-def _strip_kind_prefix(subject: str) -> str:
-    """Strip a resource prefix such as `runner/`, leaving the slash in model names intact."""
-    return re.sub("^(runner|instance|node|model)/", "", subject)
+def _normalize_selector(subject: str) -> str:
+    """Strip a resource prefix such as `runner/`, and make the path of a model absolute."""
+    return normalize_model_name(re.sub("^(runner|instance|node)/", "", subject))
 
 
 @app.command()
@@ -95,11 +97,13 @@ def logs(
     """Print a runner's logs."""
     host = Host.of(ctx)
     with host.connect() as client:
-        runner_id, has_output = runner.removeprefix("runner/"), False
+        runner_id, has_output = _normalize_selector(runner), False
         for event in client.stream("runner_logs", runner_id=runner_id, lines=lines, follow=follow):
             if event.get("type") == "line":
                 has_output = True
                 host.console.text(f"{event.get('text', '')}\n")
+            elif event.get("type") == "selected":
+                host.console.info(f"showing {event['runner_id']}; other ranks: {', '.join(event['others'])}")
     if not has_output:
         host.console.info("no log output")
 
@@ -107,7 +111,9 @@ def logs(
 @app.command()
 def restart(
     ctx: typer.Context,
-    runner: Annotated[str, typer.Argument(metavar="RUNNER", help="Runner ID, instance ID or model.")],
+    runner: Annotated[
+        str, typer.Argument(metavar="RUNNER", help="Model, host name, or runner or instance ID or prefix.")
+    ],
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")] = True,
     timeout: Annotated[
         float | None,
@@ -123,7 +129,7 @@ def restart(
     host = Host.of(ctx)
     with host.connect() as client:
         try:
-            reply = client.call("restart", runner_id=_strip_kind_prefix(runner), **host.command_metadata())
+            reply = client.call("restart", runner_id=_normalize_selector(runner), **host.command_metadata())
         except ExoError as error:
             # Suggest one restart at a time so that a replica stays available.
             if isinstance(candidates := error.details.get("candidates"), list):
@@ -145,5 +151,5 @@ def forget(
     """Remove a runner whose node is lost or unresponsive."""
     host = Host.of(ctx)
     with host.connect() as client:
-        reply = client.call("forget", runner_id=runner.removeprefix("runner/"), **host.command_metadata())
+        reply = client.call("forget", runner_id=_normalize_selector(runner), **host.command_metadata())
         host.show_item(views.RUNNER, reply)

@@ -229,7 +229,7 @@ class WatchContext(EventLogReader, RunnerView, ModelHost, Protocol):
     """Requirements of the watch and wait handlers."""
 
 
-class LogFileContext(NodeInfo, RunnerView, PeerClient, Protocol):
+class LogFileContext(NodeInfo, ModelHost, RunnerView, PeerClient, Protocol):
     """Requirements of the log file handlers."""
 
 

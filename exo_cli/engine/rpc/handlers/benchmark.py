@@ -15,9 +15,9 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
-from exo_cli.engine.rpc.handlers.presets import resolve_model_name
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
-from exo_cli.engine.rpc.params import resolve_placement, str_param
+from exo_cli.engine.rpc.names import resolve_instance_or_host, resolve_model_name
+from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, discard_event
 from exo_cli.engine.rpc.views import no_master_error
 
@@ -56,8 +56,7 @@ class BenchmarkHandlers:
         if name is None and len(items) > 1:
             hints = (f"exo bench {item['instance_id']}  # {item['model']}" for item in items)
             raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
-        models_by_path = {each.model_card.path: each.model_card.model_id for each in state.instances.values()}
-        item = items[0] if name is None else resolve_placement(models_by_path.get(name, name), state, items)
+        item = items[0] if name is None else resolve_instance_or_host(name, state)
         instance_id = str(item["instance_id"])
         instance = state.instances.get(instance_id)
         if instance is None or not is_instance_ready(state, instance):

@@ -15,7 +15,8 @@ from exo_cli.engine.net.addresses import join_address, split_address
 from exo_cli.engine.net.pairing import PairingServer
 from exo_cli.engine.rpc.context import ClusterView, NodeAdmin
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
-from exo_cli.engine.rpc.params import resolve_item, resolve_node, str_param, timeout_param
+from exo_cli.engine.rpc.names import resolve_item, resolve_node
+from exo_cli.engine.rpc.params import str_param, timeout_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.rpc.views import master_link_item, no_master_error, node_items
 

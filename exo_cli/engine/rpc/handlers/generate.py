@@ -18,8 +18,9 @@ from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams,
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.presets import find_preset, warning_field
+from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
+from exo_cli.engine.rpc.names import find_preset, resolve_request_target
 from exo_cli.engine.rpc.params import base64_param, str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.store.presets import Preset
@@ -60,7 +61,9 @@ class GenerationHandlers:
         return await generation.stream_task(random_id("t"), self._router.route_to(instance), response)
 
     async def _generate(self, request: GenerationParams, params: Params, emit: Emit) -> Item:
-        model = str_param(params, "model")
+        if model := str_param(params, "model"):
+            model = await resolve_request_target(self._node, model)
+            params = {**params, "model": model}
         preset = await find_preset(self._node, model)
         if preset and isinstance(request, ChatParams):
             request = preset.apply_defaults(request)
@@ -137,7 +140,7 @@ class _Generation:
         else:
             # Only the runner knows the prompt's token count. Retry on an instance with a larger context.
             self._min_context = self._router.next_larger_context(policy.instance)
-            if self._min_context is None:
+            if self._min_context is None or self._model == policy.instance.placement_id:
                 raise error
             return await self._route()
         outcome = await self._router.reroute(policy, self._request, self._emit, self._min_context or 1)

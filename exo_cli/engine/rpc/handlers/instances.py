@@ -58,10 +58,23 @@ from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.handlers.capabilities import check_capabilities
-from exo_cli.engine.rpc.handlers.presets import check_kv_quantization, find_preset, resolve_model_name, warning_field
-from exo_cli.engine.rpc.params import resolve_item, resolve_node, resolve_placement, str_param
+from exo_cli.engine.rpc.handlers.presets import check_kv_quantization, warning_field
+from exo_cli.engine.rpc.names import (
+    expand_alias,
+    find_preset,
+    match_runners,
+    resolve_instance,
+    resolve_instance_or_host,
+    resolve_item,
+    resolve_model_name,
+    resolve_model_source,
+    resolve_node,
+    serves_model,
+)
+from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.rpc.views import master_link_item, no_master_error, no_quorum_error, node_items
+from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.random_ids import random_id
 
@@ -323,7 +336,7 @@ class InstanceHandlers:
             capability: fail unless the instance would serve this kind of request.
             dry_run: return the plan instead of applying it; with `all`, list every alternative.
         """
-        name = str_param(params, "model") or ""
+        name = await resolve_model_source(self._node, str_param(params, "model") or "")
         if preset := await find_preset(self._node, name):
             name = preset.model
             defaults = {"context_tokens": preset.context_tokens, "kv_bits": preset.kv_bits, "draft": preset.draft}
@@ -363,6 +376,10 @@ class InstanceHandlers:
         item |= _encryption_field(instance, has_secret=has_secret)
         item |= {"preset": preset.name} if preset else {}
         if result.changed == "created":
+            if preset:
+                await trio.to_thread.run_sync(
+                    self._node.store.presets.record_placement, preset.name, instance.placement_id
+                )
             item |= {"missing_bytes": shortfall} if shortfall else {}
             item |= {"evicted": [other.instance_id for other in evicted]} if evicted else {}
         elif params.get("keep_alive_seconds") is not None:
@@ -478,13 +495,35 @@ class InstanceHandlers:
 
     async def delete(self, params: Params, _emit: Emit) -> Item:
         """Delete `instance_id` and return the instance with status `deleting`."""
-        query = await resolve_model_name(self._node, str_param(params, "instance_id") or "")
+        query = await expand_alias(self._node, str_param(params, "instance_id") or "")
+        if preset := await find_preset(self._node, query):
+            query = await self._find_preset_instance(preset)
         items = [*instance_items(self._node.state), *deleting_instance_items(self._node.state)]
-        item = resolve_placement(query, self._node.state, items)
+        item = resolve_instance(query, self._node.state, items)
         instance_id = str(item["instance_id"])
         result = await self.submit(DeleteInstance(instance_id=instance_id), params)
         return self._item_response(
             {**item, "status": "deleting", "changed": result.changed, "replicated": result.replicated}
+        )
+
+    async def _find_preset_instance(self, preset: Preset) -> str:
+        """Return the ID of the instance placed through a preset, as opposed to one that the preset merely shares."""
+        placement_ids = await trio.to_thread.run_sync(self._node.store.presets.placement_ids, preset.name)
+        instances = desired_instances(self._node.state)
+        own: list[Item] = [
+            {"instance_id": each.instance_id, "preset": preset.name}
+            for each in instances
+            if each.placement_id in placement_ids
+        ]
+        if own:
+            return str(
+                resolve_item(preset.name, own, ("instance_id", "preset"), "instance", "exo runners")["instance_id"]
+            )
+        shared = [each.instance_id for each in instances if serves_model(each, preset.model)]
+        raise NotFoundError(
+            f"{preset.name} is a preset for {preset.model} and has no instance of its own",
+            f"exo models rm {preset.name}  # deletes the preset",
+            *(f"exo delete {instance_id}  # unloads the base model" for instance_id in shared),
         )
 
     async def set_keep_alive(self, params: Params, _emit: Emit) -> Item:
@@ -500,8 +539,9 @@ class InstanceHandlers:
 
     async def forget_runner(self, params: Params, _emit: Emit) -> Item:
         """Remove `runner_id` from the state and return its last known item."""
+        query = await resolve_model_name(self._node, str_param(params, "runner_id") or "")
         items = runner_items(self._node.state)
-        item = resolve_item(str_param(params, "runner_id") or "", items, ("runner_id",), "runner", "exo runners")
+        [item] = match_runners(query, self._node.state, items, identity="runner_id")
         result = await self.submit(ForgetRunner(runner_id=str(item["runner_id"])), params)
         return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
 
@@ -511,11 +551,12 @@ class InstanceHandlers:
             self._node, str_param(params, "instance_id") or str_param(params, "runner_id") or ""
         )
         items = [item for item in runner_items(self._node.state) if item["model"] is not None]
-        keys = ("runner_id", "instance_id")
         try:
-            item = resolve_item(query, items, keys, "runner", "exo runners", identity="instance_id")
+            item = resolve_item(
+                query, items, ("runner_id", "instance_id"), "runner", "exo runners", identity="instance_id"
+            )
         except NotFoundError:
-            item = resolve_placement(query, self._node.state, instance_items(self._node.state))
+            item = resolve_instance_or_host(query, self._node.state)
         result = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
         return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
 

@@ -9,9 +9,11 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.protocol.views import Item, runner_items
 from exo_cli.engine.rpc.context import LogFileContext
-from exo_cli.engine.rpc.params import resolve_item, resolve_node, str_param
+from exo_cli.engine.rpc.names import match_runners, resolve_model_name, resolve_node
+from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.rpc.views import node_items
@@ -33,15 +35,25 @@ class LogFileHandlers:
         return {"runner_logs": self.runner_logs, "node_logs": self.node_logs, "own_lines": self.local_lines}
 
     async def runner_logs(self, params: Params, emit: Emit) -> Item:
-        """Emit the last `lines` log lines of `runner_id`; with `follow`, keep emitting new lines."""
+        """Emit the last `lines` log lines of `runner_id`; with `follow`, keep emitting new lines.
+
+        Among the ranks of an instance, the first with an error is chosen, else rank 0; a `selected` event names it.
+        """
+        query = await resolve_model_name(self._node, str_param(params, "runner_id") or "")
         on_disk: list[Item] = [
-            {"runner_id": path.stem, "node_id": self._node.node_id}
+            {"runner_id": path.stem, "instance_id": instance_id_from_runner_id(path.stem), "node_id": None}
             for path in sorted(self._node.runner_log_dir.glob("*.log"))
         ]
         runners = {str(item["runner_id"]): item for item in [*on_disk, *runner_items(self._node.state)]}
-        query = str_param(params, "runner_id") or ""
-        item = resolve_item(query, list(runners.values()), ("runner_id",), "runner", "exo runners")
-        return await self._stream_lines(str(item["runner_id"]), str(item["node_id"]), params, emit)
+        matches = match_runners(query, self._node.state, list(runners.values()))
+        item, *others = sorted(matches, key=lambda match: (not match.get("error"), str(match["runner_id"])))
+        if others:
+            await emit(
+                {"type": "selected", "runner_id": item["runner_id"], "others": [each["runner_id"] for each in others]}
+            )
+        return await self._stream_lines(
+            str(item["runner_id"]), str(item["node_id"] or self._node.node_id), params, emit
+        )
 
     async def node_logs(self, params: Params, emit: Emit) -> Item:
         """Emit the log of `node_id` (ID or name; default: this node), like `runner_logs`."""

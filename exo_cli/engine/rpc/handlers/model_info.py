@@ -11,7 +11,7 @@ from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.probe import PROBE_TIMEOUT_SECONDS
 from exo_cli.engine.rpc.context import ClusterModelContext
-from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
+from exo_cli.engine.rpc.names import resolve_model_name, serves_model
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params

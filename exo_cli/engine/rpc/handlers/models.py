@@ -23,7 +23,8 @@ from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.probe import probe_node
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
-from exo_cli.engine.rpc.handlers.presets import PresetHandlers, find_preset, preset_items, stored_model_item
+from exo_cli.engine.rpc.handlers.presets import PresetHandlers, preset_items, stored_model_item
+from exo_cli.engine.rpc.names import expand_alias, find_preset, resolve_model_source
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.runner import supervisor
@@ -66,6 +67,7 @@ class LocalModelHandlers:
         Presets precede them unless `presets` is false. Cached GGUF conversions come last.
         """
         name, store = str_param(params, "model"), self._node.store
+        name = name and await expand_alias(self._node, name)
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         cached = await trio.to_thread.run_sync(store.conversions.entries, name)
         if name is None or not (items or cached):
@@ -78,7 +80,7 @@ class LocalModelHandlers:
 
         A cancelled download resumes on the next call.
         """
-        name = str_param(params, "model") or ""
+        name = await expand_alias(self._node, str_param(params, "model") or "")
         if await self._find_complete(name) is None:
             await self._fetch(name, await self._resolve_card(name, emit), emit)
         return await self.complete_model_response(name)
@@ -113,7 +115,7 @@ class LocalModelHandlers:
 
     async def verify_model(self, params: Params, emit: Emit) -> Item:
         """Verify the checksums of `model` and return its files by outcome (`right`: valid). Emits `progress`."""
-        name = str_param(params, "model") or ""
+        name = await expand_alias(self._node, str_param(params, "model") or "")
         on_progress = make_progress_callback(emit, name, "reading")
         report = await trio.to_thread.run_sync(self._node.store.verify, name, on_progress)
         files = {
@@ -132,7 +134,7 @@ class LocalModelHandlers:
 
     async def remove_model(self, params: Params, _emit: Emit) -> Item:
         """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model."""
-        name = str_param(params, "model") or ""
+        name = await expand_alias(self._node, str_param(params, "model") or "")
         if preset := await find_preset(self._node, name):
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
             item: Item = {"model": name, "deleted": [str(file)], "kept": preset.model}
@@ -266,6 +268,7 @@ class ModelImportHandlers:
         source_name, bits = str_param(params, "model") or "", params.get("bits")
         if bits not in (4, 8):
             raise UsageError(f"cannot quantize to {bits} bits: expected 4 or 8", "exo models convert --help")
+        source_name = await resolve_model_source(self._node, source_name)
         # Validate before starting a large download.
         card = await self._node.store.resolve(source_name)
         if card.bits is not None and card.bits < 16:

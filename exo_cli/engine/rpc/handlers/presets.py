@@ -1,4 +1,4 @@
-"""Preset creation, lookup and listing.
+"""Preset creation and listing.
 
 A preset is local to the machine that created it. The cluster sees only the model it resolves to.
 """
@@ -10,13 +10,12 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UsageError, format_validation_error
-from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol.views import Item
-from exo_cli.engine.core.shards import DRAFT_KEYWORDS, Instance
+from exo_cli.engine.core.shards import DRAFT_KEYWORDS
 from exo_cli.engine.rpc.context import ModelHost
+from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.presets import Preset, validate_preset_name
 
 if TYPE_CHECKING:
@@ -24,24 +23,6 @@ if TYPE_CHECKING:
 
 _HELP = "exo models add --help"
 _SETTINGS = ("context_tokens", "kv_bits", "draft", "sampling", "logit_bias", "system")
-
-
-async def find_preset(node: ModelHost, name: str | None) -> Preset | None:
-    """Return the preset called `name`, or None if there is none."""
-    return await trio.to_thread.run_sync(node.store.presets.get, name) if name else None
-
-
-async def resolve_model_name(node: ModelHost, name: str) -> str:
-    """Return a preset's base model, else `name` with any hub URL or tag normalized."""
-    preset = await find_preset(node, name)
-    return preset.model if preset else normalize_hub_name(name)
-
-
-def serves_model(instance: Instance, model: str | None, context_tokens: int | None = None) -> bool:
-    """Return whether an instance runs `model` (name or path; None: any) with at least `context_tokens` of context."""
-    card = instance.model_card
-    matches = model is None or model == card.path or resolve_short_name(model) == resolve_short_name(card.model_id)
-    return matches and instance.context_tokens >= (context_tokens or 1)
 
 
 def check_kv_quantization(card: ModelCard, hint: str) -> None:
@@ -68,6 +49,7 @@ class PresetHandlers:
         name, source, store = str_param(params, "name") or "", str_param(params, "from") or "", self._node.store
         if name_error := validate_preset_name(name):
             raise UsageError(name_error, _HELP)
+        source = await resolve_model_source(self._node, source)
         existing, parent = await find_preset(self._node, name), await find_preset(self._node, source)
         if existing is None:
             await trio.to_thread.run_sync(store.check_name_available, name)

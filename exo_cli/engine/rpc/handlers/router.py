@@ -32,7 +32,7 @@ from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.capabilities import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
-from exo_cli.engine.rpc.handlers.presets import serves_model
+from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.peers import peer_address
 from exo_cli.engine.rpc.server import Emit, discard_event
 from exo_cli.engine.rpc.views import no_master_error, no_quorum_error

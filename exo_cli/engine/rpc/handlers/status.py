@@ -13,12 +13,12 @@ from exo_cli.engine.core.protocol.views import Item, instance_items, instance_st
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import EventLogReader, RunnerView, StatusContext
-from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
-from exo_cli.engine.rpc.params import resolve_node, str_param
+from exo_cli.engine.rpc.names import resolve_model_name, resolve_node, resolve_request_target, serves_model
+from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.rpc.views import cluster_status_item, local_node_item, node_items
 from exo_cli.engine.runner.supervisor import log_path
-from exo_cli.engine.store.catalogue import resolve_short_name, short_names
+from exo_cli.engine.store.catalogue import resolve_short_name, short_names, shorten_model_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -146,8 +146,13 @@ class StatusHandlers:
             ]
         )
 
-    async def instances(self, _params: Params, _emit: Emit) -> Item:
-        """List the instances. `presets` holds each one's aliases: matching presets and catalog short names."""
+    async def instances(self, params: Params, _emit: Emit) -> Item:
+        """List the instances. `presets` holds each one's aliases: matching presets and catalog short names.
+
+        `matches` has the IDs of the instances that would serve a request for `model`, if that is given.
+        """
+        name = str_param(params, "model")
+        target = name and await resolve_request_target(self._node, name)
         presets, state = await trio.to_thread.run_sync(self._node.store.presets.all), self._node.state
         aliases = {
             instance.instance_id: [
@@ -156,14 +161,20 @@ class StatusHandlers:
             ]
             for instance in desired_instances(state)
         }
-        return self._list_response(
+        response = self._list_response(
             [{**item, "presets": aliases[str(item["instance_id"])]} for item in instance_items(state)]
         )
+        if target:
+            response["matches"] = [each.instance_id for each in desired_instances(state) if serves_model(each, target)]
+        return response
 
     async def explain(self, params: Params, _emit: Emit) -> Item:
         """List each planner rule's verdict for the runner, instance or node `id` (default: all)."""
         query = await resolve_model_name(self._node, str_param(params, "id") or "")
-        now = self._node.now().at
+        state, now = self._node.state, self._node.now().at
+        paths = {each.model_card.path: each.model_card.model_id for each in desired_instances(state)}
+        hosts = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
+        query = paths.get(query) or hosts.get(query.lower(), query)
         items = explain_matching_runners(self._node.state, query, now) or explain_matching_runners(
             self._node.state, resolve_short_name(query), now
         )
@@ -187,4 +198,6 @@ class StatusHandlers:
             ],
             "model": lambda: sorted({instance.model_card.model_id for instance in desired_instances(state)} | stored),
         }
-        return {"lines": lines.get(kind, list)()[:200]}
+        models = [shorten_model_name(instance.model_card.model_id) for instance in desired_instances(state)]
+        names = {"instance": models, "runner": models, "node": [node.facts.name for node in state.nodes.values()]}
+        return {"lines": [*dict.fromkeys(names.get(kind, ())), *lines.get(kind, list)()][:200]}

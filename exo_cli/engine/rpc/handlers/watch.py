@@ -39,10 +39,10 @@ from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import ClusterView, EventLogReader, RunnerView, WatchContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.presets import resolve_model_name, serves_model
 from exo_cli.engine.rpc.handlers.router import instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
-from exo_cli.engine.rpc.params import resolve_instance, resolve_item, str_param, timeout_param
+from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
+from exo_cli.engine.rpc.params import str_param, timeout_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.rpc.views import node_items
 
@@ -244,10 +244,7 @@ class WaitTarget:
         """
         kind, slash, name = target.partition("/") if "/" in target else ("", "", target)
         if slash and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
-            cards = (
-                instance.model_card for instance in desired_instances(node.state) if serves_model(instance, target)
-            )
-            kind, name = "instance", next((card.model_id for card in cards), target)
+            kind, name = "instance", target
         if (slash and kind not in RESOURCE_KINDS) or not name:
             valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
             raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
@@ -292,17 +289,20 @@ class WaitTarget:
             is_replaced = latest.instance_id != (self._id or self._name)
             if not (is_replaced and self.condition == "deleted" and self._is_moved(state)):
                 self._kinds, self._id = ("instance",), latest.instance_id
+            else:
+                self._kinds, self._id = ("instance",), self._id or self._name
         for name in self._kinds:
             kind = RESOURCE_KINDS[name]
             items = kind.items(self._node, state)
             if self._id is not None:
                 return next((item for item in items if item[kind.keys[0]] == self._id), None)
             try:
-                item = (
-                    resolve_instance(self._name, items)
-                    if name == "instance"
-                    else resolve_item(self._name, items, kind.keys, name, kind.hint)
-                )
+                if name == "instance":
+                    item = resolve_instance(self._name, state, items)
+                elif name == "node":
+                    item = resolve_node(self._name, items)
+                else:
+                    item = resolve_item(self._name, items, kind.keys, name, kind.hint)
             except NotFoundError:
                 continue
             self._kinds, self._id = (name,), str(item[kind.keys[0]])
@@ -463,7 +463,7 @@ class WatchHandlers:
         replicas = [
             f"instance/{instance.instance_id}"
             for instance in desired_instances(self._node.state)
-            if serves_model(instance, target)
+            if serves_model(instance, target) and target != instance.placement_id
         ]
         return replicas if len(replicas) > 1 else [target]
 

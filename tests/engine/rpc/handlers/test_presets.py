@@ -9,9 +9,10 @@ from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundErro
 from exo_cli.engine.core.tasks import ChatParams, Sampling
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers, ModelImportHandlers
-from exo_cli.engine.rpc.handlers.presets import PresetHandlers, serves_model
+from exo_cli.engine.rpc.handlers.presets import PresetHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.rpc.handlers.status import StatusHandlers
+from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.store.presets import Preset, PresetStore
 from tests.engine.store.test_locations import make_store, write_model
 from tests.support.builders import INVALID_MODEL_NAMES, make_card, make_instance, make_state

@@ -1,0 +1,189 @@
+"""Resolve the names that users type to models, instances, runners and nodes.
+
+An exact name or ID always wins over an alias or a prefix, and a name that fits several things is an error.
+"""
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from exo_cli.engine.core.desired_state import desired_instances, placement_status
+from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.models.hub_names import normalize_hub_name
+from exo_cli.engine.core.protocol.views import Item, instance_items, runner_items
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.context import ModelHost
+from exo_cli.engine.store.catalogue import is_model_alias, resolve_short_name
+from exo_cli.engine.store.locations import find_sole_gguf
+from exo_cli.engine.store.presets import Preset
+
+
+def resolve_item(
+    query: str, items: list[Item], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
+) -> Item:
+    """Return the item whose value for one of `keys` equals `query` or uniquely starts with it.
+
+    Exact matches take precedence over prefixes, and earlier keys over later ones. Items with the same value for
+    `identity` (default: the first key) count as one match, and the first is returned.
+
+    Raises:
+        NotFoundError: nothing matches.
+        UsageError: the query is ambiguous.
+    """
+    exact_matches = ([item for item in items if item[key] == query] for key in keys)
+    prefix_matches = [item for item in items if query and any(str(item[key]).startswith(query) for key in keys)]
+    matches = next(filter(None, exact_matches), prefix_matches)
+    if not matches:
+        raise NotFoundError(f"{kind} {query!a} not found", hint)
+    _require_unique(query, (str(item[identity or keys[0]]) for item in matches), kind, hint)
+    return matches[0]
+
+
+def _require_unique(query: str, matches: Iterable[str], kind: str, hint: str) -> None:
+    if len(candidates := list(dict.fromkeys(matches))) > 1:
+        lines = "".join(f"\n  {candidate}" for candidate in candidates)
+        details: dict[str, object] = {"candidates": candidates}
+        raise UsageError(f"{kind} {query!a} is ambiguous{lines}", hint, code="ambiguous", details=details)
+
+
+def resolve_node(query: str, items: list[Item]) -> Item:
+    """Resolve a node by ID, name or a prefix of either, else by name in any case. Raises like `resolve_item`."""
+    try:
+        return resolve_item(query, items, ("node_id", "name"), "node", "exo node list")
+    except NotFoundError:
+        if not (matches := [item for item in items if str(item["name"]).lower() == query.lower()]):
+            raise
+    _require_unique(query, (str(item["node_id"]) for item in matches), "node", "exo node list")
+    return matches[0]
+
+
+# Models
+
+
+async def find_preset(node: ModelHost, name: str | None) -> Preset | None:
+    """Return the preset called `name`, or None if there is none."""
+    return await trio.to_thread.run_sync(node.store.presets.get, name) if name else None
+
+
+async def expand_alias(node: ModelHost, name: str) -> str:
+    """Return the ID of the placed or stored model that `name` abbreviates, else the normalized `name`.
+
+    Raises:
+        UsageError: the name abbreviates several models.
+    """
+    name = normalize_hub_name(name)
+    if name.startswith("/") and name.isprintable():
+        return str(await trio.to_thread.run_sync(find_sole_gguf, Path(name)) or os.path.normpath(name))  # noqa: ASYNC240 - no I/O
+    placed = {instance.model_card.model_id for instance in desired_instances(node.state)}
+    if not name or name in placed or resolve_short_name(name) != name:
+        return name
+    stored = await trio.to_thread.run_sync(node.store.names)
+    if any(name in (each, each.partition("@")[0]) for each in stored):
+        return name
+    # A short name that was never downloaded must not hide a peer's model whose name differs only in case.
+    for candidates in (placed, {each for each in stored if resolve_short_name(each) == each}):
+        if matches := sorted(candidate for candidate in candidates if is_model_alias(name, candidate)):
+            _require_unique(name, matches, "model", "exo models")
+            return matches[0]
+    return name
+
+
+async def resolve_model_name(node: ModelHost, name: str) -> str:
+    """Expand a model alias or preset in a name that may also be a host name or an ID. Those stay unchanged."""
+    is_host = any(member.facts.name == name for member in node.state.nodes.values())
+    name = name if is_host else await expand_alias(node, name)
+    preset = await find_preset(node, name)
+    return preset.model if preset else name
+
+
+async def resolve_model_source(node: ModelHost, name: str) -> str:
+    """Return the name, preset or path under which the store finds the model that a name or instance ID refers to."""
+    name = await resolve_request_target(node, name)
+    card = next((each.model_card for each in desired_instances(node.state) if serves_model(each, name)), None)
+    if card is None:
+        return name
+    name = card.model_id if placement_status(node.state, name).latest_instance else name
+    if card.path and card.origin in {None, node.node_id} and "/" not in name:
+        return name if name in await trio.to_thread.run_sync(node.store.names) else card.path
+    return name
+
+
+# Instances and runners
+
+
+def serves_model(instance: Instance, model: str | None, context_tokens: int | None = None) -> bool:
+    """Return whether an instance runs `model` with at least `context_tokens` of context.
+
+    `model` is a name, a path, a placement ID or None for any.
+    """
+    card = instance.model_card
+    matches = (
+        model is None
+        or model in {card.path, instance.placement_id}
+        or resolve_short_name(model) == resolve_short_name(card.model_id)
+    )
+    return matches and instance.context_tokens >= (context_tokens or 1)
+
+
+async def resolve_request_target(node: ModelHost, name: str) -> str:
+    """Return the placement ID for an instance ID, runner ID or ID prefix, else as `expand_alias`."""
+    if name.startswith("i-") and (matches := _match_instance_ids(node.state, name)):
+        _require_unique(name, (instance.instance_id for instance in matches), "instance", "exo runners")
+        return matches[0].placement_id
+    if name in node.state.past_instances:
+        raise NotFoundError(f"instance {name} was deleted", "exo runners")
+    return await expand_alias(node, name)
+
+
+def _match_instance_ids(state: State, query: str) -> list[Instance]:
+    if latest := placement_status(state, query).latest_instance:
+        return [latest]
+    return [each for each in desired_instances(state) if query in each.runner_ids or each.instance_id.startswith(query)]
+
+
+def resolve_instance(query: str, state: State, items: list[Item]) -> Item:
+    """Resolve an instance by ID, model, path or ID prefix. Raises like `resolve_item`.
+
+    The ID of a lost or moved instance selects its replacement.
+    """
+    latest = placement_status(state, query).latest_instance
+    matches = [latest] if latest else [each for each in desired_instances(state) if serves_model(each, query)]
+    _require_unique(query, (instance.instance_id for instance in matches), "instance", "exo runners")
+    return resolve_item(
+        matches[0].instance_id if matches else query, items, ("instance_id",), "instance", "exo runners"
+    )
+
+
+def match_runners(query: str, state: State, items: list[Item], *, identity: str = "instance_id") -> list[Item]:
+    """Return the runners selected by a runner ID, instance, model, node or ID prefix, which must share `identity`.
+
+    Raises like `resolve_item`.
+    """
+    latest = placement_status(state, query).latest_instance
+    serving = {each.instance_id for each in state.instances.values() if serves_model(each, query)}
+    nodes = {key for key, node in state.nodes.items() if query.lower() in {key, node.facts.name.lower()}}
+    matches = (
+        [item for item in items if query in (item["runner_id"], item["instance_id"])]
+        or [item for item in items if latest and item["instance_id"] == latest.instance_id]
+        or [item for item in items if item["instance_id"] in serving]
+        or [item for item in items if item["node_id"] in nodes]
+        or [item for item in items if query and str(item["runner_id"]).startswith(query)]
+    )
+    if not matches:
+        raise NotFoundError(f"runner {query!a} not found", "exo runners")
+    _require_unique(query, (str(item[identity]) for item in matches), "runner", "exo runners")
+    return matches
+
+
+def resolve_instance_or_host(query: str, state: State) -> Item:
+    """Like `resolve_instance`, but a runner ID or a node with one instance also selects that instance."""
+    items = instance_items(state)
+    with suppress(NotFoundError):
+        return resolve_instance(query, state, items)
+    with suppress(NotFoundError):
+        query = str(match_runners(query, state, runner_items(state))[0]["instance_id"])
+    return resolve_instance(query, state, items)
