@@ -6,6 +6,7 @@ error exported here, exo reports it like any built-in command's.
 """
 
 import os
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol
@@ -31,14 +32,16 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.core.lib.units import parse_duration
+from exo_cli.engine.core.lib.units import format_elapsed, parse_duration
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.paths import Paths, find_paths
 from exo_cli.settings import option_source
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
+from exo_cli.ui.display_names import DisplayNames, shorten_model_name
 from exo_cli.ui.output import OutputPrinter
+from exo_cli.ui.progress import ProgressRow, build_progress_rows
 from exo_cli.ui.table import Table
 from exo_cli.ui.views import Column, Kind
 
@@ -78,7 +81,6 @@ class Host(OutputPrinter):
 
     Attributes:
         chosen: the endpoint selected by option, environment or config, if any.
-        machine: whether errors are printed as JSON.
         interrupted: the message printed on Ctrl-C.
         plugins: returns the installed plugins; set by the app.
     """
@@ -90,6 +92,17 @@ class Host(OutputPrinter):
         self.machine = False
         self.interrupted = "interrupted"
         self.plugins: Callable[[], Sequence[PluginFacts]] = tuple
+        self._progress_rows: dict[object, list[ProgressRow]] = {}
+        console.names = DisplayNames(self._list_nodes)
+
+    @property
+    def machine(self) -> bool:
+        """Whether errors are printed as JSON."""
+        return self.console.json_output
+
+    @machine.setter
+    def machine(self, value: bool) -> None:
+        self.console.json_output = value
 
     @staticmethod
     def of(ctx: typer.Context) -> "Host":
@@ -111,6 +124,14 @@ class Host(OutputPrinter):
     def connect(self) -> Client:
         """Connect to the node. The caller must close the client."""
         return Client(self.endpoint)
+
+    def _list_nodes(self) -> list[Message]:
+        """Fetch the nodes for their names, on a new connection because the command's may be streaming."""
+        try:
+            with self.connect() as client:
+                return client.call("nodes", deadline_seconds=2).get("items") or []
+        except ExoError:
+            return []
 
     def async_client(self) -> "AsyncClient":
         """Create a trio client for concurrent requests to the node."""
@@ -144,6 +165,8 @@ class Host(OutputPrinter):
         params: Message = {"instance_id": instance_id, "for": goal}
         if timeout_seconds is not None:
             params["timeout_seconds"] = timeout_seconds
+        if self.console.shows_bars:
+            params["per_node"] = True
         stream = ReconnectingClient(client, self.console.info).stream("wait", **params)
         return self.follow(stream).get("item") or {}
 
@@ -153,6 +176,7 @@ class Host(OutputPrinter):
         if not client.hello.get("solo"):  # a solo node and its instances exit with the client
             notice = f"{instance_id} is still being placed (exo delete {instance_id} cancels it)"
             self.interrupted = f"interrupted; {notice}"
+        started_at = time.monotonic()
         try:
             ready = self.wait_instance(client, instance_id, "ready", timeout_seconds)
         except ExoError as error:
@@ -160,9 +184,21 @@ class Host(OutputPrinter):
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
         self.interrupted = previous_message
-        self.console.progress(views.format_instance_progress(ready))
-        self.console.end_progress()
-        return {**item, **ready}
+        item = {**item, **ready}
+        if self.console.can_redraw:
+            model, nodes = shorten_model_name(str(item.get("model"))), ", ".join(item.get("nodes") or ())
+            elapsed = format_elapsed(time.monotonic() - started_at)
+            self.console.success(self.console.names.substitute(f"{model} is ready on {nodes} ({elapsed})"))
+        else:
+            self.console.info(views.format_instance_progress(ready))
+        return item
+
+    def with_names(self, item: Message) -> Message:
+        """Return an instance for a message on stderr: on a terminal, with its short model name and host names."""
+        if not self.console.can_redraw:
+            return item
+        nodes = ", ".join(map(self.console.names.substitute, item.get("nodes") or ()))
+        return {**item, "model": shorten_model_name(str(item.get("model"))), "nodes": nodes}
 
     def follow(self, waiting: ResponseStream, hear: Callable[[Message], None] | None = None) -> Message:
         """Consume an RPC stream and return its result. Each event goes to `hear`, by default `show_progress`."""
@@ -174,12 +210,19 @@ class Host(OutputPrinter):
             return result
         finally:
             waiting.close()
+            self._progress_rows.clear()
             self.console.end_progress()
 
     def show_progress(self, event: Message) -> None:
         """Display a progress event, and ignore other events."""
-        if event.get("type") == "progress":
-            item: Message = event.get("item") or {}
+        if event.get("type") != "progress":
+            return
+        item: Message = event.get("item") or {}
+        if self.console.shows_bars:
+            # `position` tells the targets of one wait apart.
+            self._progress_rows[event.get("position")] = build_progress_rows(event, self.console.names)
+            self.console.progress_rows([row for rows in self._progress_rows.values() for row in rows])
+        else:
             if self.console.err.isatty() and (label := views.PROGRESS_LABELS.get(str(item.get("status")))):
                 item = {**item, "status": label}
             self.console.progress(views.format_instance_progress(item))

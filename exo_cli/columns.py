@@ -1,3 +1,20 @@
-"""Alias of `exo_cli.ui.table`, for plugins written against 0.1.0."""
+"""The table functions for plugins written against 0.1.0."""
 
-from exo_cli.ui.table import *  # noqa: F403
+from collections.abc import Sequence
+
+from exo_cli.ui.table import Table, align_rows, display_width, fit_to_width, truncate
+
+__all__ = ["Table", "aligned", "cut", "fitted"]
+
+cut = truncate
+fitted = fit_to_width
+
+
+def aligned(rows: Sequence[tuple[str, ...]], elastic: frozenset[int], width: int | None) -> list[str]:
+    """Align rows in columns. To fit `width`, truncate the `elastic` columns, then the lines."""
+    if width is None or not rows:
+        return align_rows(rows)
+    widths = [max(map(display_width, column)) for column in zip(*rows, strict=False)]
+    for column in sorted(elastic, key=lambda index: -widths[index]):
+        widths[column] -= max(0, min(sum(widths) + 2 * (len(widths) - 1) - width, widths[column] - 8))
+    return [truncate("  ".join(map(fit_to_width, row, widths)).rstrip(), width) for row in rows]

@@ -26,6 +26,7 @@ from exo_cli.engine.net.local_network import PRIVACY_NOTE
 from exo_cli.engine.system.installation import backend_install_command, upgrade_command
 from exo_cli.settings import get_settings
 from exo_cli.ui import views
+from exo_cli.ui.table import Role
 
 HEALTHY, NOTE, UNHEALTHY = "well", "note", "wrong"
 _STATE_LABELS = {
@@ -60,16 +61,15 @@ class CheckResult:
         return asdict(self)
 
 
-# No column is elastic, because truncation would hide the diagnosis.
 CHECK_RESULT = views.Kind(
     "Finding",
     "finding",
     "check",
     (
         views.Column("CHECK", views.field_formatter("check")),
-        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS),
-        views.Column("FOUND", views.field_formatter("detail"), label="DETAIL"),
-        views.Column("DO", views.field_formatter("remedy"), label="REMEDY"),
+        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS, role=Role.STATUS),
+        views.Column("FOUND", views.field_formatter("detail"), label="DETAIL", role=Role.MESSAGE),
+        views.Column("DO", views.field_formatter("remedy"), label="REMEDY", role=Role.VERBATIM),
     ),
 )
 
@@ -91,8 +91,8 @@ DEFAULT_NODE_PORT = 7101
 MAX_CONCURRENT_PROBES = 16
 
 
-def _column(header: str, key: str, *, elastic: bool = False) -> views.Column:
-    return views.Column(header, views.field_formatter(key), elastic=elastic)
+def _column(header: str, key: str) -> views.Column:
+    return views.Column(header, views.field_formatter(key))
 
 
 PORT_PROBE = views.Kind(
@@ -103,9 +103,9 @@ PORT_PROBE = views.Kind(
         _column("PEER", "peer"),
         _column("PORT", "port"),
         views.Column("FOR", views.field_formatter("part"), label="SERVICE"),
-        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS),
+        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS, role=Role.STATUS),
         _column("MS", "round_trip_ms"),
-        _column("DETAIL", "detail", elastic=True),
+        views.Column("DETAIL", views.field_formatter("detail"), role=Role.MESSAGE),
     ),
 )
 

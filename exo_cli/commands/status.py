@@ -10,7 +10,8 @@ from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.consensus.terms import format_term
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.ui import views
-from exo_cli.ui.table import Table
+from exo_cli.ui.display_names import shorten_model_name
+from exo_cli.ui.table import Role, Table
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 STATUS = views.Kind("Status", "cluster", "cluster_id", ())
@@ -32,14 +33,21 @@ def status(
         reply = client.call("status")
     item: Message = reply.get("item") or {}
     if host.allows_summary:
-        summary = views.label_drop_reasons(item, "dropped") if host.console.on_terminal else item
-        host.console.table(
-            Table(("", ""), tuple(_summary_rows(summary))), headers=False, plain=host.format is Format.PLAIN
-        )
+        summary = _label_summary(item) if host.console.on_terminal else item
+        table = Table(("", ""), tuple(_summary_rows(summary)), roles={1: Role.MESSAGE})
+        host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(STATUS, reply)
     if check and item.get("health") != "ok":
         _raise_unhealthy(item)
+
+
+def _label_summary(item: Message) -> Message:
+    downloads = [
+        {**download, "model": shorten_model_name(str(download.get("model")))}
+        for download in item.get("downloads") or ()
+    ]
+    return {**views.label_drop_reasons(item, "dropped"), "downloads": downloads}
 
 
 def _summary_rows(item: Message) -> Iterator[tuple[str, str]]:

@@ -1,5 +1,6 @@
 """`exo top`: a live dashboard of nodes, runners and requests."""
 
+import os
 import subprocess
 import sys
 import threading
@@ -11,9 +12,10 @@ import typer
 
 from exo_cli.api import Client, Endpoint, EndpointOption, ExoError, Host, UnavailableError
 from exo_cli.ui import views
+from exo_cli.ui.console import should_use_color
 from exo_cli.ui.replay import format_planner_reasons
 from exo_cli.ui.screen import Screen
-from exo_cli.ui.top import KEY_HELP, TopEntry, TopSnapshot, format_top_header, render_detail_page, render_top
+from exo_cli.ui.top import TopEntry, TopSnapshot, format_top_header
 
 POLL_SECONDS = 1.0
 LOG_LINES = 200
@@ -143,13 +145,18 @@ class Dashboard:
             self._poller.stop()
 
     def _draw(self, screen: Screen) -> None:
+        from exo_cli.ui.rich_console import RichConsole
+        from exo_cli.ui.top_screen import KEY_HELP, render_detail_page, render_top
+
         columns, lines = screen.measure()
+        console = RichConsole(columns, color=True)
+        console.no_color = not should_use_color(self._host.console.out, self._host.console.color, os.environ)
         snapshot = self._poller.snapshot
         if self._page and self._selected is not None:
             title = f"{self._page}: {self._selected.kind} {self._selected.name}"
-            screen.draw(render_detail_page(snapshot, title, columns, lines))
+            screen.draw(render_detail_page(console, snapshot, title, lines))
         else:
-            screen.draw(render_top(snapshot, self._selected, columns, lines, self._status_line or KEY_HELP))
+            screen.draw(render_top(console, snapshot, self._selected, lines, self._status_line or KEY_HELP))
 
     def _move_selection(self, step: int) -> None:
         """Move the selection by `step` rows. It follows its item across refreshes, or resets to the first row."""

@@ -8,6 +8,7 @@ from exo_cli.api import EndpointOption, Format, HeadersOption, Host, OutputOptio
 from exo_cli.engine.client.watch import ReconnectingClient
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
+from exo_cli.ui.table import Role
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 IDLE_TIMEOUT_SECONDS = 300.0
@@ -20,7 +21,7 @@ WAIT_RESULT = views.Kind(
     (
         views.Column("TARGET", views.field_formatter("target")),
         views.Column("STATUS", views.field_formatter("status")),
-        views.Column("PROGRESS", views.field_formatter("progress"), elastic=True),
+        views.Column("PROGRESS", views.field_formatter("progress"), role=Role.MESSAGE),
     ),
 )
 TARGET_KINDS = ("Instance", "Runner", "Task", "Node")
@@ -72,6 +73,7 @@ def wait(
         "for": goal,
         "any": not every,
         "must_exist": must_exist,
+        **({"per_node": True} if host.console.shows_bars else {}),
         **({"idle_seconds": IDLE_TIMEOUT_SECONDS} if timeout is None else {"timeout_seconds": timeout}),
     }
     with host.connect() as client:

@@ -3,11 +3,15 @@
 import json
 import os
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.aliases import AliasOverrides
 from exo_cli.ui import views
 from exo_cli.ui.console import PROSE_CONTROLS, Console, sanitize, should_use_color
+
+if TYPE_CHECKING:
+    from exo_cli.ui.markdown_stream import MarkdownStream
 
 
 class AnswerFormat(StrEnum):
@@ -24,8 +28,11 @@ class AnswerWriter(AliasOverrides):
     In text format, reasoning goes to stderr (dimmed on a terminal). `about` holds the request's `started` event.
     """
 
-    def __init__(self, console: Console, form: AnswerFormat) -> None:
-        """Start an empty response in the output format `form`."""
+    def __init__(self, console: Console, form: AnswerFormat, *, markdown: bool = False) -> None:
+        """Start an empty response in the output format `form`.
+
+        `markdown` renders the text on a color terminal. Without styles, the source is the more readable form.
+        """
         self.console = console
         self.form = form
         self.text = self.reasoning = ""
@@ -33,6 +40,13 @@ class AnswerWriter(AliasOverrides):
         self.logprobs = list[object]()
         self.about: Message = {}
         self._in_reasoning = self._has_partial_line = False
+        self._renders_markdown = (
+            markdown
+            and console.on_terminal
+            and os.environ.get("TERM") != "dumb"
+            and should_use_color(console.out, console.color, os.environ)
+        )
+        self._markdown: MarkdownStream | None = None
 
     @property
     def has_output(self) -> bool:
@@ -44,7 +58,9 @@ class AnswerWriter(AliasOverrides):
         self._end_reasoning()
         self.text += piece
         self.logprobs += logprobs or ()
-        if self.form is AnswerFormat.TEXT:
+        if self.form is AnswerFormat.TEXT and self._renders_markdown:
+            self._write_markdown(piece)
+        elif self.form is AnswerFormat.TEXT:
             # Update before writing, because Ctrl-C may interrupt the write.
             self._has_partial_line = not piece.endswith("\n") if piece else self._has_partial_line
             self.console.text(piece)
@@ -56,6 +72,8 @@ class AnswerWriter(AliasOverrides):
         self.reasoning += piece
         self.logprobs += logprobs or ()
         if self.form is AnswerFormat.TEXT:
+            self._end_markdown()
+            self.console.end_progress()
             self._in_reasoning = True
             self._write_dimmed(sanitize(piece, PROSE_CONTROLS))
         elif self.form is AnswerFormat.JSONL:
@@ -77,7 +95,9 @@ class AnswerWriter(AliasOverrides):
     def pause(self) -> None:
         """Start a new line on a terminal, so that a progress line does not overwrite the response."""
         self._end_reasoning()
-        if self.console.out.isatty():
+        if self._markdown is not None:
+            self._markdown.flush()  # stays open, because the response may resume inside a block
+        elif self.console.out.isatty():
             self._end_line()
 
     def end(self) -> None:
@@ -97,7 +117,23 @@ class AnswerWriter(AliasOverrides):
             has_tool_calls = self.calls and item.get("finish_reason") == "stop"
             self._write_chunk({}, {**item, "finish_reason": "tool_calls"} if has_tool_calls else item)
 
+    def _write_markdown(self, piece: str) -> None:
+        self.console.end_progress()
+        if self._markdown is None:
+            from exo_cli.ui.markdown_stream import MarkdownStream
+            from exo_cli.ui.rich_console import RichConsole
+
+            self._markdown = MarkdownStream(RichConsole(color=True, file=self.console.out))
+        self._markdown.write(sanitize(piece, PROSE_CONTROLS))
+
+    def _end_markdown(self) -> None:
+        if (stream := self._markdown) is not None:
+            self._markdown = None
+            self.console.end_progress()
+            stream.close()
+
     def _end_line(self) -> None:
+        self._end_markdown()
         if self._has_partial_line:
             self.console.text("\n")
             self._has_partial_line = False

@@ -10,14 +10,20 @@ import select
 import stat
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from enum import StrEnum
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.lib.aliases import AliasOverrides
-from exo_cli.ui.table import Table, align_rows
+from exo_cli.ui.display_names import DisplayNames
+from exo_cli.ui.progress import ProgressRow
+from exo_cli.ui.table import Table, align_rows, truncate
+
+if TYPE_CHECKING:
+    from exo_cli.ui.rich_progress import ProgressDisplay
 
 # Characters that a terminal interprets or hides: controls, bidirectional overrides, invisible marks, lone surrogates.
 _UNSAFE_CHARS = re.compile(
@@ -48,6 +54,11 @@ MACHINE_FORMATS = frozenset({Format.JSON, Format.JSONL, Format.VALUE})
 def sanitize(text: str, keep: str = "") -> str:
     """Escape control and invisible characters (e.g. as `\\x1b`), except those in `keep`."""
     return _UNSAFE_CHARS.sub(lambda match: match[0] if match[0] in keep else _escape_char(match[0]), text)
+
+
+def sanitize_table(table: Table) -> Table:
+    """Sanitize every cell of a table."""
+    return replace(table, rows=tuple(tuple(map(sanitize, row)) for row in table.rows))
 
 
 def _escape_char(character: str) -> str:
@@ -84,7 +95,10 @@ class Console(AliasOverrides):
                 reconfigure(errors="backslashreplace")
         self.color = "auto"
         self.verbose = False
+        self.json_output = False
+        self.names = DisplayNames()
         self._progress = ""
+        self._progress_display: ProgressDisplay | None = None
 
     @property
     def on_terminal(self) -> bool:
@@ -118,13 +132,20 @@ class Console(AliasOverrides):
         self.data(format_json(value, indent=2 if self.on_terminal else None))
 
     def table(self, table: Table, *, headers: bool = True, plain: bool = False) -> None:
-        """Print an aligned table. On a terminal, use its display labels and, unless `plain`, truncate it to fit."""
+        """Print an aligned table. A terminal gets its labels and, unless `plain`, names and a layout that fits."""
         if self.on_terminal:
             table = table.with_labels()
-        rows = [tuple(sanitize(cell) for cell in row) for row in table.rows]
-        if headers:
-            rows.insert(0, table.headers)
-        lines = align_rows(rows, table.elastic, None if plain else self.columns)
+        if self.on_terminal and not plain:
+            from exo_cli.ui.rich_console import RichConsole
+            from exo_cli.ui.rich_table import render_table
+
+            console = RichConsole(self.columns, color=should_use_color(self.out, self.color, os.environ))
+            for row in render_table(console, sanitize_table(self.names.apply(table)), headers=headers):
+                for text in row:
+                    self.data(console.to_ansi(text))
+            return
+        rows = sanitize_table(table).rows
+        lines = align_rows((table.headers, *rows) if headers else rows)
         bold = headers and not plain and should_use_color(self.out, self.color, os.environ)
         for index, line in enumerate(lines):
             self.data(f"\x1b[1m{line}\x1b[0m" if bold and index == 0 else line)
@@ -193,19 +214,43 @@ class Console(AliasOverrides):
         self._clear_progress()
         print(sanitize(line), file=self.err, flush=True)
 
-    def progress(self, line: str) -> None:
-        """Show progress on stderr: updated in place on a terminal, otherwise one line per change."""
+    def success(self, line: str) -> None:
+        """Print the outcome of a long operation to stderr, after a check mark."""
+        self._clear_progress()
+        mark = "✓" if (self.err.encoding or "utf").lower().startswith("utf") else "+"
+        print(self._colorize(mark, 32), sanitize(line), file=self.err, flush=True)
+
+    def progress(self, line: str, *, completed: float = 0, total: float | None = None, unit: str = "") -> None:
+        """Show progress on stderr: updated in place on a terminal, otherwise one line per change of `line`.
+
+        With `total`, a terminal also gets a bar and an ETA, and for the unit `bytes` a rate.
+        """
+        if self.shows_bars:
+            self.progress_rows([ProgressRow(self.names.substitute(line), "", completed, total, unit)])
+            return
         line = sanitize(line)
         if line == self._progress:
             return
-        if self.can_redraw:
-            self._clear_progress()
-            self.err.write(line[: self._terminal_width() - 1])
-            self.err.flush()
-            self._progress = line
-        else:
-            print(line, file=self.err, flush=True)
-            self._progress = line
+        self._clear_progress()
+        self.err.write(truncate(line, self._terminal_width() - 1) if self.can_redraw else f"{line}\n")
+        self.err.flush()
+        self._progress = line
+
+    def progress_rows(self, rows: Sequence[ProgressRow]) -> None:
+        """Show several progress bars until the next output. Requires `shows_bars`."""
+        from exo_cli.ui.rich_console import RichConsole
+        from exo_cli.ui.rich_progress import ProgressDisplay
+
+        if self._progress_display is None:
+            color = should_use_color(self.err, self.color, os.environ)
+            self._progress_display = ProgressDisplay(RichConsole(color=color, file=self.err))
+        self._progress_display.set_rows(
+            [
+                row._replace(label=sanitize(row.label), phase=sanitize(row.phase), unit=sanitize(row.unit))
+                for row in rows
+            ]
+        )
+        self._progress_display.start()
 
     def end_progress(self) -> None:
         """Erase the progress line and reset the progress state."""
@@ -237,7 +282,15 @@ class Console(AliasOverrides):
         """Whether stderr is a terminal that can update a line in place."""
         return self.err.isatty() and os.environ.get("TERM") != "dumb"
 
+    @property
+    def shows_bars(self) -> bool:
+        """Whether progress is animated. With JSON output it is a line of text, which avoids importing rich."""
+        return self.can_redraw and not self.json_output
+
     def _clear_progress(self) -> None:
+        if (display := self._progress_display) is not None:
+            self._progress_display = None
+            display.stop()
         if self._progress and self.can_redraw:
             self.err.write("\r\x1b[K")
             self.err.flush()

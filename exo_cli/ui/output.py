@@ -97,7 +97,7 @@ class OutputPrinter(AliasOverrides):
 
     @property
     def truncates_lines(self) -> bool:
-        """Whether lines are truncated to the terminal width."""
+        """Whether tables are fitted to the terminal width."""
         return self.format is Format.TABLE
 
     def resolve_format(self, own: FormatT, *, is_given: bool) -> FormatT:
@@ -131,6 +131,8 @@ class OutputPrinter(AliasOverrides):
         elif self.format not in TABLE_FORMATS:
             self._show_lines(kind, [item])
         else:
+            if kind is views.MODEL and self.console.on_terminal and not self.fields:
+                item = views.label_model_fields(item)
             rows = views.build_item_table(self.select_fields(item))
             self.console.table(rows, headers=False, plain=not self.truncates_lines)
 

@@ -15,7 +15,14 @@ _BOLD, _REVERSED, _RED = "\x1b[1m", "\x1b[7m", "\x1b[31m"
 
 
 def render_stepper(
-    frame: CursorView, title: str, columns: int, lines: int, prompt: str | None, display: Callable[[str], str] = str
+    frame: CursorView,
+    title: str,
+    columns: int,
+    lines: int,
+    prompt: str | None,
+    display: Callable[[str], str] = str,
+    *,
+    color: bool = True,
 ) -> list[str]:
     """Render one screen: title, nearby records, findings, state, and the key help or search prompt.
 
@@ -25,7 +32,10 @@ def render_stepper(
     for index, entry in enumerate(frame.rows):
         style = _REVERSED if index == frame.selected_row else ""
         output.append(style + truncate(sanitize(display(format_event_row(entry))), columns))
-    output += [_RED + truncate(sanitize(display(format_finding(entry.to_dict()))), columns) for entry in frame.findings]
+    alert = _RED if color else _BOLD
+    output += [
+        alert + truncate(sanitize(display(format_finding(entry.to_dict()))), columns) for entry in frame.findings
+    ]
     output.append("")
     output += [
         truncate(line, columns)

@@ -91,7 +91,8 @@ class Screen:
     def draw(self, lines: Sequence[str]) -> None:
         """Replace the screen contents with `lines`, which must fit and be sanitized."""
         self._last_frame = lines
-        self._write("\x1b[H" + "".join(f"{line}\x1b[0m\x1b[K\r\n" for line in lines[:-1]) + f"{lines[-1]}\x1b[0m\x1b[J")
+        # Erase before writing: after a full-width line, erasing would remove its last character.
+        self._write("\x1b[H" + "".join(f"\x1b[K{line}\x1b[0m\r\n" for line in lines[:-1]) + f"\x1b[J{lines[-1]}\x1b[0m")
 
     @contextmanager
     def suspend(self) -> Iterator[None]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.ui.table import Table
+from exo_cli.ui.table import Role, Table
 
 Item = Mapping[str, Any]
 
@@ -36,10 +36,10 @@ _DROP_REASON_LABELS = {
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A table column. `cell` formats an item, `wide` limits the column to `-o wide`, and `elastic` lets it shrink.
+    """A table column. `cell` formats an item, `wide` limits the column to `-o wide`, and `elastic` lets it wrap.
 
     On a terminal, `label` replaces `header` and `value_labels` replaces cell values. Piped output keeps the originals,
-    which scripts depend on.
+    which scripts depend on. `role` selects further formatting for terminals.
     """
 
     header: str
@@ -48,6 +48,7 @@ class Column:
     elastic: bool = False
     label: str = ""
     value_labels: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
+    role: Role | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,11 +136,11 @@ NODE = Kind(
     (
         Column("NODE", field_formatter("node_id")),
         Column("NAME", field_formatter("name"), elastic=True),
-        Column("STATE", _format_node_state),
+        Column("STATE", _format_node_state, role=Role.STATUS),
         Column("MASTER", field_formatter("master")),
         Column("VOTER", field_formatter("voter"), wide=True),
         Column("FREE", _format_free_memory),
-        Column("BACKENDS", field_formatter("backends")),
+        Column("BACKENDS", field_formatter("backends"), role=Role.OPTIONAL),
         Column("VERSION", field_formatter("version"), wide=True),
         Column("ADDRESSES", field_formatter("addresses"), wide=True, elastic=True),
     ),
@@ -150,16 +151,16 @@ RUNNER = Kind(
     "runner_id",
     (
         Column("RUNNER", field_formatter("runner_id")),
-        Column("STATUS", format_runner_status, value_labels=RUNNER_STATUS_LABELS),
-        Column("MODEL", field_formatter("model"), elastic=True),
-        Column("NODE", field_formatter("node_id")),
-        Column("RANK", _format_rank),
+        Column("STATUS", format_runner_status, value_labels=RUNNER_STATUS_LABELS, role=Role.STATUS),
+        Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
+        Column("NODE", field_formatter("node_id"), elastic=True, role=Role.NODE),
+        Column("RANK", _format_rank, role=Role.OPTIONAL),
         Column("LAYERS", _format_layers),
-        Column("ENGINE", _format_engine),
+        Column("ENGINE", _format_engine, role=Role.OPTIONAL),
         Column("STRATEGY", field_formatter("strategy"), wide=True),
         Column("INSTANCE", field_formatter("instance_id"), wide=True),
         Column("SINCE", field_formatter("since"), wide=True),
-        Column("ERROR", field_formatter("error"), elastic=True),
+        Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
         Column("LAST ERROR", field_formatter("last_error"), wide=True, elastic=True),
     ),
 )
@@ -169,12 +170,12 @@ INSTANCE = Kind(
     "instance_id",
     (
         Column("INSTANCE", field_formatter("instance_id")),
-        Column("STATUS", field_formatter("status")),
-        Column("MODEL", field_formatter("model"), elastic=True),
+        Column("STATUS", field_formatter("status"), role=Role.STATUS),
+        Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("STRATEGY", field_formatter("strategy"), wide=True),
-        Column("NODES", field_formatter("nodes"), elastic=True),
-        Column("PROGRESS", field_formatter("progress"), elastic=True),
-        Column("ERROR", field_formatter("error"), elastic=True),
+        Column("NODES", field_formatter("nodes"), elastic=True, role=Role.NODE),
+        Column("PROGRESS", field_formatter("progress"), elastic=True, role=Role.MESSAGE),
+        Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
     ),
 )
 TASK = Kind(
@@ -184,12 +185,12 @@ TASK = Kind(
     (
         Column("TASK", field_formatter("task_id")),
         Column("PHASE", field_formatter("phase"), value_labels={"reading": "prefill", "writing": "decode"}),
-        Column("MODEL", field_formatter("model"), elastic=True),
+        Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("NODE", field_formatter("node"), elastic=True),
         Column("TOKENS", field_formatter("tokens")),
         Column("TOKENS/S", field_formatter("tokens_per_second")),
         Column("AGE", lambda item: f"{item.get('age_seconds') or 0:.0f} s"),
-        Column("CLIENT", field_formatter("client"), elastic=True),
+        Column("CLIENT", field_formatter("client"), elastic=True, role=Role.OPTIONAL),
         Column("KIND", field_formatter("kind"), wide=True),
         Column("INSTANCE", field_formatter("instance_id"), wide=True),
     ),
@@ -199,7 +200,7 @@ NODE_FIT = Kind(
     "node",
     "node_id",
     (
-        Column("NODE", field_formatter("node_id")),
+        Column("NODE", field_formatter("node_id"), role=Role.OPTIONAL),
         Column("NAME", field_formatter("name"), elastic=True),
         Column("LAYERS", _format_layers),
         Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
@@ -216,11 +217,11 @@ PLACEMENT_OPTION = Kind(
     (
         Column("STRATEGY", field_formatter("strategy")),
         Column("NODES", field_formatter("n_nodes")),
-        Column("ON", field_formatter("nodes"), elastic=True, label="PLACEMENT"),
+        Column("ON", field_formatter("nodes"), elastic=True, label="PLACEMENT", role=Role.NODE),
         Column("LAYERS", format_layer_ranges),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
-        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER"),
+        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER", role=Role.MESSAGE),
     ),
 )
 
@@ -234,6 +235,7 @@ def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False) -> Tab
         frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
         labels=tuple(column.label or column.header for column in columns),
         value_labels={index: column.value_labels for index, column in enumerate(columns) if column.value_labels},
+        roles={index: column.role for index, column in enumerate(columns) if column.role},
     )
 
 
@@ -250,7 +252,17 @@ def format_field(key: str, value: object) -> str:
 
 def build_item_table(item: Item) -> Table:
     """Build a key-value table of one item's fields."""
-    return Table(("FIELD", "VALUE"), tuple((key, format_field(key, value)) for key, value in item.items()))
+    rows = tuple((key, format_field(key, value)) for key, value in item.items())
+    return Table(("FIELD", "VALUE"), rows, frozenset({1}))
+
+
+def label_model_fields(item: Item) -> dict[str, Any]:
+    """Return a copy of a model item with the terms that the model table uses on a terminal."""
+    labels = {"keeper": "source", "here_bytes": "on_disk_bytes", "right": "verified"}
+    return {
+        labels.get(key, key): MODEL_STATUS_LABELS.get(value, value) if key == "status" else value
+        for key, value in item.items()
+    }
 
 
 def format_resource_name(kind: Kind, item: Item) -> str:
@@ -330,8 +342,8 @@ MODEL = Kind(
     "model",
     "model",
     (
-        Column("MODEL", field_formatter("model"), elastic=True),
-        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS),
+        Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
+        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS, role=Role.STATUS),
         Column("LAYERS", format_layer_ranges),
         Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
         Column("TOTAL", size_formatter("total_bytes")),
@@ -341,7 +353,7 @@ MODEL = Kind(
         Column("FROM", field_formatter("from"), wide=True),
         Column("CONTEXT", field_formatter("context_tokens"), wide=True),
         Column("SAMPLING", field_formatter("sampling"), wide=True),
-        Column("PATH", field_formatter("path"), elastic=True),
+        Column("PATH", field_formatter("path"), elastic=True, role=Role.OPTIONAL),
     ),
 )
 NODE_MODEL = Kind(
@@ -350,14 +362,14 @@ NODE_MODEL = Kind(
     "model",
     (
         Column("NODE", lambda item: format_cell(item.get("node") or item.get("node_id")), elastic=True),
-        Column("MODEL", field_formatter("model"), elastic=True),
-        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS),
+        Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
+        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS, role=Role.STATUS),
         Column("PROGRESS", field_formatter("progress")),
         Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
         Column("TOTAL", size_formatter("total_bytes")),
         Column("KEEPER", field_formatter("keeper"), wide=True, label="SOURCE"),
         Column("INSTANCES", field_formatter("instances"), wide=True),
-        Column("ERROR", field_formatter("error"), elastic=True),
+        Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
         Column("PATH", field_formatter("path"), wide=True),
     ),
 )
@@ -373,7 +385,7 @@ MODEL_SEARCH_RESULT = Kind(
         Column("DOWNLOADS", field_formatter("downloads")),
         Column("HERE", field_formatter("here"), label="LOCAL"),
         Column("GATED", field_formatter("gated"), wide=True),
-        Column("REPOSITORY", field_formatter("model"), elastic=True),
+        Column("REPOSITORY", field_formatter("model"), elastic=True, role=Role.OPTIONAL),
     ),
 )
 MODEL_FIT = Kind(
@@ -388,7 +400,7 @@ MODEL_FIT = Kind(
         Column("NODES", field_formatter("n_nodes")),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("TOKENS/S", field_formatter("tokens_per_second")),
-        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER"),
+        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER", role=Role.MESSAGE),
         Column("REPOSITORY", field_formatter("model"), wide=True, elastic=True),
     ),
 )

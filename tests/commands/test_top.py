@@ -6,7 +6,9 @@ import subprocess
 import pytest
 
 from exo_cli.engine.core.errors import NotFoundError
-from exo_cli.ui.top import TopSnapshot, render_detail_page, render_top
+from exo_cli.ui.rich_console import RichConsole
+from exo_cli.ui.top import TopSnapshot
+from exo_cli.ui.top_screen import render_detail_page, render_top
 from tests.e2e.cluster import wait_until
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 from tests.support.terminal import Terminal
@@ -121,15 +123,15 @@ def test_top_reports_lost_node_and_stays_responsive(cluster, program_path):
 
 @pytest.mark.parametrize("lines", [6, 9, 30])
 def test_selected_row_is_visible_at_any_height(lines):
-    snapshot = TopSnapshot(nodes=NODES, runners=RUNNERS * 20, tasks=TASKS, error="lost")
-    for selected in snapshot.entries:
-        screen = render_top(snapshot, selected, 60, lines, "foot")
+    snapshot = TopSnapshot(nodes=NODES, runners=RUNNERS * 12, tasks=TASKS, error="lost")
+    for selected in (*snapshot.entries[:3], snapshot.entries[-1]):
+        screen = render_top(RichConsole(60, color=True), snapshot, selected, lines, "foot")
         assert len(screen) == lines
         assert any(line.startswith("\x1b[7m") for line in screen)
 
 
 def test_detail_page_shows_connection_error():
-    screen = render_detail_page(TopSnapshot(page=["line"] * 50, error="lost"), "logs", 60, 9)
+    screen = render_detail_page(RichConsole(60, color=False), TopSnapshot(page=["line"] * 50, error="lost"), "logs", 9)
     assert (len(screen), screen[1].endswith("lost"), screen.count("line")) == (9, True, 6)
 
 

@@ -86,13 +86,11 @@ def _render_table(table: Table, monkeypatch: pytest.MonkeyPatch, *, on_terminal:
     return console.out.getvalue().splitlines()
 
 
-def test_table_is_truncated_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_is_wrapped_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     table = Table(("ID", "ERROR"), (("i-123456789012", "x" * 60),), frozenset({1}))
     assert _render_table(table, monkeypatch, on_terminal=False)[1] == "i-123456789012  " + "x" * 60
     lines = _render_table(table, monkeypatch, on_terminal=True)
-    assert [len(line) <= 30 for line in lines] == [True, True]
-    assert lines[1].startswith("i-123456789012  x")
-    assert lines[1].endswith("…")
+    assert lines[1:] == ["i-123456789012  " + "x" * 14, *[" " * 16 + "x" * 14] * 3, " " * 16 + "x" * 4]
 
 
 def test_wide_and_combining_characters_keep_columns_aligned(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,10 +107,10 @@ def test_piped_progress_prints_one_plain_line_per_change() -> None:
     assert console.err.getvalue() == "loading\nwarming up\n"
 
 
-def test_terminal_progress_is_truncated_and_erased(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_beside_json_is_one_line_that_is_erased(monkeypatch: pytest.MonkeyPatch) -> None:
     console = Console()
-    console.err = _FakeTerminal()
+    console.err, console.json_output = _FakeTerminal(), True
     monkeypatch.setattr(console, "_terminal_width", lambda: 10)
     console.progress("a long line of progress")
     console.end_progress()
-    assert console.err.getvalue() == "a long li\r\x1b[K"
+    assert console.err.getvalue() == "a long l…\r\x1b[K"

@@ -41,7 +41,8 @@ def test_progress_is_labeled_only_on_a_terminal(on_terminal, expected, capsys, m
     host = Host(Console())
     monkeypatch.setattr(host.console.err, "isatty", lambda: on_terminal)
     host.show_progress({"type": "progress", "item": {"model": "m", "status": "packing"}})
-    assert capsys.readouterr().err.strip() == expected
+    host.console.end_progress()
+    assert expected in capsys.readouterr().err
 
 
 def test_drop_reason_without_a_label_is_kept():

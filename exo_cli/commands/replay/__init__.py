@@ -15,7 +15,6 @@ from exo_cli.settings import implicit_options, is_option_set
 from exo_cli.ui.console import Console
 
 PROGRESS_DELAY_SECONDS = 1.0
-_BAR_WIDTH = 30
 
 
 @contextmanager
@@ -30,7 +29,7 @@ def show_progress(console: Console) -> Iterator[None]:
 
     def on_progress(lines: int, fraction: float | None) -> None:
         if time.monotonic() - start_time >= PROGRESS_DELAY_SECONDS:
-            console.progress(format_progress(lines, fraction))
+            console.progress(f"{lines:,} records read", completed=fraction or 0, total=None if fraction is None else 1)
 
     LogSource.on_progress = on_progress
     try:
@@ -38,12 +37,6 @@ def show_progress(console: Console) -> Iterator[None]:
     finally:
         LogSource.on_progress = None
         console.end_progress()
-
-
-def format_progress(lines: int, fraction: float | None) -> str:
-    """Format the number of records read, with a progress bar if the total size is known."""
-    bar = "" if fraction is None else f"{'#' * int(_BAR_WIDTH * fraction):<{_BAR_WIDTH}} {fraction:4.0%}  "
-    return f"{bar}{lines:,} records read"
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)

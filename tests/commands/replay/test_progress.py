@@ -9,7 +9,6 @@ import time
 import pytest
 
 from bench.synthetic_logs import generate_events, write_segments
-from exo_cli.commands.replay import format_progress
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.source import LogSource
@@ -47,18 +46,6 @@ def test_progress_fraction_is_unknown_for_compressed_stream(name, monkeypatch):
     assert updates == [(0, None if name.endswith(".zst") else 0.0)]
 
 
-@pytest.mark.parametrize(
-    ("lines", "fraction", "text"),
-    [
-        (4096, None, "4,096 records read"),
-        (4096, 0.5, "###############                 50%  4,096 records read"),
-        (1_000_000, 1.0, "############################## 100%  1,000,000 records read"),
-    ],
-)
-def test_format_progress_shows_bar_and_record_count(lines, fraction, text):
-    assert format_progress(lines, fraction) == text
-
-
 @pytest.mark.long
 def test_progress_is_shown_only_on_a_terminal(program_path, tmp_path):
     long_log = write_segments(tmp_path / "long", generate_events(150_000), LogLimits(segment_bytes=8 << 20))
@@ -74,5 +61,5 @@ def test_progress_is_shown_only_on_a_terminal(program_path, tmp_path):
     os.close(parent_fd)
     os.close(child_fd)
     assert "records read" in output
-    assert output.endswith("\r\x1b[K"), "the progress line must be erased"
+    assert output.endswith("\x1b[2K"), "the progress line must be erased"
     assert subprocess.run(args, capture_output=True, check=True).stderr == b""

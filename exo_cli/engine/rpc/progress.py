@@ -1,0 +1,45 @@
+"""The startup progress of an instance on each of its nodes, for progress bars."""
+
+from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.runners import RunnerLoading
+from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.store.models import is_hub_model
+
+_PHASES = {
+    "RunnerIdle": "waiting",
+    "RunnerConnecting": "connecting",
+    "RunnerConnected": "connected",
+    "RunnerLoaded": "loaded",
+    "RunnerWarmingUp": "warming up",
+    "RunnerReady": "ready",
+    "RunnerRunning": "ready",
+    "RunnerFailed": "failed",
+}
+
+
+def node_progress_items(state: State, instance: Instance) -> list[Item]:
+    """Return each rank's `node_id` and `phase`, with `completed`, `total` and `unit` if the phase is measurable."""
+    return [
+        {"node_id": node_id, **_describe_phase(state, instance, node_id, runner_id)}
+        for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True)
+    ]
+
+
+def _describe_phase(state: State, instance: Instance, node_id: str, runner_id: str) -> Item:
+    for card in instance.cards_on_node(node_id):
+        download = state.downloads.get(node_id, {}).get(card.model_id)
+        if download is not None and download.kind in {DownloadKind.ONGOING, DownloadKind.FAILED}:
+            transfer = "downloading" if is_hub_model(card) else "copying"
+            return {
+                "phase": transfer if download.kind == DownloadKind.ONGOING else "retrying",
+                "completed": download.downloaded_bytes,
+                "total": download.total_bytes,
+                "unit": "bytes",
+            }
+    if (runner := state.runners.get(runner_id)) is None:
+        return {"phase": "starting"}
+    if isinstance(status := runner.status, RunnerLoading):
+        return {"phase": "loading", "completed": status.layers_loaded, "total": status.total_layers, "unit": "layers"}
+    return {"phase": _PHASES.get(status.type, "stopping")}

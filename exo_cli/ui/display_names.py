@@ -1,0 +1,67 @@
+"""The host names and short model names that replace node IDs and repositories on a terminal."""
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from exo_cli.ui.table import Role, Table
+
+_NODE_ID = re.compile(r"(?<![\w/-])n-[a-z0-9]{12}(?![\w/-])")  # not as part of a path
+
+
+@cache
+def _load_catalog_names() -> dict[str, str]:
+    """Map repositories to short names. `store.catalogue` is not used, because it imports pydantic."""
+    rows = json.loads((Path(__file__).parents[1] / "engine/store/catalogue.json").read_bytes())
+    return {row["repository"]: row["name"] for row in reversed(rows)}
+
+
+def shorten_model_name(model: str) -> str:
+    """Return a model's catalog name, or else its name without the organization, unless the catalog uses that."""
+    catalog = _load_catalog_names()
+    repository, at, revision = model.partition("@")
+    if repository in catalog:
+        return catalog[repository] + at + revision
+    organization, _, name = repository.partition("/")
+    if not organization or not name or "/" in name or name.lower() in catalog.values():
+        return model
+    return name + at + revision
+
+
+def _drop_ambiguous(names: Mapping[str, str]) -> dict[str, str]:
+    counts = Counter(name.lower() for name in names.values())
+    return {key: name for key, name in names.items() if counts[name.lower()] == 1}
+
+
+class DisplayNames:
+    """Replaces identifiers with names. A name that several nodes or models share is not used."""
+
+    def __init__(self, list_nodes: Callable[[], Iterable[Mapping[str, Any]]] = tuple) -> None:
+        """`list_nodes` is called when a text has a node ID that was not seen before."""
+        self._list_nodes = list_nodes
+        self._hosts: dict[str, str] = {}
+
+    def substitute(self, text: str) -> str:
+        """Replace the node IDs in a text with host names."""
+        if unknown := set(_NODE_ID.findall(text)) - self._hosts.keys():
+            names = {str(node.get("node_id")): str(node["name"]) for node in self._list_nodes() if node.get("name")}
+            self._hosts = {node_id: node_id for node_id in (*self._hosts, *unknown, *names)} | _drop_ambiguous(names)
+        return _NODE_ID.sub(lambda match: self._hosts[match[0]], text)
+
+    def apply(self, table: Table) -> Table:
+        """Return the table with names in its node, model and message columns."""
+        columns = [
+            self._rename(table.roles.get(index), cells) for index, cells in enumerate(zip(*table.rows, strict=True))
+        ]
+        return replace(table, rows=tuple(zip(*columns, strict=True)))
+
+    def _rename(self, role: Role | None, cells: Sequence[str]) -> Sequence[str]:
+        if role is Role.MODEL:
+            names = _drop_ambiguous({cell: shorten_model_name(cell) for cell in cells})
+            return [names.get(cell, cell) for cell in cells]
+        return [self.substitute(cell) for cell in cells] if role in {Role.NODE, Role.MESSAGE} else cells

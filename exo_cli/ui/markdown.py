@@ -1,0 +1,147 @@
+"""Render a model's Markdown with rich, without losing any of its text."""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import ClassVar, NamedTuple
+
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
+from rich import markdown
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.syntax import Syntax
+from rich.table import Table
+from rich.text import Text
+
+from exo_cli.ui.rich_console import RichConsole
+
+# HTML and links stay as written: rich would drop `<T>`, a link could hide its target, and entities and URLs would
+# decode to control characters after the text was sanitized.
+_PARSER = (
+    MarkdownIt("commonmark", {"html": False})
+    .enable(["strikethrough", "table"])
+    .disable(["autolink", "entity", "image", "link", "reference"])
+)
+
+
+class Block(NamedTuple):
+    """A top-level Markdown block, which starts at line `start` of its document."""
+
+    start: int
+    source: str
+    tokens: list[Token]
+
+    @property
+    def has_table(self) -> bool:
+        """Whether the block contains a table, whose layout can change with every row."""
+        return any(token.type == "table_open" for token in self.tokens)
+
+
+def parse_blocks(source: str) -> list[Block]:
+    """Split a sanitized document into its top-level blocks."""
+    lines, blocks = source.split("\n"), list[Block]()
+    for token in _PARSER.parse(source):
+        if token.level == 0 and token.map is not None:
+            blocks.append(Block(token.map[0], "\n".join(lines[token.map[0] : token.map[1]]), []))
+        _restore_literals(token.children or ())
+        blocks[-1].tokens.append(token)
+    return blocks
+
+
+def _restore_literals(tokens: Sequence[Token]) -> None:
+    """Keep line breaks, and the emphasis markers in code and arithmetic such as `__init__` and `2*3*4`."""
+    is_literal: list[bool] = []
+    previous = ""
+    for token in tokens:
+        if token.type == "softbreak":
+            token.type = "hardbreak"
+        elif token.tag in {"em", "strong"}:
+            if token.nesting == 1:
+                is_literal.append(
+                    token.markup == "__" or (previous.isascii() and previous.isalnum()) or previous == ")"
+                )
+            if is_literal[-1] if token.nesting == 1 else is_literal.pop():
+                token.type, token.content = "text", token.markup
+        previous = token.content[-1:]
+
+
+def render_block(console: RichConsole, block: Block) -> list[Text]:
+    """Render a block. Only lines of code may be wider than the console."""
+    document = _Document("")
+    document.parsed = block.tokens
+    lines = console.to_lines(document)
+    languages = [token.info for token in block.tokens if token.type == "fence"]
+    # Markdown discards some text, such as surplus table cells, deep nesting, and the number in the answer "42.".
+    if _count_alphanumerics([block.source]) - _count_alphanumerics([*languages, *(line.plain for line in lines)]):
+        lines = []
+    if not any(lines) and not languages:
+        lines = console.to_lines(Text(block.source))
+    elif not lines:
+        lines = [Text(line) for line in block.source.expandtabs(4).split("\n")]
+    filled = [index for index, line in enumerate(lines) if line]
+    return lines[filled[0] : filled[-1] + 1] if filled else []
+
+
+def _count_alphanumerics(texts: Iterable[str]) -> Counter[str]:
+    return Counter(filter(str.isalnum, "".join(texts)))
+
+
+class _Heading(markdown.Heading):
+    """A left-aligned heading."""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        yield self.text
+
+
+class _CodeBlock(markdown.CodeBlock):
+    """Highlighted code without padding or added line breaks, so that it can be copied."""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        code = Syntax("", self.lexer_name, theme="ansi_dark").highlight(self.text.plain.expandtabs(4))
+        code.rstrip()
+        if options.max_width < console.width:  # an enclosing list or quote would crop long lines
+            code.no_wrap = False
+            yield code
+        else:
+            yield from code.render(console, end="\n")
+
+
+class _ListItem(markdown.ListItem):
+    """An item that keeps the number it was written with, and whose layout does not depend on later items."""
+
+    number = 0
+
+    @classmethod
+    def create(cls, markdown: markdown.Markdown, token: Token) -> "_ListItem":
+        item = cls()
+        item.number = int(token.info or 0)
+        return item
+
+    def render_number(self, console: Console, options: ConsoleOptions, number: int, last_number: int) -> RenderResult:
+        grid = Table.grid()
+        grid.add_column(no_wrap=True)
+        grid.add_column(overflow="fold", ratio=1)
+        grid.expand = True
+        grid.add_row(Text(f"{self.number:>2}. ", "cyan"), self.elements)
+        yield grid
+
+
+class _Table(markdown.TableElement):
+    """A table that wraps long words instead of truncating them."""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        for table in super().__rich_console__(console, options):
+            if isinstance(table, Table):
+                for column in table.columns:
+                    column.overflow = "fold"
+            yield table
+
+
+class _Document(markdown.Markdown):
+    elements: ClassVar[dict[str, type[markdown.MarkdownElement]]] = {
+        **markdown.Markdown.elements,
+        "heading_open": _Heading,
+        "fence": _CodeBlock,
+        "code_block": _CodeBlock,
+        "list_item_open": _ListItem,
+        "table_open": _Table,
+    }

@@ -1,0 +1,97 @@
+"""Draw Markdown on a terminal while it is being generated.
+
+rich's `Live` cannot redraw more than one screen. Here only the last few lines are redrawn; earlier ones are committed:
+printed once, and left to scroll.
+"""
+
+import threading
+import time
+from contextlib import suppress
+
+from rich.text import Text
+
+from exo_cli.ui.markdown import parse_blocks, render_block
+from exo_cli.ui.rich_console import RichConsole
+
+_LIVE_LINES = 12
+_FRAME_SECONDS = 0.04
+_MAX_CPU_SHARE = 0.1  # the model may be running on the same cores
+_ERASE_LINE, _CURSOR_UP = "\x1b[2K", "\x1b[A"
+
+
+class MarkdownPainter:
+    """Updates the terminal as a document grows. Between updates, the cursor is on the line below the text."""
+
+    def __init__(self, console: RichConsole) -> None:
+        """Start an empty document at the cursor."""
+        self._console = console
+        self._source = ""  # without the blocks that are complete
+        self._committed: list[str] = []  # the lines of `_source` that cannot be redrawn
+        self._live_height = 0
+        self._has_earlier_block = False
+
+    def append(self, text: str, *, is_final: bool = False) -> None:
+        """Add sanitized text to the document and redraw its end."""
+        console = self._console
+        self._source += text
+        source_lines, blocks = self._source.split("\n"), parse_blocks(self._source)
+        lines: list[Text] = []
+        n_complete = 0
+        for block in blocks:
+            # A block ends the one before it only once its first line is whole: "#" may yet become "#1".
+            if block.start < len(source_lines) - 1:
+                n_complete, self._source = len(lines), "\n".join(source_lines[block.start :])
+            if rendered := render_block(console, block):
+                lines += [Text(), *rendered] if lines or self._has_earlier_block else rendered
+        self._has_earlier_block |= n_complete > 0
+
+        # If committed lines were reflowed, as after a resize, repeat them instead of skipping text.
+        start = 0
+        while start < min(len(lines), len(self._committed)) and lines[start].plain == self._committed[start]:
+            start += 1
+        max_height = max(1, console.height - 2)
+        end = len(lines) if is_final else max(start, n_complete)
+        if not any(block.has_table for block in blocks[-2:]):
+            end = max(end, len(lines) - min(_LIVE_LINES, max_height))
+        live = [row for line in lines[end:] for row in line.wrap(console, console.width)][-max_height:]
+
+        erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._live_height
+        self._committed, self._live_height = [line.plain for line in lines[n_complete:end]], len(live)
+        console.file.write(erase + "".join(f"{console.to_ansi(line)}\n" for line in (*lines[start:end], *live)))
+        console.file.flush()
+
+
+class MarkdownStream:
+    """Paints on a background thread, which limits the frame rate and is not interrupted by Ctrl-C."""
+
+    def __init__(self, console: RichConsole) -> None:
+        """Start painting. The caller must call `close`."""
+        self._painter = MarkdownPainter(console)
+        self._pending: list[str] = []
+        self._lock, self._closed = threading.Lock(), threading.Event()
+        threading.Thread(target=self._paint_loop, daemon=True).start()
+
+    def write(self, text: str) -> None:
+        """Queue sanitized text for the next frame."""
+        with self._lock:
+            self._pending.append(text)
+
+    def flush(self, *, is_final: bool = False) -> None:
+        """Paint the queued text. Nothing else is drawn until the next `write`."""
+        with self._lock:
+            text, self._pending = "".join(self._pending), []
+            if text or is_final:
+                self._painter.append(text, is_final=is_final)
+
+    def close(self) -> None:
+        """Paint the rest of the document and stop."""
+        self._closed.set()
+        self.flush(is_final=True)
+
+    def _paint_loop(self) -> None:
+        cpu_seconds = 0.0
+        with suppress(OSError):  # `close` fails too, and reports it
+            while not self._closed.wait(max(_FRAME_SECONDS, min(1.0, cpu_seconds / _MAX_CPU_SHARE))):
+                started_at = time.thread_time()
+                self.flush()
+                cpu_seconds = time.thread_time() - started_at

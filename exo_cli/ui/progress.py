@@ -1,0 +1,44 @@
+"""Convert a node's progress events to the rows of a progress display."""
+
+from typing import NamedTuple
+
+from exo_cli.ui.display_names import DisplayNames, shorten_model_name
+from exo_cli.ui.views import PROGRESS_LABELS, Item, format_cell
+
+
+class ProgressRow(NamedTuple):
+    """The progress of one node or job. It has a bar if `total` is set; a `unit` of `bytes` adds a transfer rate."""
+
+    label: str
+    phase: str = ""
+    completed: float = 0
+    total: float | None = None
+    unit: str = ""
+    is_done: bool = False
+
+
+def build_progress_rows(event: Item, names: DisplayNames) -> list[ProgressRow]:
+    """Return one row per node, or a single row if the event has no `nodes`, as in 0.1.0."""
+    item: Item = event.get("item") or {}
+    model = item.get("model")
+    subject = shorten_model_name(str(model)) if model else format_cell(item.get("instance_id") or item.get("target"))
+    if nodes := event.get("nodes"):
+        rows = [_build_row(names.substitute(str(node.get("node_id"))), str(node.get("phase")), node) for node in nodes]
+        if item.get("error"):
+            rows.append(ProgressRow(names.substitute(f"retrying after: {item['error']}")))
+        return rows
+    status = format_cell(item.get("status"))
+    status = PROGRESS_LABELS.get(status, status)
+    if event.get("total"):
+        return [_build_row(subject, status, event)]
+    if (detail := str(item.get("progress") or "")) and status != "ready":
+        status = detail if detail.startswith(status) else f"{status}, {detail}"
+    return [ProgressRow(names.substitute(f"{subject}: {status}"), is_done=status == "ready")]
+
+
+def _build_row(label: str, phase: str, counts: Item) -> ProgressRow:
+    match counts:
+        case {"completed": int(completed), "total": int(total), "unit": str(unit)}:
+            return ProgressRow(label, phase, completed, total, unit)
+        case _:
+            return ProgressRow(label, phase, is_done=phase == "ready")

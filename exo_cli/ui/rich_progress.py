@@ -1,0 +1,94 @@
+"""Animated progress bars that are erased when the work ends."""
+
+from collections.abc import Iterable, Sequence
+
+from rich.console import RenderableType
+from rich.progress import Progress, Task, TaskID
+from rich.progress_bar import ProgressBar
+from rich.spinner import Spinner
+from rich.table import Table
+from rich.text import Text
+
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.ui.progress import ProgressRow
+from exo_cli.ui.rich_console import RichConsole
+
+_MAX_WIDTH = 110
+_MARGIN = 3  # the echo of Ctrl-C must not wrap, or a line would be left behind
+_MIN_BAR_WIDTH = 8
+_PHASE_WIDTH = len("downloading")
+_STALL_SECONDS = 10.0
+
+
+class ProgressDisplay(Progress):
+    """Draws a spinner and label per row, and for measurable work a bar, amount, rate and ETA."""
+
+    def __init__(self, console: RichConsole) -> None:
+        """Create an empty display; `start` shows it and `stop` erases it."""
+        self._task_ids: dict[tuple[object, ...], TaskID] = {}
+        # Replaced as a whole, because the refresh thread reads it.
+        self._rows: Sequence[tuple[ProgressRow, Task]] = ()
+        self._spinner = Spinner("line" if console.options.ascii_only else "dots", style="cyan")
+        super().__init__(
+            console=console, transient=True, refresh_per_second=8, redirect_stdout=False, redirect_stderr=False
+        )
+
+    def set_rows(self, rows: Sequence[ProgressRow]) -> None:
+        """Replace the rows, which must be sanitized. A row's rate estimate restarts with each phase."""
+        previous, self._task_ids = self._task_ids, {}
+        for index, row in enumerate(rows):
+            key = (index, row.phase, row.total)
+            if (task_id := previous.pop(key, None)) is None:
+                # Starting at `completed` keeps the bytes of a resumed download out of the rate.
+                task_id = self.add_task("", total=row.total, completed=int(row.completed), advanced_at=self.get_time())
+                self.advance(task_id, 0)
+            self._task_ids[key] = task_id
+        tasks = {task.id: task for task in self.tasks}
+        self._rows = [(row, tasks[task_id]) for row, task_id in zip(rows, self._task_ids.values(), strict=True)]
+        for row, task in self._rows:
+            if row.completed != task.completed:
+                self.update(task.id, completed=row.completed, advanced_at=self.get_time())
+        for task_id in previous.values():
+            self.remove_task(task_id)
+
+    def get_renderables(self) -> Iterable[RenderableType]:
+        """Render the rows with their labels and bars aligned."""
+        if not (rows := self._rows):
+            return
+        width = min(_MAX_WIDTH, self.console.width - _MARGIN)
+        figures = [self._format_figures(row, task) for row, task in rows]
+        # Rounded up, so that the bars keep their length while the digits change.
+        figures_width = -(-max(map(len, figures)) // 8) * 8
+        label_width = max((Text(row.label).cell_len for row, _ in rows if row.phase), default=0)
+        label_width = min(label_width, max(10, width - figures_width - _PHASE_WIDTH - _MIN_BAR_WIDTH - 6))
+        check_mark = Text("+" if self.console.options.ascii_only else "✓", "green")
+        for (row, _), text in zip(rows, figures, strict=True):
+            label = Text(row.label, overflow="fold")
+            if row.phase:
+                label.truncate(label_width, overflow="ellipsis", pad=True)
+                label.append(f"  {row.phase:<{_PHASE_WIDTH}}")
+            cells: list[RenderableType] = [check_mark if row.is_done else self._spinner, label]
+            if row.total and (bar_width := width - label.cell_len - figures_width - 4) >= _MIN_BAR_WIDTH:
+                cells.append(ProgressBar(row.total, row.completed, width=bar_width))
+            grid = Table.grid(padding=(0, 1, 0, 0))
+            grid.add_row(*cells, *([Text(text)] if text else []))
+            yield grid
+
+    def _format_figures(self, row: ProgressRow, task: Task) -> str:
+        """Format the amount, rate and ETA: `1.2/4.0 GiB  48.0 MiB/s  ETA 1:00`."""
+        if not row.total:
+            return ""
+        if row.unit == "bytes":
+            total = format_bytes(row.total)
+            parts = [f"{format_bytes(row.completed).removesuffix(' ' + total.split()[1])}/{total}"]
+            if row.completed < row.total and self.get_time() - task.fields["advanced_at"] > _STALL_SECONDS:
+                return parts[0]  # the last estimate no longer holds
+            parts += [f"{format_bytes(speed)}/s"] if (speed := task.speed) else []
+        elif row.unit:
+            parts = [f"{row.completed:.0f}/{row.total:.0f} {row.unit}"]
+        else:
+            parts = [f"{row.completed / row.total:.0%}"]
+        if remaining := task.time_remaining:
+            minutes, seconds = divmod(int(remaining), 60)
+            parts.append(f"ETA {minutes}:{seconds:02}" if minutes < 60 else f"ETA {minutes // 60}h{minutes % 60:02}")
+        return "  ".join(parts)

@@ -1,0 +1,64 @@
+"""Render the screens of `exo top` with rich. The data comes from other machines, so all text is sanitized here."""
+
+from collections.abc import Iterator, Sequence
+
+from rich.text import Text
+
+from exo_cli.ui.console import sanitize, sanitize_table
+from exo_cli.ui.display_names import DisplayNames
+from exo_cli.ui.rich_console import RichConsole
+from exo_cli.ui.rich_table import render_table
+from exo_cli.ui.top import TopEntry, TopSnapshot, format_top_header
+from exo_cli.ui.views import build_table
+
+KEY_HELP = "up/down: select   l: logs   w: why   d: delete   r: replay from here   q: quit"
+PAGE_KEY_HELP = "escape: back to the list   q: quit"
+
+
+def render_top(
+    console: RichConsole, snapshot: TopSnapshot, selected: TopEntry | None, height: int, footer: str
+) -> list[str]:
+    """Render one screen: the header, the tables scrolled to the selected row, and the footer."""
+    header = [*_render_header(format_top_header(snapshot), snapshot), Text()]
+    footer_lines = console.to_lines(Text(sanitize(footer)))[:2]
+    body = list(_render_tables(console, snapshot, selected))
+    body_height = height - len(header) - len(footer_lines)
+    selected_index = next((index for index, (_, is_selected) in enumerate(body) if is_selected), 0)
+    first = max(0, min(selected_index - body_height // 2, len(body) - body_height))
+    viewport = [line for line, _ in body[first : first + body_height]]
+    return _fill_screen(console, [*header, *viewport], footer_lines, height)
+
+
+def render_detail_page(console: RichConsole, snapshot: TopSnapshot, title: str, height: int) -> list[str]:
+    """Render one screen with the last lines of the detail page."""
+    header = _render_header(DisplayNames(lambda: snapshot.nodes).substitute(title), snapshot)
+    body_height = height - len(header) - 1
+    text = "\n".join([sanitize(line) for line in snapshot.page if line][-body_height:])
+    return _fill_screen(console, [*header, *console.to_lines(Text(text))[-body_height:]], [Text(PAGE_KEY_HELP)], height)
+
+
+def _render_header(title: str, snapshot: TopSnapshot) -> list[Text]:
+    return [Text(sanitize(title), "bold"), *([Text(sanitize(snapshot.error), "red")] if snapshot.error else [])]
+
+
+def _render_tables(
+    console: RichConsole, snapshot: TopSnapshot, selected: TopEntry | None
+) -> Iterator[tuple[Text, bool]]:
+    """Yield each table line and whether it belongs to the selected row."""
+    names = DisplayNames(lambda: snapshot.nodes)
+    for kind, items in snapshot.sections:
+        if not items:
+            continue
+        header, *rows = render_table(console, sanitize_table(names.apply(build_table(kind, items).with_labels())))
+        yield from ((line, False) for line in header)
+        for item, row in zip(items, rows, strict=True):
+            is_selected = selected is not None and selected[:2] == (kind.name, str(item.get(kind.key)))
+            yield from ((Text(line.plain, "reverse") if is_selected else line, is_selected) for line in row)
+        yield Text(), False
+
+
+def _fill_screen(console: RichConsole, top: Sequence[Text], bottom: Sequence[Text], height: int) -> list[str]:
+    lines = [*top, *[Text()] * (height - len(top) - len(bottom)), *bottom]
+    for line in lines:
+        line.truncate(console.width, overflow="ellipsis")
+    return [console.to_ansi(line) for line in lines]
