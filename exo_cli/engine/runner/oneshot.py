@@ -1,4 +1,4 @@
-"""One-shot jobs of the runner program (probe, inspect, check, convert, quantize), and process diagnostics.
+"""One-shot jobs of the runner program (probe, measure, inspect, check, convert, quantize), and process diagnostics.
 
 The jobs need inference libraries, which only the runner program may import. Each prints at most one line.
 """
@@ -28,6 +28,16 @@ def run_probe() -> int:
         return 1
     sys.stdout.write(json.dumps(result) + "\n")
     return 0
+
+
+def run_measure_speed(threads: str, cpu_dtype: str) -> int:
+    """Print this machine's matmul speed as one JSON line and return the exit code. Errors go to stderr."""
+    from exo_cli.engine.inference.mlx.speed import measure_speed
+
+    def measure() -> None:
+        sys.stdout.write(json.dumps(measure_speed(int(threads), int8_activations=cpu_dtype == "auto")) + "\n")
+
+    return _run_model_job(measure)
 
 
 def run_inspect(model: str) -> int:
@@ -100,6 +110,7 @@ def _exit_with_parent(parent_pid: int) -> None:
 
 JOBS: Mapping[str, Callable[..., int]] = {
     "--probe": run_probe,
+    "--measure-speed": run_measure_speed,
     "--inspect": run_inspect,
     "--check-tokenizer": run_check_tokenizer,
     "--convert": run_convert,

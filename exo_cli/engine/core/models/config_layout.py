@@ -62,6 +62,7 @@ class _Block:
     attention: AttentionSpec | None = None
     conv_size: int = 0
     state_size: int = 0
+    n_inactive: int = 0
 
 
 class CardDimensions(NamedTuple):
@@ -101,6 +102,7 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
             LayerSpec(
                 weight_bytes=weight_bytes,
                 replicated_bytes=weight_bytes * (mixer.n_replicated + mlp.n_replicated) // n_weights,
+                inactive_bytes=weight_bytes * mlp.n_inactive // n_weights,
                 activation_size=max(mixer.activation_size + mlp.activation_size, logits_size),
                 attention=mixer.attention,
                 conv_size=mixer.conv_size,
@@ -296,4 +298,5 @@ class _Config:
             n_matrices * (n_routed + hidden * shared_inner) + n_router,
             n_active * mlp_activation_size(hidden, expert_inner) + mlp_activation_size(hidden, shared_inner),
             n_router,
+            n_inactive=n_matrices * n_routed * max(0, self._n_experts - n_active) // max(1, self._n_experts),
         )

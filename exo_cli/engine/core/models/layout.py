@@ -32,6 +32,7 @@ class LayerSpec(FrozenModel):
 
     Attributes:
         replicated_bytes: The part of `weight_bytes` that every tensor-parallel rank holds in full.
+        inactive_bytes: The part of `weight_bytes` in experts that a token is not routed to.
         activation_size: Intermediate values per token of a forward pass.
         conv_size: The convolution state of a recurrent layer.
         state_size: Its recurrent state, which is always float32.
@@ -39,6 +40,7 @@ class LayerSpec(FrozenModel):
 
     weight_bytes: Size
     replicated_bytes: Size = 0
+    inactive_bytes: Size = Field(default=0, exclude_if=lambda value: not value)
     activation_size: Size = 0
     attention: AttentionSpec | None = None
     conv_size: Size = 0

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.cards import ModelCard
@@ -43,6 +43,8 @@ STRATEGIES: dict[str, StrategyModules] = {
     ),
     "tensor": StrategyModules("exo_cli.engine.core.strategies.tensor", "exo_cli.engine.inference.mlx.parallel.tensor"),
 }
+AUTO_STRATEGY: Final = "auto"
+"""Requests the fastest plan of any strategy. An instance stores the strategy that was chosen."""
 
 
 @cache

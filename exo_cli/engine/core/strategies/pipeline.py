@@ -1,4 +1,4 @@
-"""Pipeline parallelism: each rank holds consecutive layers, in proportion to its memory."""
+"""Pipeline parallelism: each rank holds consecutive layers, in proportion to its memory or speed."""
 
 from collections.abc import Iterable, Sequence
 

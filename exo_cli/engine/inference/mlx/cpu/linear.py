@@ -26,7 +26,7 @@ from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 
 
-def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False) -> bool:
+def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precompile: bool = True) -> bool:
     """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched.
 
     `int8` quantizes the activations of large 4-bit matrices.
@@ -44,7 +44,7 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False) -> boo
         module.cpu_matmul = _ModuleMatmul(matrix, fuser)
         module_type: Any = type(module)
         module.__class__ = _create_kernel_subclass(module_type)
-    if cores > 1:  # Compile in the background, ahead of the first request.
+    if precompile and cores > 1:  # Compile in the background, ahead of the first request.
         threading.Thread(target=precompile_kernels, args=[matrices], daemon=True).start()
     return bool(supported)
 

@@ -1,0 +1,72 @@
+"""Measure matrix-vector throughput on synthetic weights, with the kernels that decode uses.
+
+16-bit weights are limited by memory bandwidth, and quantized weights on a CPU by compute.
+"""
+
+import time
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn
+
+from exo_cli.engine.inference.mlx import device
+
+nn: Any = mlx.nn  # mlx.nn has no type annotations.
+
+_FORMAT_BITS = {"float16": 16, "int8": 8, "int4": 4}
+_COLUMNS, _GROUP_SIZE = 4096, 64
+_MATRIX_BYTES = 256 << 20
+"""Larger than last-level caches."""
+_REFERENCE_MATRIX_BYTES = 4 << 20
+"""MLX's own CPU kernels are too slow for caches to matter."""
+_GPU_MATMULS_PER_EVAL = 16
+"""Amortizes synchronization, as the layers of a model do."""
+_TRIALS, _TRIAL_SECONDS = 3, 0.2
+"""A trial spans several scheduler and cgroup periods, so that a CPU quota shows."""
+
+
+def measure_speed(threads: int, *, int8_activations: bool) -> dict[str, int]:
+    """Return the fields of `NodeSpeed`. The best trial counts, which filters out short bursts of other load."""
+    rates: dict[str, int] = {}
+    for name, bits in _FORMAT_BITS.items():
+        layer = _build_layer(bits)
+        if device.has_cpu_kernels():
+            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+
+            install_matmul_kernels(layer, threads, int8=int8_activations, precompile=False)
+        _multiply(layer)  # Compile the kernel.
+        rates[name] = max(_run_trial(layer) for _ in range(_TRIALS))
+    return rates
+
+
+def _build_layer(bits: int) -> Any:
+    size_bytes = _MATRIX_BYTES if device.on_gpu() or device.has_cpu_kernels() else _REFERENCE_MATRIX_BYTES
+    rows = size_bytes * 8 // (bits * _COLUMNS)
+    if bits == 16:
+        layer = nn.Linear(_COLUMNS, rows, bias=False)
+    else:
+        layer = nn.QuantizedLinear(_COLUMNS, rows, bias=False, group_size=_GROUP_SIZE, bits=bits)
+    # The random initial values are lazy, and would take longer to generate than the measurement.
+    for name, array in layer.parameters().items():
+        layer[name] = mx.contiguous(mx.ones(array.shape, mx.uint32 if array.dtype == mx.uint32 else mx.float16))
+    mx.eval(layer.parameters())
+    return layer
+
+
+def _multiply(layer: Any) -> int:
+    """Apply the layer and return the number of weights processed."""
+    count = _GPU_MATMULS_PER_EVAL if device.on_gpu() else 1
+    x = mx.ones((1, _COLUMNS), mx.float16)
+    for _ in range(count):
+        # Each input depends on the last output. Concurrent GPU matmuls would share cached weights.
+        x = mx.minimum(x, layer(x)[:, :1])
+    mx.eval(x)
+    return count * len(layer.weight) * _COLUMNS
+
+
+def _run_trial(layer: Any) -> int:
+    start = time.perf_counter()
+    n_weights = _multiply(layer)
+    while (seconds := time.perf_counter() - start) < _TRIAL_SECONDS:
+        n_weights += _multiply(layer)
+    return int(n_weights / seconds)
