@@ -26,6 +26,7 @@ class NodeOptions:
         strict: whether a cluster created by this node requires a quorum.
         beacon: whether to discover nodes with the same secret by multicast.
         interfaces: names or addresses of the interfaces used for discovery (empty: all).
+        preferred_links: names or addresses of the interfaces that carry data whenever they reach a peer.
         chaos: faults to inject into received messages and outgoing requests; see `net/faults.py`.
     """
 
@@ -47,6 +48,7 @@ class NodeOptions:
     beacon: bool = True
     interfaces: tuple[str, ...] = ()
     chaos: str | None = None
+    preferred_links: tuple[str, ...] = ()
 
     @property
     def argv(self) -> list[str]:
@@ -76,6 +78,7 @@ class NodeOptions:
             *(f"{option}={value}" for option, value in values.items() if value is not None),
             *(f"--peer={peer}" for peer in self.peers),
             *(f"--interface={interface}" for interface in self.interfaces),
+            *(f"--prefer-link={interface}" for interface in self.preferred_links),
         ]
 
     def runner_argv(self, prefix_cache_dir: Path) -> list[str]:

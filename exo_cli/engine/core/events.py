@@ -219,14 +219,14 @@ class NodeUncordoned(FrozenModel):
 
 
 class TopologyEdgeCreated(FrozenModel):
-    """One node became reachable from another."""
+    """A link was probed for the first time or changed materially. This replaces any edge with the same address."""
 
     type: Literal["TopologyEdgeCreated"] = "TopologyEdgeCreated"
     edge: Edge
 
 
 class TopologyEdgeDeleted(FrozenModel):
-    """One node is no longer reachable from another."""
+    """A link no longer exists."""
 
     type: Literal["TopologyEdgeDeleted"] = "TopologyEdgeDeleted"
     edge: Edge

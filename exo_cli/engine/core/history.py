@@ -39,7 +39,7 @@ from exo_cli.engine.core.events import (
     VotersChanged,
 )
 from exo_cli.engine.core.lib.aliases import with_keyword_aliases
-from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus
 from exo_cli.engine.core.shards import Instance
@@ -202,7 +202,9 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             runners_note = f"; affected runners: {', '.join(runners)}" if runners else ""
             return f"node {event.node_id} lost: {event.reason}{runners_note}"
         case TopologyEdgeCreated(edge=edge):
-            return f"{edge.source} reaches {edge.sink} at {edge.address}"
+            rate = f" ({format_bit_rate(edge.bytes_per_second)})" if edge.bytes_per_second else ""
+            verb, note = ("cannot reach", "") if edge.is_broken else ("reaches", rate)
+            return f"{edge.source} {verb} {edge.sink} at {edge.address}{note}"
         case TopologyEdgeDeleted(edge=edge):
             return f"{edge.source} no longer reaches {edge.sink} at {edge.address}"
         case _:

@@ -67,6 +67,7 @@ from exo_cli.engine.core.state import (
     State,
 )
 from exo_cli.engine.core.tasks import GENERATION_TYPES, TaskStatus
+from exo_cli.engine.core.topology import edge_key
 
 STABLE_SECONDS = 60.0
 FAILURES_MAX = 5
@@ -345,7 +346,7 @@ def _on_edge_deleted(state: State, event: TopologyEdgeDeleted, index: int, at: d
 
 
 def _edge_key(event: TopologyEdgeCreated | TopologyEdgeDeleted) -> str:
-    return f"{event.edge.source} {event.edge.sink} {event.edge.address}"
+    return edge_key(event.edge.source, event.edge.sink, event.edge.address)
 
 
 def _on_term_started(state: State, event: TermStarted, index: int, at: datetime | None) -> None:

@@ -9,12 +9,35 @@ from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.runners import FrozenModel
 
 
+def address_host(address: str) -> str:
+    """Return the host of `host:port`, without brackets."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def edge_key(source: str, sink: str, address: str) -> str:
+    """Return an edge's key in `State.edges`."""
+    return f"{source} {sink} {address}"
+
+
 class Endpoint(FrozenModel):
     """An address (`host:port`) that a node listens on. `is_preferred` marks an interface named by `--prefer-link`."""
 
     address: str = Field(max_length=256)
     interface: str | None = Field(default=None, max_length=64)
     is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
+
+    @property
+    def host(self) -> str:
+        """The address without its port."""
+        return address_host(self.address)
+
+
+class NodeSpeed(FrozenModel):
+    """Measured matrix-vector throughput in weights per second, by weight format."""
+
+    float16: int = Field(ge=1, lt=1 << 60)
+    int8: int = Field(ge=1, lt=1 << 60)
+    int4: int = Field(ge=1, lt=1 << 60)
 
 
 class NodeFacts(FrozenModel):
@@ -31,6 +54,7 @@ class NodeFacts(FrozenModel):
         founds_strict: Whether a cluster created by this node requires a quorum.
         widens: Whether its CPU backend upcasts weights to float32 when memory allows.
         endpoints: All its usable addresses, starting with the advertised one in `addresses`.
+        speed: Its matmul speed, once a placement has needed it.
         protocol: Its peer protocol version. Null means 1, so that recordings of that version rerun with its rules.
     """
 
@@ -54,6 +78,7 @@ class NodeFacts(FrozenModel):
     founds_strict: bool | None = None
     widens: bool | None = None
     protocol: int | None = None
+    speed: NodeSpeed | None = Field(default=None, exclude_if=lambda value: value is None)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 

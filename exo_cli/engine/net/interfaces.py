@@ -1,9 +1,13 @@
-"""Enumeration of the network interfaces available for multicast discovery."""
+"""Enumeration of the network interfaces available for discovery and peer traffic."""
 
 import ipaddress
 import socket
 from collections.abc import Collection
 from dataclasses import dataclass
+
+from exo_cli.engine.core.topology import Endpoint, address_host
+
+MAX_ENDPOINTS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +27,7 @@ class Interface:
 
 def is_loopback_address(address: str) -> bool:
     """Return whether `host:port` names a loopback IP or `localhost`."""
-    host = address.rpartition(":")[0].strip("[]")
+    host = address_host(address)
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -51,3 +55,17 @@ def list_interfaces(selectors: Collection[str] = ()) -> list[Interface]:
             except OSError:
                 continue  # the interface was just removed
     return result
+
+
+def list_endpoints(address: str, preferred: Collection[str], *, listens_on_all: bool) -> tuple[Endpoint, ...]:
+    """List a node's advertised `address`, then its other IPv4 addresses (MLX's ring has no IPv6), preferred first."""
+    advertised, port = address_host(address), address.rpartition(":")[2]
+    first, others = Endpoint(address=address), dict[str, Endpoint]()
+    for interface in list_interfaces():
+        for host in (*interface.ipv4, *interface.ipv6):
+            name, is_preferred = interface.name[:64], interface.name in preferred or host in preferred
+            if host == advertised:
+                first = Endpoint(address=address, interface=name, is_preferred=is_preferred)
+            elif listens_on_all and host in interface.ipv4 and not ipaddress.ip_address(host).is_loopback:
+                others[host] = Endpoint(address=f"{host}:{port}", interface=name, is_preferred=is_preferred)
+    return (first, *sorted(others.values(), key=lambda endpoint: not endpoint.is_preferred))[:MAX_ENDPOINTS]

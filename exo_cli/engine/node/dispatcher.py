@@ -11,11 +11,13 @@ from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.limits import check_generation, check_size
 from exo_cli.engine.core.protocol.messages import (
     PROTOCOL_VERSION,
+    Ack,
     ControlRequest,
     Envelope,
     ErrorResponse,
     Hello,
     InvalidMessageError,
+    LinkProbe,
     Message,
     ModelRequest,
     PollRequest,
@@ -101,6 +103,8 @@ class RequestDispatcher:
             return PollResponse(unknown=tuple(body.after))
         if envelope.cluster != cluster_id:
             return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
+        if isinstance(body, LinkProbe):
+            return Ack()
         if isinstance(body, ModelRequest) and isinstance(self._store, SharingStore):
             return await self._store.handle_request(envelope.source, body)
         return await self._requests.handle_peer_request(body)

@@ -14,6 +14,7 @@ import trio
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.links import best_link
 from exo_cli.engine.core.protocol.messages import (
     MAX_THROTTLE_SECONDS,
     Checksums,
@@ -78,7 +79,7 @@ class ModelServer:
             case GetModelInventory():
                 return await self._get_inventory(source, body)
             case GetFileChunk():
-                return await self._get_chunk(body)
+                return await self._get_chunk(source, body)
 
     def rank_checksums(self, instance: Instance) -> dict[str, str]:
         """Return the SHA-256 of the config and weight files as this rank knows them, including those it lacks."""
@@ -130,13 +131,16 @@ class ModelServer:
         sizes = await trio.to_thread.run_sync(reader.available_bytes)
         return ModelInventory(doing=activity, layers=layer_range, manifest=reader.manifest_json, here=sizes)
 
-    async def _get_chunk(self, request: GetFileChunk) -> FileChunk:
+    async def _get_chunk(self, source: str, request: GetFileChunk) -> FileChunk:
         """Read a chunk. Its delay keeps all uploads together within a fraction of the link speed, if that is known."""
         received_at, key = trio.current_time(), (request.model_id, request.commit)
         if (reader := self._sources.get(key) or (await self._open(key))[0]) is None:
             return FileChunk()
         content = await trio.to_thread.run_sync(reader.read, request.file, request.start)
         local_node = self._state().nodes.get(self._node_id)
+        edge = best_link(self._state(), source, self._node_id)
+        if local_node and edge and not edge.is_broken and edge.address not in local_node.facts.addresses:
+            return FileChunk(content=content)  # this link carries no heartbeats
         if local_node and (megabits := local_node.facts.link_megabits):
             bytes_per_second = megabits * 1e6 / 8 * MAX_LINK_FRACTION
             self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / bytes_per_second

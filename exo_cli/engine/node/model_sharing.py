@@ -13,6 +13,7 @@ import trio
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.gguf import Header
+from exo_cli.engine.core.links import best_link
 from exo_cli.engine.core.protocol.messages import (
     Checksums,
     GetChecksums,
@@ -169,7 +170,7 @@ class SharingStore(ModelStore):
             await trio.sleep(_POLL_SECONDS)
         started_at, is_offline = trio.current_time(), self.is_offline or card.digest is not None
         coordinator = self._coordinators[key] = DownloadCoordinator(
-            self._node_id, started_at, is_offline=is_offline, layers=layers
+            self._node_id, started_at, is_offline=is_offline, layers=layers, link_rate=self._link_rate
         )
         try:
             if await trio.to_thread.run_sync(self.find, card, layers) is None:
@@ -205,6 +206,10 @@ class SharingStore(ModelStore):
     def _node_name(self, node_id: str) -> str:
         node = self._state().nodes.get(node_id)
         return node.facts.name if node else node_id
+
+    def _link_rate(self, node_id: str) -> int:
+        edge = best_link(self._state(), node_id, self._node_id)
+        return edge.bytes_per_second or 0 if edge else 0
 
     def _peer_addresses(self) -> dict[str, str]:
         return {

@@ -237,5 +237,13 @@ class ClusterModelContext(ModelHost, PeerClient, Protocol):
     """Requirements of the cluster-wide model listing."""
 
 
-class RpcContext(NodeAdmin, RequestHost, EventLogReader, RunnerView, Protocol):
+class TopologyContext(PeerClient, ClusterView, Protocol):
+    """Requirements of the topology handlers."""
+
+    async def measure_links(self) -> None:
+        """Measure this node's outgoing links again, and wait until the state reflects the results."""
+        ...
+
+
+class RpcContext(NodeAdmin, TopologyContext, RequestHost, EventLogReader, RunnerView, Protocol):
     """Requirements of all handlers combined."""

@@ -23,7 +23,9 @@ def peer_address(node: StateReader, node_id: str) -> str:
     return peer.facts.addresses[0]
 
 
-async def call_peer(node: PeerClient, address: str, method: str, params: Params) -> Item:
+async def call_peer(
+    node: PeerClient, address: str, method: str, params: Params, seconds: float = PEER_TIMEOUT_SECONDS
+) -> Item:
     """Call an RPC method on the node at `address` and return its result.
 
     Raises:
@@ -31,7 +33,7 @@ async def call_peer(node: PeerClient, address: str, method: str, params: Params)
         ExoError: the peer rejected the call.
     """
     try:
-        reply = await node.request_peer(address, ControlRequest(method=method, params=params), PEER_TIMEOUT_SECONDS)
+        reply = await node.request_peer(address, ControlRequest(method=method, params=params), seconds)
     except (trio.BrokenResourceError, trio.TooSlowError, InvalidMessageError) as error:
         raise UnavailableError(str(error) or "no response", "exo node list") from None
     match reply.body:

@@ -143,7 +143,7 @@ class ReplicaContext:
         `adopted_from` is the index and term of the log that a snapshot replaced.
         """
         return SegmentHeader(
-            format=LOG_FORMAT_VERSION if self.manages_placements else 1,
+            format=min(LOG_FORMAT_VERSION, self.facts.protocol or 1),  # older only when rerunning a recording
             version=self.version,
             cluster_id=self.state.cluster_id or "c-none",
             node_id=self.node_id,

@@ -23,6 +23,7 @@ from exo_cli.engine.core.protocol.commands import (
     PromoteNode,
     ReconcilePlacement,
     ReportDownload,
+    ReportLinks,
     ReportNode,
     ReportNodeLost,
     ReportRunner,
@@ -337,6 +338,7 @@ _IDEMPOTENT_COMMANDS = (
     | ReportNodeLost
     | ReportRunner
     | ReportDownload
+    | ReportLinks
     | UnloadInstance
     | MigrateInstance
     | ReconcilePlacement

@@ -45,6 +45,12 @@ def format_bytes(value: object) -> str:
     return f"{size:.1f} TiB"
 
 
+def format_bit_rate(bytes_per_second: float) -> str:
+    """Format a throughput in the units of network links, e.g. `940 Mbit/s`."""
+    megabits = bytes_per_second * 8 / 1e6
+    return f"{megabits:.3g} Mbit/s" if megabits < 999.5 else f"{megabits / 1000:.3g} Gbit/s"
+
+
 def parse_logit_bias(text: str) -> tuple[int, float] | None:
     """Parse `TOKEN_ID=BIAS`, e.g. `198=-100`. Return None if the text is invalid."""
     match = re.fullmatch(r"([0-9]{1,9})=([+-]?(?:[0-9]{1,3}(?:\.[0-9]*)?|\.[0-9]+))", text)

@@ -15,7 +15,7 @@ from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import Draft, Instance, StrategyName, Transport
 from exo_cli.engine.core.tasks import GenerationTask
-from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.core.topology import Edge, NodeFacts
 
 
 class PlaceInstance(FrozenModel):
@@ -172,6 +172,13 @@ class ReportDownload(FrozenModel):
     progress: DownloadProgress
 
 
+class ReportLinks(FrozenModel):
+    """Report the probed links from one node to its peers."""
+
+    type: Literal["ReportLinks"] = "ReportLinks"
+    edges: tuple[Edge, ...]
+
+
 class ReportTask(FrozenModel):
     """Report the start (`begins`), the end (`ends`) or both of a task admitted by rank 0's node."""
 
@@ -198,6 +205,7 @@ Command = Annotated[
     | ReportNodeLost
     | ReportRunner
     | ReportDownload
+    | ReportLinks
     | ReportTask,
     Field(discriminator="type"),
 ]

@@ -19,12 +19,13 @@ from exo_cli.engine.core.runners import FrozenModel, copy_with
 from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration
 from exo_cli.engine.core.topology import NodeFacts
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 CLIENT_PROTOCOL_VERSION = 1
-"""The version that remote RPC clients send. Their messages are unchanged, so nodes of both versions serve them."""
+"""The version that remote RPC clients send. Their messages are unchanged, so nodes of every version serve them."""
 MAX_HINT_CHARS = 8000  # fits a command with a path or a hundred node names
 MAX_REPORTED_BUSY = MAX_REPORTED_UNREACHABLE = 1024
 MAX_TERM_ENDS = 64
+MAX_PROBE_BYTES = 2 << 20
 MAX_THROTTLE_SECONDS = 5.0  # the longest delay that a sender may request between file chunks
 _PAYLOAD_SEPARATOR = b"\0"  # separates JSON from a binary payload; NUL never occurs in JSON
 
@@ -371,6 +372,13 @@ class FileChunk(FrozenModel):
     content: bytes = Field(default=b"", exclude=True)
 
 
+class LinkProbe(FrozenModel):
+    """A request that the data socket answers with `Ack`. Its padding measures the link's throughput."""
+
+    type: Literal["LinkProbe"] = "LinkProbe"
+    padding: str = Field(default="", max_length=MAX_PROBE_BYTES)
+
+
 class Ack(FrozenModel):
     """An empty success response."""
 
@@ -410,6 +418,7 @@ Message = Annotated[
     | ModelInventory
     | GetFileChunk
     | FileChunk
+    | LinkProbe
     | Ack,
     Field(discriminator="type"),
 ]
@@ -456,7 +465,7 @@ def decode_envelope(payload: bytes) -> Envelope:
         raise _classify_decode_error(json_bytes, error) from None
     except (ValueError, RecursionError) as error:
         raise InvalidMessageError("malformed", str(error)[:200]) from None
-    if envelope.v not in (CLIENT_PROTOCOL_VERSION, PROTOCOL_VERSION):
+    if not CLIENT_PROTOCOL_VERSION <= envelope.v <= PROTOCOL_VERSION:
         raise _protocol_mismatch_error(envelope.v)
     if isinstance(envelope.body, FileChunk) != bool(separator):
         raise InvalidMessageError("malformed", "unexpected or missing binary payload")

@@ -6,7 +6,7 @@ files, such as different shards, fetch independently.
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -36,8 +36,20 @@ class PeerInventory:
 class DownloadCoordinator:
     """Chooses between peers and the hub for one model download. `status` and `layers` are advertised to peers."""
 
-    def __init__(self, node_id: str, now: float, *, is_offline: bool, layers: range | None = None) -> None:
-        """Start with no known peers. An offline node does not compete to fetch from the hub."""
+    def __init__(
+        self,
+        node_id: str,
+        now: float,
+        *,
+        is_offline: bool,
+        layers: range | None = None,
+        link_rate: Callable[[str], int] = lambda _: 0,
+    ) -> None:
+        """Start with no known peers. An offline node does not compete to fetch from the hub.
+
+        `link_rate` returns the bytes per second from a peer, or 0 if unknown.
+        """
+        self._link_rate = link_rate
         self.status: FetchStatus = "nothing" if is_offline else "waiting"
         self.layers = layers
         self._node_id, self._is_offline, self._last_peer_activity = node_id, is_offline, now
@@ -67,7 +79,7 @@ class DownloadCoordinator:
     def select_source(self, file: str, local_bytes: int) -> tuple[str, int] | None:
         """Return the peer with the most bytes of `file` and its byte count, or None if none exceeds `local_bytes`.
 
-        Ties are broken by rendezvous hashing to spread the load.
+        Ties go to the faster link, and among similar links rendezvous hashing spreads the load.
         """
         candidates = {
             node_id: size
@@ -78,7 +90,8 @@ class DownloadCoordinator:
         if not candidates:
             return None
         max_bytes = max(candidates.values())
-        best = [node_id for node_id, size in candidates.items() if size == max_bytes]
+        rates = {node_id: self._link_rate(node_id) for node_id, size in candidates.items() if size == max_bytes}
+        best = [node_id for node_id, rate in rates.items() if 2 * rate >= max(rates.values())]
         return max(best, key=lambda node_id: derive_id("s", self._node_id, node_id, file)), max_bytes
 
     def record_failure(self, node_id: str, file: str) -> None:

@@ -33,6 +33,7 @@ from exo_cli.engine.core.protocol.commands import (
     PromoteNode,
     ReconcilePlacement,
     ReportDownload,
+    ReportLinks,
     ReportNode,
     ReportNodeLost,
     ReportRunner,
@@ -43,7 +44,7 @@ from exo_cli.engine.core.protocol.commands import (
     UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerShutdown, is_valid_transition
-from exo_cli.engine.core.scheduler import drainer, instances, partition_merge, rescheduler
+from exo_cli.engine.core.scheduler import drainer, instances, link_tracker, partition_merge, rescheduler
 from exo_cli.engine.core.scheduler.instances import Decision
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
@@ -107,6 +108,8 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
             return _decide_runner_report(state, command)
         case ReportDownload():
             return _decide_download_report(state, command)
+        case ReportLinks():
+            return link_tracker.decide_link_report(state, command)
         case ReportTask():
             return _decide_task_report(state, command)
         case _:
@@ -150,12 +153,14 @@ def _decide_node_report(state: State, report: ReportNode) -> Decision:
     if current is not None and current.incarnation == report.incarnation:
         if not is_significant_change(current.facts, report.facts):
             return ()
-        return (NodeGatheredInfo(node_id=report.node_id, facts=report.facts),)
+        gathered = NodeGatheredInfo(node_id=report.node_id, facts=report.facts)
+        return (*link_tracker.stale_edge_events(state, report), gathered)
     joined = NodeJoined(node_id=report.node_id, facts=report.facts, incarnation=report.incarnation)
     # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
     return (
         *_fail_node_tasks(state, report.node_id, f"node {report.node_id} restarted"),
         *_shut_down_node_runners(state, report.node_id),
+        *link_tracker.stale_edge_events(state, report),
         joined,
     )
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Literal
 
+from exo_cli.engine.core.links import should_move_ring
 from exo_cli.engine.core.runners import SERVING, FrozenModel, RunnerFailed, RunnerStatus
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.state import Runner, State
@@ -204,11 +205,14 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
     if _is_group_stale(view, runner, siblings):
         return True
     logged_runner = view.state.runners.get(runner.runner_id)
-    return (
-        logged_runner is not None
-        and logged_runner.attempt == runner.attempt
-        and logged_runner.status.type == "RunnerShuttingDown"
-    )
+    if logged_runner is None or logged_runner.attempt != runner.attempt:
+        return False
+    if logged_runner.status.type == "RunnerShuttingDown":
+        return True
+    if not view.state.edges or (endpoint := logged_runner.ring_endpoint) is None:
+        return False
+    is_idle = all(task.instance_id != instance_id for task in view.admitted.values())
+    return should_move_ring(view.state, runner.instance, runner.shard.rank, endpoint, is_idle=is_idle)
 
 
 def _is_placed(view: PlannerView, runner: LocalRunner) -> bool:

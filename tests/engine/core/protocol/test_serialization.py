@@ -305,7 +305,7 @@ def test_junk_message_raises_only_invalid_message_error(junk):
         assert caught.value.reason in {"malformed", "protocol"}
 
 
-@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":2,"a":' + b"[" * 200_000])
+@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":3,"a":' + b"[" * 200_000])
 def test_deeply_nested_json_is_rejected(bomb):
     with pytest.raises(InvalidMessageError):
         decode_envelope(bomb)
@@ -319,8 +319,8 @@ def test_deeply_nested_json_is_rejected(bomb):
 
 def test_protocol_mismatch_error_includes_version():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
-    envelope |= {"v": 3, "more": True}
-    with pytest.raises(InvalidMessageError, match=r"protocol 3.*upgrade exo on this machine") as caught:
+    envelope |= {"v": 4, "more": True}
+    with pytest.raises(InvalidMessageError, match=r"protocol 4.*upgrade exo on this machine") as caught:
         decode_envelope(json.dumps(envelope).encode())
     assert caught.value.reason == "protocol"
 
@@ -328,7 +328,7 @@ def test_protocol_mismatch_error_includes_version():
 def test_protocol_mismatch_is_rejected_despite_valid_fields():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     with pytest.raises(InvalidMessageError) as caught:
-        decode_envelope(json.dumps(envelope | {"v": 3}).encode())
+        decode_envelope(json.dumps(envelope | {"v": 4}).encode())
     assert caught.value.reason == "protocol"
 
 

@@ -1,0 +1,157 @@
+"""Link probing policy: which address to probe when, when a link counts as broken, and which changes are logged."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from exo_cli.engine.core.events import Event, TopologyEdgeCreated, TopologyEdgeDeleted
+from exo_cli.engine.core.links import candidate_endpoints
+from exo_cli.engine.core.protocol.commands import ReportLinks, ReportNode
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import Edge, address_host, edge_key
+
+MIN_INTERVAL_SECONDS = 2.0
+MAX_PINGS_PER_SECOND = 1.0
+MAX_BACKOFF_SECONDS = 60.0
+BROKEN_AFTER_FAILURES = 3
+BROKEN_AFTER_SECONDS = 4.0  # longer than a stopped peer still counts as alive
+_MATERIAL_RATIO = 1.5
+_RTT_NOISE_SECONDS = 0.0002
+
+
+class ProbeStatus(Enum):
+    """The outcome of a probe without a measurement. `BUSY`: the peer's kernel answers, but its node does not."""
+
+    OK = auto()
+    BUSY = auto()
+    FAILED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """The measured fields of an `Edge`."""
+
+    rtt_seconds: float
+    bytes_per_second: int
+    interface: str | None = None
+
+
+@dataclass(slots=True)
+class TrackedLink:
+    """The probing state of one peer address. `edge` is None until there is a verdict."""
+
+    sink: str
+    address: str
+    edge: Edge | None = None
+    needs_measurement: bool = True
+    next_probe_at: float = float("-inf")
+    failures: int = 0
+    failing_since: float = 0.0
+    backoff_seconds: float = MIN_INTERVAL_SECONDS / 2
+
+
+class LinkTracker:
+    """Tracks one node's outgoing links. A link is measured when it appears or recovers, and otherwise only pinged."""
+
+    def __init__(self, node_id: str) -> None:
+        """Start with no links."""
+        self._node_id = node_id
+        self._links: dict[tuple[str, int, str], TrackedLink] = {}
+        self._includes_loopback = False
+        self._own_addresses: set[str] = set()
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether every link is measured or has failed its latest probe."""
+        return all(link.failures or not link.needs_measurement for link in self._links.values())
+
+    def invalidate(self) -> None:
+        """Measure all links again, including those over loopback, which are otherwise skipped."""
+        self._links, self._includes_loopback = {}, True
+
+    def take_due(self, state: State, now: float) -> list[TrackedLink]:
+        """Return the links to probe now. Each is due again only after `record`."""
+        own = state.nodes.get(self._node_id)
+        addresses = {endpoint.address for endpoint in own.facts.endpoints} if own else set[str]()
+        if addresses != self._own_addresses:  # the routes may have changed too
+            self._links, self._own_addresses = {}, addresses
+        self._links = {key: self._links.get(key) or TrackedLink(key[0], key[2]) for key in self._targets(state)}
+        due = [link for link in self._links.values() if link.next_probe_at <= now]
+        for link in due:
+            link.next_probe_at = float("inf")
+        return due
+
+    def _targets(self, state: State) -> Iterator[tuple[str, int, str]]:
+        for sink, node in state.nodes.items():
+            for endpoint in candidate_endpoints(state, self._node_id, sink):
+                is_loopback = address_host(endpoint.address).startswith(("127.", "::1"))
+                is_logged = edge_key(self._node_id, sink, endpoint.address) in state.edges
+                if self._includes_loopback or is_logged or not is_loopback:
+                    yield sink, node.incarnation, endpoint.address
+
+    def record(self, link: TrackedLink, result: Measurement | ProbeStatus, now: float, *, is_peer_alive: bool) -> None:
+        """Apply a probe's result. Failures count only while the peer is alive: a dead node is not a broken link."""
+        delay = max(MIN_INTERVAL_SECONDS, len(self._links) / MAX_PINGS_PER_SECOND)
+        if result is ProbeStatus.FAILED and is_peer_alive:
+            link.failing_since = link.failing_since if link.failures else now
+            link.failures += 1
+            if link.failures < BROKEN_AFTER_FAILURES or now - link.failing_since < BROKEN_AFTER_SECONDS:
+                link.next_probe_at = now
+                return
+            link.edge = Edge(source=self._node_id, sink=link.sink, address=link.address, is_broken=True)
+            link.needs_measurement = True
+        else:
+            link.failures = 0
+        if isinstance(result, Measurement):
+            link.needs_measurement, link.backoff_seconds = False, MIN_INTERVAL_SECONDS / 2
+            link.edge = Edge(
+                source=self._node_id,
+                sink=link.sink,
+                address=link.address,
+                interface=result.interface,
+                rtt_seconds=result.rtt_seconds,
+                bytes_per_second=result.bytes_per_second,
+            )
+        elif link.needs_measurement and is_peer_alive:
+            link.backoff_seconds = min(MAX_BACKOFF_SECONDS, 2 * link.backoff_seconds)
+            delay = max(delay, link.backoff_seconds)
+        link.next_probe_at = now + delay
+
+    def pending_report(self, state: State) -> ReportLinks | None:
+        """Return a report if the state differs materially from the probes, which it also does after a rollback."""
+        report = ReportLinks(edges=tuple(link.edge for link in self._links.values() if link.edge))
+        return report if decide_link_report(state, report) else None
+
+
+def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
+    """Log the edges that changed materially, ignoring those to addresses that their sink no longer has."""
+    events: list[Event] = []
+    for reported in report.edges:
+        endpoints = candidate_endpoints(state, reported.source, reported.sink)
+        if (remote := next((entry for entry in endpoints if entry.address == reported.address), None)) is None:
+            continue
+        old = state.edges.get(edge_key(reported.source, reported.sink, reported.address))
+        edge = old if old and reported.is_broken else reported  # a broken link keeps its last measurement
+        local = (entry for entry in state.nodes[edge.source].facts.endpoints if entry.interface == edge.interface)
+        is_preferred = any(entry.is_preferred for entry in (remote, *local))
+        edge = edge.model_copy(update={"is_broken": reported.is_broken, "is_preferred": is_preferred})
+        if old is None or _is_material_change(old, edge):
+            events.append(TopologyEdgeCreated(edge=edge))
+    return tuple(events)
+
+
+def stale_edge_events(state: State, report: ReportNode) -> list[Event]:
+    """Return the deletions of the edges to addresses that a node no longer has."""
+    addresses = {endpoint.address for endpoint in report.facts.endpoints}
+    incoming = (edge for edge in state.edges.values() if edge.sink == report.node_id)
+    return [TopologyEdgeDeleted(edge=edge) for edge in incoming if addresses and edge.address not in addresses]
+
+
+def _is_material_change(old: Edge, new: Edge) -> bool:
+    low_rate, high_rate = sorted(edge.bytes_per_second or 0 for edge in (old, new))
+    low_rtt, high_rtt = sorted(edge.rtt_seconds or 0.0 for edge in (old, new))
+    return (
+        (old.is_broken, old.is_preferred, old.interface) != (new.is_broken, new.is_preferred, new.interface)
+        or high_rate > low_rate * _MATERIAL_RATIO
+        or high_rtt > low_rtt * _MATERIAL_RATIO + _RTT_NOISE_SECONDS
+    )

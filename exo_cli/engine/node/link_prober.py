@@ -1,0 +1,170 @@
+"""Measurement of this node's links to its peers, and routing of data requests over the best one."""
+
+import errno
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+import trio
+
+from exo_cli.engine.core.events import By
+from exo_cli.engine.core.links import best_address
+from exo_cli.engine.core.protocol.commands import Submission
+from exo_cli.engine.core.protocol.messages import (
+    MAX_PROBE_BYTES,
+    Ack,
+    CancelGeneration,
+    CommandResult,
+    InvalidMessageError,
+    LinkProbe,
+    Message,
+    ModelRequest,
+    PollRequest,
+)
+from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, ProbeStatus, TrackedLink
+from exo_cli.engine.net.addresses import DATA_PORT_OFFSET, split_address
+from exo_cli.engine.node.event_loop import EventLoop
+from exo_cli.engine.system.random_ids import random_id
+
+POLL_SECONDS = 0.5
+_PING_SECONDS = 1.0
+_CONNECT_SECONDS = 1.5  # allows one SYN retransmission
+_TRANSFER_SECONDS = 10.0
+_SAMPLE_SECONDS = 0.06
+_FIRST_SAMPLE_BYTES = 32 << 10
+_SAMPLES = 3
+_TRANSPORT_ERRORS = (trio.BrokenResourceError, trio.TooSlowError)
+
+
+class _WrongPeerError(Exception):
+    """Another node answered at the address."""
+
+
+class _Handshake(NamedTuple):
+    seconds: float
+    local_host: str
+
+
+def _time_handshakes(address: str, count: int) -> _Handshake:
+    """Return the fastest of `count` TCP handshakes. The peer's kernel answers them, however busy its node is."""
+    host, port = split_address(address)
+    family, _, _, _, target = socket.getaddrinfo(host, port + DATA_PORT_OFFSET, type=socket.SOCK_STREAM)[0]
+    handshakes = []
+    for _ in range(count):
+        with socket.socket(family) as connection:
+            connection.settimeout(_CONNECT_SECONDS)
+            started_at = time.perf_counter()
+            connection.connect(target)
+            handshakes.append(_Handshake(time.perf_counter() - started_at, connection.getsockname()[0]))
+    return min(handshakes)
+
+
+class LinkProber:
+    """Runs the probes that `LinkTracker` schedules, and submits its reports."""
+
+    def __init__(self, event_loop: EventLoop, submit: Callable[[Submission], Awaitable[CommandResult]]) -> None:
+        self._event_loop, self._replica, self._submit = event_loop, event_loop.replica, submit
+        self._tracker = LinkTracker(self._replica.node_id)
+        self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
+        self._settled = trio.Event()
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        replica, tracker = self._replica, self._tracker
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.sleep(POLL_SECONDS)
+                if not replica.is_member:
+                    continue
+                for link in tracker.take_due(replica.state, trio.current_time()):
+                    nursery.start_soon(self._update, link)
+                if report := tracker.pending_report(replica.state):
+                    await self._submit(
+                        Submission(command_id=random_id("x"), by=By(node=replica.node_id), command=report)
+                    )
+                elif tracker.is_settled:
+                    self._settled.set()
+
+    async def measure_all(self) -> None:
+        """Measure every link again, and wait until the state reflects the results."""
+        self._tracker.invalidate()
+        if self._settled.is_set():
+            self._settled = trio.Event()
+        await self._settled.wait()
+
+    async def _update(self, link: TrackedLink) -> None:
+        result: Measurement | ProbeStatus
+        try:
+            result = await self._measure(link) if link.needs_measurement else await self._check(link)
+        except _TRANSPORT_ERRORS:
+            result = ProbeStatus.BUSY
+        except OSError as error:
+            is_local = error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
+            result = ProbeStatus.BUSY if is_local else ProbeStatus.FAILED
+        except (_WrongPeerError, ValueError):  # includes an invalid address or response
+            result = ProbeStatus.FAILED
+        members, state, now = self._replica.membership, self._replica.state, trio.current_time()
+        is_alive = members.is_alive(link.sink, now) or members.is_indirectly_reachable(link.sink, state, now)
+        self._tracker.record(link, result, now, is_peer_alive=is_alive)
+
+    async def _check(self, link: TrackedLink) -> ProbeStatus:
+        with suppress(*_TRANSPORT_ERRORS):
+            await self._time_probe(link, 0, _PING_SECONDS)
+            return ProbeStatus.OK
+        await self._connect(link)
+        return ProbeStatus.BUSY
+
+    async def _measure(self, link: TrackedLink) -> Measurement:
+        """Grow the payload until its transfer time is measurable. Load only adds delay, so take the best samples."""
+        first = await self._connect(link)
+        await self._time_probe(link, 0)
+        async with self._bandwidth_lock:
+            overhead = min([await self._time_probe(link, 0) for _ in range(_SAMPLES)])
+            size, target_seconds = _FIRST_SAMPLE_BYTES, max(_SAMPLE_SECONDS, 3 * overhead)
+            samples: list[float] = []
+            while len(samples) < _SAMPLES:
+                samples.append(await self._time_probe(link, size))
+                if samples[-1] < target_seconds and size < MAX_PROBE_BYTES:
+                    size, samples = min(4 * size, MAX_PROBE_BYTES), []
+            handshake = min(first, await self._connect(link, 2 * _SAMPLES))
+        seconds = max(min(samples) - overhead, min(samples) / 4)
+        endpoints = self._replica.facts.endpoints
+        interface = next((entry.interface for entry in endpoints if entry.host == handshake.local_host), None)
+        return Measurement(round(handshake.seconds, 6), round(size / seconds), interface)
+
+    async def _connect(self, link: TrackedLink, count: int = 1) -> _Handshake:
+        return await trio.to_thread.run_sync(_time_handshakes, link.address, count, abandon_on_cancel=True)
+
+    async def _time_probe(self, link: TrackedLink, size: int, timeout_seconds: float = _TRANSFER_SECONDS) -> float:
+        probe, started_at = LinkProbe(padding="0" * size), trio.current_time()
+        response = await self._event_loop.request(link.address, probe, timeout_seconds, data=True)
+        if response.source != link.sink or not isinstance(response.body, Ack):
+            raise _WrongPeerError
+        return trio.current_time() - started_at
+
+
+async def request_over_best_link(event_loop: EventLoop, address: str, message: Message, seconds: float) -> Message:
+    """Send a data request to the node that advertises `address`. Raises the errors of `Transport.request`.
+
+    An idempotent request falls back to `address`, so streams and transfers survive until a broken link is detected.
+    """
+
+    async def send(target: str) -> Message:
+        try:
+            return (await event_loop.request(target, message, seconds, data=True)).body
+        except InvalidMessageError as error:
+            raise trio.BrokenResourceError(str(error)) from None
+
+    state = event_loop.replica.state
+    sinks = [node_id for node_id, node in state.nodes.items() if address in node.facts.addresses]
+    # A lost node's address may already belong to another member.
+    best = best_address(state, event_loop.replica.node_id, sinks[0]) if len(sinks) == 1 else None
+    if best and best != address:
+        try:
+            return await send(best)
+        except _TRANSPORT_ERRORS:
+            if not isinstance(message, PollRequest | CancelGeneration | ModelRequest):
+                raise
+    return await send(address)
