@@ -79,9 +79,11 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     if name.startswith("/") and name.isprintable():
         return str(await trio.to_thread.run_sync(find_sole_gguf, Path(name)) or os.path.normpath(name))  # noqa: ASYNC240 - no I/O
     placed = {instance.model_card.model_id for instance in desired_instances(node.state)}
-    if not name or name in placed or resolve_short_name(name) != name:
+    if not name or name in placed or name in node.state.instances or resolve_short_name(name) != name:
         return name
-    stored = await trio.to_thread.run_sync(node.store.names)
+    stored = set[str]()
+    with suppress(OSError):  # An unreadable model directory must not keep the user from managing instances.
+        stored = await trio.to_thread.run_sync(node.store.names)
     if any(name in (each, each.partition("@")[0]) for each in stored):
         return name
     # A short name that was never downloaded must not hide a peer's model whose name differs only in case.

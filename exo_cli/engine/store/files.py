@@ -208,6 +208,19 @@ def read_safetensors_header(file: Path) -> tuple[int, dict[str, object]]:
         return header_bytes, parse_json_object(stream.read(header_bytes), file.name)
 
 
+def is_gguf_file(path: Path) -> bool:
+    """Return whether a regular file has the GGUF suffix or, like Ollama's blobs, only the magic bytes."""
+    try:
+        if not path.is_file():
+            return False
+        if path.suffix == ".gguf":
+            return True
+        with path.open("rb") as stream:
+            return stream.read(4) == b"GGUF"
+    except OSError:
+        return False
+
+
 def gguf_parts(file: Path) -> list[Path]:
     """Return all parts of a split GGUF model, present or not, or just `file` if it is not split."""
     match = re.fullmatch(r"(.*)-[0-9]{5}-of-([0-9]{5})\.gguf", file.name)
@@ -240,7 +253,7 @@ def import_model_files(
             files = [*weight_files(source), *(source / name for name in auxiliary if selection.includes(name))]
         copied_bytes, total = 0, sum(file.stat().st_size for file in files)
         for file in files:
-            copy = staging / (file.name if is_gguf else relative_name(source, file))
+            copy = staging / (f"{file.name.removesuffix('.gguf')}.gguf" if is_gguf else relative_name(source, file))
             copy.parent.mkdir(exist_ok=True)
             # Resolve symlinks, which would dangle once the Hugging Face cache is cleared.
             for size in _link_or_copy(file.resolve(), copy):

@@ -21,6 +21,7 @@ from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
+from exo_cli.engine.store.external_gguf import list_repository_ggufs
 from exo_cli.engine.store.files import (
     CONFIG,
     FULL_MODEL,
@@ -28,13 +29,14 @@ from exo_cli.engine.store.files import (
     folder_has_remote_code,
     gguf_parts,
     is_diffusion_folder,
+    is_gguf_file,
     list_file_names,
     missing_files,
     read_diffusion_config,
     relative_name,
 )
 from exo_cli.engine.store.gguf_reader import read_headers
-from exo_cli.engine.store.locations import ModelLocation, load_path, read_commit, writable_folders
+from exo_cli.engine.store.locations import ModelLocation, find_sole_gguf, load_path, read_commit, writable_folders
 from exo_cli.engine.store.manifest import (
     count_downloaded_bytes,
     file_size,
@@ -61,10 +63,15 @@ def card_from_path(path: Path) -> ModelCard:
                 f"ls -ld {shlex.quote(str(path))}",
                 details=_PERMANENT,
             )
+        if sole_gguf := find_sole_gguf(path):
+            return card_from_path(sole_gguf)
         missing = missing_files(path)
         if CONFIG in missing:
+            hints = [f"exo place {shlex.quote(str(file))}" for _, file in list_repository_ggufs(path, path.name)]
             raise BadDataError(
-                f"{path} is not a model directory (no {CONFIG})", hint, MODEL_NAME_HINT, details=_PERMANENT
+                f"{path} is not a model directory (no {CONFIG})",
+                *hints[:5] or [hint, MODEL_NAME_HINT],
+                details=_PERMANENT,
             )
         if missing:
             raise BadDataError(f"{path} is incomplete: missing {', '.join(missing[:3])}", hint, details=_PERMANENT)
@@ -75,7 +82,7 @@ def card_from_path(path: Path) -> ModelCard:
         raise NotFoundError(
             f"{path} not found", f"ls -l {shlex.quote(str(path.parent))}", MODEL_NAME_HINT, details=_PERMANENT
         )
-    if path.suffix == ".gguf" and path.is_file():
+    if is_gguf_file(path):
         return card_from_gguf_file(path, _model_name_from_path(path))
     raise BadDataError(
         f"{path} is neither a model directory nor a GGUF file", hint, MODEL_NAME_HINT, details=_PERMANENT
@@ -145,7 +152,7 @@ def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
 
 def gguf_matches_card(file: Path, card: ModelCard) -> bool:
     """Return whether a GGUF file matches `card`, ignoring its path."""
-    if file.suffix != ".gguf":
+    if not is_gguf_file(file):
         return False
     try:
         stored, headers = read_gguf(file, card.model_id)
@@ -270,6 +277,8 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
         name = file.name if folder.is_file() else relative_name(folder, file)
         # Hugging Face cache entries are symlinks to blobs named by their hash.
         expected_hash = manifest.hashes.get(name, "") if manifest else file.resolve().name if file.is_symlink() else ""
+        if model.location.layout == "blobs":
+            expected_hash = file.name.removeprefix("sha256-")
         if is_checksum(expected_hash):
             by_result[is_intact(file, expected_hash, add_progress)].append(name)
         else:

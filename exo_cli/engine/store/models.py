@@ -9,7 +9,6 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from difflib import get_close_matches
 from pathlib import Path
 from typing import cast
 
@@ -35,7 +34,7 @@ from exo_cli.engine.core.models.weight_files import (
 )
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.store import integrity, inventory, legacy_imports
-from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
+from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name, suggest_model_names
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.files import missing_files
@@ -404,11 +403,14 @@ class ModelStore:
         stored = list(inventory.scan_models(self._locations))
         if name is None:
             return stored
+        if by_path := [model for model in stored if str(model.folder) == name]:
+            return by_path[:1]
         paths = {find_gguf_file(self._locations, name), *self._find_folders(name)}
         matches = [model for model in stored if model.folder in paths]
         if not any(model.is_complete for model in matches):
             paths.update(self.pinned.list_replicas(name).values())
             matches = [model for model in stored if model.folder in paths]
+        matches.sort(key=lambda model: model.name != name)  # Ollama's tags share blobs
         return sorted(matches, key=inventory.precedence_key)
 
     def names(self) -> set[str]:
@@ -502,8 +504,7 @@ class ModelStore:
     def _check_name(self, name: str) -> None:
         """Raise UsageError for an invalid model name. Valid names cannot traverse out of a directory."""
         if error := validate_model_name(name):
-            aliases = [candidate.name for candidate in load_catalog().values()]
-            suggestions = get_close_matches(name.replace(":", "-"), aliases, n=1)
+            suggestions = suggest_model_names(name, load_catalog())[:1]
             hint = f"exo place {name}/" if name in {".", ".."} else inventory.MODEL_NAME_HINT
             raise UsageError(
                 error, *[f"exo place {candidate}" for candidate in suggestions] or [hint], details=_PERMANENT
@@ -511,9 +512,7 @@ class ModelStore:
 
     def _unknown_model_error(self, name: str) -> NotFoundError:
         """Build the error for an unknown name without an organization, which therefore cannot be on the hub."""
-        suggestions = [
-            f"exo place {candidate}" for candidate in get_close_matches(name, sorted(self.names() - {name}), n=2)
-        ]
+        suggestions = [f"exo place {candidate}" for candidate in suggest_model_names(name, self.names())]
         return NotFoundError(
             f"unknown model {name!a}", *suggestions or [f"exo models search {name}"], details=_PERMANENT
         )
@@ -538,7 +537,9 @@ class ModelStore:
 
     def _format_search_paths(self) -> str:
         return ", ".join(
-            str(location.root) for location in self._locations if location.is_writable or location.root.is_dir()
+            str(location.root)
+            for location in self._locations
+            if location.is_writable or os.access(location.root, os.R_OK)
         )
 
     def _offline_variable(self) -> str | None:

@@ -40,7 +40,9 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     async def no_warning(_card):
         return None
 
-    store = SimpleNamespace(presets={}, resolve=resolve, corruption_warning=no_warning, gguf_headers=no_warning)
+    store = SimpleNamespace(
+        names=set, presets={}, resolve=resolve, corruption_warning=no_warning, gguf_headers=no_warning
+    )
     options = SimpleNamespace(keep_alive_seconds=None)
     handlers = instances.InstanceHandlers(SimpleNamespace(state=state, store=store, options=options, engine_name=str))
     monkeypatch.setattr(handlers, "submit", submit)

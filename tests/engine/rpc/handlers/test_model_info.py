@@ -18,7 +18,7 @@ async def test_node_without_files_gets_capabilities_from_rank_0(tmp_path):
         return SimpleNamespace(body=ControlResponse(result=await owner.show(request.params, None)))
 
     def make_handlers(node_id, path):
-        store = SimpleNamespace(presets={}, find=lambda *_: path, models=lambda _name: [])
+        store = SimpleNamespace(names=set, presets={}, find=lambda *_: path, models=lambda _name: [])
         return ModelInfoHandlers(SimpleNamespace(node_id=node_id, state=state, store=store, request_peer=request_peer))
 
     owner, other = make_handlers("a", write_gguf_model(tmp_path / "m.gguf")), make_handlers("b", None)

@@ -107,7 +107,7 @@ class FakeNode:
             is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
         )
         self.store = SimpleNamespace(
-            presets={}, resolve=self.resolve, corruption_warning=return_none, gguf_headers=return_none
+            names=set, presets={}, resolve=self.resolve, corruption_warning=return_none, gguf_headers=return_none
         )
         self.events, self.clients = events, []
 

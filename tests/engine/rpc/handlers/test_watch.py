@@ -48,7 +48,7 @@ class FakeNode:
 
     cancel_scope = trio.CancelScope()
     node_id, runner_log_dir = "a", Path("/logs")
-    store = SimpleNamespace(presets=PresetStore(Path("/nowhere")))
+    store = SimpleNamespace(names=set, presets=PresetStore(Path("/nowhere")))
 
     def __init__(self, *batches, **state_fields):
         self.replica = SimpleNamespace(
