@@ -1,0 +1,159 @@
+"""The layout of `--help`: commands and options grouped by task, followed by examples.
+
+Tables are keyed by command path without `exo`. Whatever they omit is listed under a default heading.
+"""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+COMMAND_GROUPS = {
+    "": {
+        "Run models": "chat embed image serve",
+        "Manage models": "place delete models apply diff",
+        "Manage the cluster": "node cluster",
+        "Monitor": "status top runners tasks bench",
+        "Troubleshoot": "doctor replay",
+        "Script": "wait events state schema",
+        "Settings and help": "config completion plugin version help",
+    },
+    "models": {
+        "Find models": "search fit",
+        "Add and remove models": "pull import convert add rm",
+        "Inspect models": "list show path verify",
+    },
+}
+
+_SAMPLING = (
+    "--temperature --top-p --top-k --min-p --repetition-penalty --repetition-context --presence-penalty "
+    "--frequency-penalty --logit-bias"
+)
+_NODE_GROUPS = {
+    "Network options": "--listen --advertise --peer --beacon --interface",
+    "Model options": "--engine --keep-alive --save-prefixes --cpu-dtype --share --trust-remote-code",
+    "Consistency options": "--vote --strict --fsync",
+}
+OPTION_GROUPS = {
+    "chat": {
+        "Model options": "--model --place --start --timeout",
+        "Input options": "--file --system --stdin",
+        "Response options": "--max-tokens --stop --think --json-schema --tools --top-logprobs --stats",
+        "Sampling options": f"{_SAMPLING} --seed",
+    },
+    "place": {
+        "Model options": "--engine --context --kv-bits --draft",
+        "Sharding options": "--min-nodes --nodes --layers --strategy",
+        "Scheduling options": "--new --evict --force --keep-alive --reschedule",
+        "Planning options": "--dry-run --all --plan",
+        "Waiting options": "--wait --timeout",
+    },
+    "replay": {
+        "Diagnosis options": "--why --explain --check --strict --timeline --stats",
+        "Browsing options": "--events --show --step --follow",
+        "Selection options": "--at --from --to --node --filter --skip-bad --skip-unknown",
+        "Experiment options": "--without --with --shrink --bisect --reducer --rerun",
+        "Export options": "--export --html --redact",
+    },
+    "models add": {"Sampling options": _SAMPLING},
+    "node start": {**_NODE_GROUPS, "Debugging options": "--record --chaos"},
+    "node service install": {**_NODE_GROUPS, "Debugging options": "--record"},
+}
+_COMMON_GROUPS = {
+    "Output options": "--output --fields --headers --color",
+    "General options": "--endpoint --plugins --verbose --version --help",
+}
+
+EXAMPLES = {
+    "": {
+        "Chat with a small model, without any setup": "exo chat -m smollm2",
+        "Keep a model loaded and serve it over HTTP": "exo node start --detach && exo place qwen3-4b && exo serve",
+    },
+    "chat": {
+        "Start an interactive session": "exo chat -m qwen3-4b",
+        "Ask about piped text": 'git diff | exo chat "Write a commit message"',
+        "Get JSON that matches a schema": 'exo chat --json-schema city.json "Describe Paris"',
+    },
+    "place": {
+        "Download and load a model from the catalog": "exo place qwen3-4b",
+        "Load a local file, and unload it when idle": "exo place models/tiny.gguf --keep-alive 10m",
+        "Preview a split across two machines": "exo place llama3.3-70b --min-nodes 2 --dry-run",
+    },
+    "delete": {
+        "Unload a model and keep its files": "exo delete qwen3-4b",
+        "Delete one of several replicas by ID prefix": "exo delete i-7b2e",
+    },
+    "runners": {
+        "Watch runners load": "exo runners --watch",
+        "Explain why a model is not ready": "exo runners why qwen3-4b",
+        "Follow the log of the runner on the host laptop": "exo runners logs laptop --follow",
+    },
+    "node": {
+        "Start a node in the background": "exo node start --detach",
+        "List the machines in the cluster": "exo node list",
+        "Move models off the host laptop": "exo node drain laptop",
+    },
+    "cluster": {
+        "Create a cluster on the first machine": "exo cluster init",
+        "Print a join code for another machine": "exo cluster invite",
+        "Join from that machine": "exo cluster join CODE",
+    },
+    "models": {
+        "List the catalog models that fit": "exo models fit",
+        "Download a model without loading it": "exo models pull qwen3-4b",
+        "Save a preset": 'exo models add brief --from qwen3-4b --system "Answer briefly."',
+    },
+    "replay": {
+        "List the incidents in this machine's log": "exo replay",
+        "Explain why a model went down": "exo replay --why qwen3-4b",
+        "Export the log for a bug report": "exo replay --export log.jsonl --redact",
+    },
+    "serve": {
+        "Serve this machine, and place models on request": "exo serve --auto-place",
+        "Serve the local network": "exo serve --listen 0.0.0.0:8000 --api-key-file keys.txt",
+    },
+}
+
+
+def install_help(command: Any, path: str) -> Any:
+    """Give a command grouped help, and return it."""
+    command.format_options = partial(_write_sections, command, path)
+    return command
+
+
+def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
+    if hasattr(command, "list_commands"):
+        children = {name: command.get_command(ctx, name) for name in command.list_commands(ctx)}
+        rows = {name: (name, child.get_short_help_str(200)) for name, child in children.items() if not child.hidden}
+        groups, others = _group_rows(rows, COMMAND_GROUPS.get(path, {}))
+        _write_groups(
+            formatter, {**groups, "Commands" if path else "Plugin commands": others}, max(map(len, rows), default=0)
+        )
+    arguments, options = list[tuple[str, str]](), dict[str, tuple[str, str]]()
+    for parameter in command.get_params(ctx):
+        if (row := parameter.get_help_record(ctx)) and parameter.param_type_name == "argument":
+            arguments.append(row)
+        elif row:
+            options[max(parameter.opts, key=len)] = row
+    groups, others = _group_rows(options, OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS)
+    _write_groups(formatter, {"Arguments": arguments, "Options": others, **groups})
+    if path in EXAMPLES:
+        with formatter.section("Examples"):
+            formatter.write("\n".join(f"  # {purpose}\n  {line}\n" for purpose, line in EXAMPLES[path].items()))
+
+
+def _group_rows(
+    rows: Mapping[str, tuple[str, str]], groups: Mapping[str, str]
+) -> tuple[dict[str, list[tuple[str, str]]], list[tuple[str, str]]]:
+    """Return the rows of each group, and the rows that are in none."""
+    remaining = dict(rows)
+    grouped = {
+        title: [remaining.pop(key) for key in keys.split() if key in remaining] for title, keys in groups.items()
+    }
+    return grouped, list(remaining.values())
+
+
+def _write_groups(formatter: Any, groups: Mapping[str, list[tuple[str, str]]], name_width: int = 0) -> None:
+    for title, rows in groups.items():
+        if rows:
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(name_width), text) for name, text in rows])
