@@ -375,3 +375,10 @@ HeadersOption = Annotated[
 # Aliases for the names released in 0.1.0.
 model_name = normalize_model_name
 keep_alive_seconds = parse_keep_alive
+
+
+def decode_text_file(content: bytes, path: Path) -> str:
+    """Decode the content of a user's file as exo does. Raises BadDataError if it is not text or exceeds 4 MiB."""
+    from exo_cli.input_files import decode_input
+
+    return decode_input(content, str(path))

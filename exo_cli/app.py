@@ -28,7 +28,14 @@ from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, UsageError
 from exo_cli.engine.core.lib.units import parse_duration
 from exo_cli.engine.system.paths import find_paths
-from exo_cli.settings import apply_settings, check_settings, defer_setting_errors, option_source
+from exo_cli.settings import (
+    CONFIG_EXEMPT_COMMANDS,
+    apply_settings,
+    check_settings,
+    defer_setting_errors,
+    get_settings,
+    option_source,
+)
 from exo_cli.ui.console import Console
 
 DEFER_TO_TYPER = object()
@@ -206,6 +213,9 @@ class LazyGroup(TyperGroup):
         """Load the command named by the first argument."""
         name, rest = args[0], args[1:]
         check_settings(ctx, name, rest)
+        if name == "doctor" or name not in CONFIG_EXEMPT_COMMANDS:
+            for warning in get_settings(ctx).format_warnings(lambda: [plugin.name for plugin in _active_plugins(ctx)]):
+                Host.of(ctx).console.info(warning)
         if name in BUILTIN_COMMANDS:
             return name, load_builtin_command(name), rest
         for plugin in _active_plugins(ctx):

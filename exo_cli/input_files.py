@@ -48,16 +48,16 @@ def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
         return stream.read(max_bytes)
 
 
-def read_text(file: str, option: str) -> str:
+def read_text(file: str, option: str, max_bytes: int = limits.MAX_FILE_BYTES) -> str:
     """Read a text file. Raises NotFoundError, or BadDataError if it is unreadable, too large or not text."""
-    return decode_input(read_input_bytes(file, option, limits.MAX_FILE_BYTES + 1), file, option)
+    return decode_input(read_input_bytes(file, option, max_bytes + 1), file, option, max_bytes)
 
 
-def decode_input(content: bytes, file: str, option: str = "") -> str:
+def decode_input(content: bytes, file: str, option: str = "", max_bytes: int = limits.MAX_FILE_BYTES) -> str:
     """Decode the content of `file`, with LF line endings. Raises BadDataError if it is too large or not text."""
-    if len(content) > limits.MAX_FILE_BYTES:
+    if len(content) > max_bytes:
         raise BadDataError(
-            f"{_describe(file, option)} is larger than {format_bytes(limits.MAX_FILE_BYTES)}",
+            f"{_describe(file, option)} is larger than {format_bytes(max_bytes)}",
             "wc -c FILE" if file == "-" else f"ls -lh {quote_path(file)}",
         )
     try:

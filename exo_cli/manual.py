@@ -20,13 +20,13 @@ from typer.core import TyperArgument, TyperGroup, TyperOption
 from exo_cli import __version__
 from exo_cli.app import LazyGroup, app, load_builtin_command
 from exo_cli.commands import COMMANDS
-from exo_cli.commands.config import iter_config_options as config_options
 from exo_cli.commands.events import event_types
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.options import CPU_DTYPES
 from exo_cli.plugins.loader import load_bundled_plugins
 from exo_cli.schemas import generate, get_command_fields
+from exo_cli.settings import iter_config_options as config_options
 from exo_cli.ui.console import Format
 from exo_cli.ui.roff import escape_roff, format_paragraphs
 

@@ -5,7 +5,7 @@ Every long option resolves in the same order: the command line, a variable (`EXO
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, cast
@@ -83,10 +83,17 @@ class Settings:
                 return SettingValue(value, file)
         return None
 
-    def file_keys(self) -> Iterator[str]:
-        """Yield every key in the config files."""
-        for _, table in self.tables:
-            yield from iter_keys(table)
+    def format_warnings(self, plugin_names: Callable[[], Sequence[str]]) -> Iterator[str]:
+        """Yield a warning for each unknown key. Third-party plugins are exempt: their options are unknown here."""
+        for file, table in self.tables:
+            if table:
+                from exo_cli._command_table import TABLE
+                from exo_cli.input_files import format_unknown_keys
+
+                known = dict(iter_config_options(TABLE))
+                if unknown := [key for key in iter_keys(table) if key not in known]:
+                    exempt = tuple(f"{name}." for name in plugin_names() if name not in TABLE["commands"])
+                    yield from format_unknown_keys(file, [key for key in unknown if not key.startswith(exempt)], known)
 
 
 def read_config(file: Path) -> dict[str, Any]:
@@ -124,6 +131,17 @@ def iter_keys(table: dict[str, Any], prefix: str = "") -> Iterator[str]:
             yield from iter_keys(cast("dict[str, Any]", value), f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}"
+
+
+def iter_config_options(node: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str | tuple[str, ...] | None]]:
+    """Yield the dotted key and value kind of every configurable option in a command tree."""
+    for option, (_, kind) in node["options"].items():
+        name = option.removeprefix("--")
+        is_negation = name.startswith("no-") and f"--{name.removeprefix('no-')}" in node["options"]
+        if option.startswith("--") and name not in UNCONFIGURABLE_OPTIONS and not is_negation:
+            yield f"{prefix}{name}", kind
+    for name, child in node["commands"].items():
+        yield from iter_config_options(child, f"{prefix}{name}.")
 
 
 def get_settings(ctx: Any) -> Settings:

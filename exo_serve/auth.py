@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from exo_cli.api import AuthError, BadDataError, UsageError
+from exo_cli.api import AuthError, BadDataError, UsageError, decode_text_file
 from exo_serve.http import Headers
 
 MAX_KEY_FILE_BYTES = 4 << 20
@@ -77,14 +77,16 @@ def read_keys(path: Path) -> tuple[str, ...]:
     try:
         with path.open("rb") as stream:
             content = stream.read(MAX_KEY_FILE_BYTES + 1)
+        mode, lines = path.stat().st_mode, decode_text_file(content, path).splitlines()
+    except BadDataError as error:
         if len(content) > MAX_KEY_FILE_BYTES:
-            raise BadDataError(f"{path} is larger than {MAX_KEY_FILE_BYTES >> 20} MiB", f"ls -lh {path}")
-        mode, lines = path.stat().st_mode, content.decode("utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
+            raise
+        raise UsageError(f"cannot read API key file {error.message}", *error.hints) from None
+    except OSError as error:
         raise UsageError(f"cannot read API key file {path}: {error}", f"ls -l {path}") from None
     if mode & 0o077:
         raise UsageError(f"API key file {path} is accessible to other users", f"chmod 600 {path}")
     keys = tuple(key for line in lines if (key := line.strip()) and not key.startswith("#"))
     if not keys:
-        raise UsageError(f"{path} contains no API keys", f"openssl rand -hex 24 > {path}")
+        raise UsageError(f"{path} contains no API keys", f"openssl rand -hex 24 >> {path}")
     return keys

@@ -5,7 +5,7 @@ import math
 import os
 import re
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Any, cast
@@ -17,73 +17,66 @@ from exo_cli.api import HeadersOption, Host, NotFoundError, OutputOption, UsageE
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.system.files import open_atomic, quote_path
 from exo_cli.engine.system.paths import ensure_dir
+from exo_cli.engine.system.text import decode_text, detect_encoding
 from exo_cli.settings import (
-    UNCONFIGURABLE_OPTIONS,
     Settings,
     SettingValue,
     config_files,
     get_settings,
+    iter_config_options,
+    iter_keys,
     lookup_key,
     read_config,
 )
 from exo_cli.ui import views
 from exo_cli.ui.console import format_json, sanitize
 
-_TABLE_HEADER = re.compile(r"\s*\[")
-
 
 def update_config_file(file: Path, key: str, values: Sequence[str]) -> None:
-    """Set a key in a config file, or remove it if `values` is empty. Other lines are preserved.
+    """Set a key in a config file, or remove it if `values` is empty. Comments, encoding and CRLF are preserved.
 
     Raises:
         BadDataError: the file's layout cannot be edited automatically.
         FailedError, AuthError: the file cannot be written.
     """
     real_path = Path(os.path.realpath(file))  # config files are often symlinks
-    read_config(real_path)
-    original = real_path.read_bytes().decode() if real_path.exists() else ""
-    value = _format_toml_value(values)
-    text = edit_toml(original, key, value)
+    table = read_config(real_path)
+    original = real_path.read_bytes() if real_path.exists() else b""
+    items = [json.loads(value) if re.fullmatch(r"true|false|0|[1-9][0-9]{0,17}", value) else value for value in values]
+    value = items if len(items) > 1 else next(iter(items), None)
     try:
-        is_valid = lookup_key(tomllib.loads(text), key) == (tomllib.loads(f"x = {value}")["x"] if value else None)
-    except tomllib.TOMLDecodeError:
-        is_valid = False
-    if not is_valid:
-        raise BadDataError(f"cannot update {file}: unsupported layout; edit it by hand", f"cat {quote_path(file)}")
+        text = edit_toml(decode_text(original), key, value)
+        # tomlkit can misplace a key among dotted keys and split tables.
+        edited = tomllib.loads(text)
+        if {*iter_keys(edited), key} != {*iter_keys(table), key} or lookup_key(edited, key) != value:
+            raise ValueError("unsupported layout")
+    except ValueError as error:
+        raise BadDataError(f"cannot update {file}: {error}; edit it by hand", f"cat {quote_path(file)}") from None
     ensure_dir(real_path.parent)
+    encoding = detect_encoding(original)
     with open_atomic(real_path, replace=True) as stream:
-        stream.write(text.encode())
+        stream.write((text.replace("\n", "\r\n") if "\r\n" in original.decode(encoding) else text).encode(encoding))
 
 
-def _format_toml_value(values: Sequence[str]) -> str | None:
-    """Format the values as a TOML scalar or array, or return None if there are none."""
-    literals = [
-        value if re.fullmatch(r"true|false|0|[1-9][0-9]{0,17}", value) else _quote_toml(value) for value in values
-    ]
-    return f"[{', '.join(literals)}]" if len(literals) > 1 else next(iter(literals), None)
+def edit_toml(text: str, key: str, value: object) -> str:
+    """Return the TOML text with a dotted key set, or removed if `value` is None. Raises ValueError."""
+    import tomlkit
 
-
-def _quote_toml(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def edit_toml(text: str, key: str, value: str | None) -> str:
-    """Return the TOML text with the key's line added or replaced, or removed if `value` is None."""
-    section, _, name = key.rpartition(".")
-    lines = text.removesuffix("\n").split("\n") if text else []  # splitlines() accepts non-TOML line breaks
-    start = 0 if not section else next((n + 1 for n, line in enumerate(lines) if line.strip() == f"[{section}]"), None)
-    new_lines = [] if value is None else [f"{name} = {value}"]
-    if start is None:
-        return "\n".join([*lines, *([""] if lines else []), f"[{section}]", *new_lines, ""]) if new_lines else text
-    end = next((n for n in range(start, len(lines)) if _TABLE_HEADER.match(lines[n])), len(lines))
-    key_line = next((n for n in range(start, end) if lines[n].partition("=")[0].strip() == name), None)
-    if key_line is not None:
-        lines[key_line : key_line + 1] = new_lines
+    *sections, name = key.split(".")
+    table: Any = (document := tomlkit.parse(text))
+    for section in sections:
+        if section not in table:
+            if value is None:
+                return text
+            table[section] = {}
+        if not isinstance(table := table[section], dict):
+            raise ValueError(f"{section} is not a table")
+    if value is None:
+        table.pop(name, None)
     else:
-        while end > start and not lines[end - 1].strip():
-            end -= 1
-        lines[end:end] = new_lines if end or not lines else [*new_lines, ""]
-    return "\n".join([*lines, ""]) if lines else ""
+        # JSON escapes are valid TOML 1.0. tomlkit's include `\e`, which tomllib rejects.
+        table[name] = tomlkit.value(json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f"))
+    return document.as_string()
 
 
 app = typer.Typer(
@@ -129,7 +122,9 @@ def set_value(
 ) -> None:
     """Save a default in the user's config file and print the file's path. Command-line options take precedence."""
     file = config_files()[0]
-    update_config_file(file, key, _validate_values(ctx, key, values or []))
+    if values or lookup_key(read_config(file), key) is None:  # an unknown key can still be removed
+        values = _validate_values(ctx, key, values or [])
+    update_config_file(file, key, values or [])
     host = Host.of(ctx)
     host.console.data(sanitize(str(file)))
     effective = Settings().find(key)
@@ -161,9 +156,6 @@ def explain(
     default = SettingValue(None, "default")
     items = [_setting_item(name, value or default) for name, value in values.items() if value or key]
     host.show_list(SETTING, {"items": items}, "nothing is set")
-    for name in settings.file_keys():
-        if name not in option_kinds and not _is_plugin_key(host, name):
-            host.console.info(f"warning: ignoring unknown option {name} in the config file")
 
 
 @app.command()
@@ -219,14 +211,3 @@ def _lookup_option_kind(ctx: typer.Context, key: str) -> str | tuple[str, ...] |
             f"unknown option {key!a}", *([f"exo config explain {name}" for name in similar] or ["exo config --help"])
         )
     return option_kinds[key]
-
-
-def iter_config_options(node: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str | tuple[str, ...] | None]]:
-    """Yield the dotted key and value kind of every configurable option in a command tree."""
-    for option, (_, kind) in node["options"].items():
-        name = option.removeprefix("--")
-        is_negation = name.startswith("no-") and f"--{name.removeprefix('no-')}" in node["options"]
-        if option.startswith("--") and name not in UNCONFIGURABLE_OPTIONS and not is_negation:
-            yield f"{prefix}{name}", kind
-    for name, child in node["commands"].items():
-        yield from iter_config_options(child, f"{prefix}{name}.")

@@ -1,6 +1,5 @@
 """`exo delete`: delete instances and wait for their runners to exit."""
 
-import sys
 import time
 from typing import Annotated
 
@@ -10,6 +9,7 @@ from exo_cli.api import EndpointOption, Host, OutputOption, normalize_model_name
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
+from exo_cli.input_files import read_text
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, error_to_dict, sanitize
 
@@ -130,7 +130,7 @@ def _parse_selectors(args: list[str], *, delete_all: bool) -> list[str]:
         raise UsageError(message, "exo delete --help")
     selectors: list[str] = []
     for arg in args:
-        selectors += sys.stdin.read().split() if arg == "-" else [arg]
+        selectors += read_text(arg, "").split() if arg == "-" else [arg]
     for arg in selectors:
         if arg.startswith(("runner/", "node/", "task/")):
             raise UsageError(f"{arg!a} is not an instance", "exo runners -o value=.instance_id | exo delete -")

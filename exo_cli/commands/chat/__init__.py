@@ -10,16 +10,18 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, normalize_model_name
-from exo_cli.commands.chat.repl import run_session
+from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
     PROMPT_TOO_LONG,
     build_request_options,
     build_sampling_params,
     read_attachments,
+    read_prompt_file,
     read_stdin_text,
+    replace_invalid_utf8,
 )
-from exo_cli.commands.chat.session import Conversation, preload_model, stream_response
+from exo_cli.commands.chat.session import Conversation, load_last_model, preload_model, stream_response
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.daemon import start_solo
 from exo_cli.engine.core.errors import UnavailableError, UsageError
@@ -173,6 +175,7 @@ Timeout = Annotated[
     ),
 ]
 Stdin = Annotated[bool, typer.Option("--stdin/--no-stdin", help="Append piped stdin to the prompt.")]
+History = Annotated[bool, typer.Option("--history/--no-history", help="Save interactive input for later sessions.")]
 Start = Annotated[bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")]
 Place = Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")]
 Stats = Annotated[bool, typer.Option("--stats", help="Print token counts and timing to stderr.")]
@@ -187,7 +190,7 @@ NODE_START_TIMEOUT_SECONDS = 30.0
 def chat(
     ctx: typer.Context,
     prompt: Annotated[
-        str | None, typer.Argument(metavar="PROMPT", help="Prompt text; piped or redirected stdin is appended.")
+        str | None, typer.Argument(metavar="PROMPT", help="Prompt text, or - for stdin. Piped stdin is appended.")
     ] = None,
     model: Model = None,
     file: File = None,
@@ -215,6 +218,7 @@ def chat(
     stats: Stats = False,
     output: Output = AnswerFormat.TEXT,
     endpoint: EndpointOption = None,
+    history: History = True,
 ) -> None:
     """Chat with a model.
 
@@ -235,14 +239,17 @@ def chat(
         timeout_seconds=timeout,
         format=_resolve_output_format(host, ctx, output),
         stats=stats,
-        messages=[{"role": "system", "content": _replace_invalid_utf8(system)}] if system else [],
-        request_options=build_request_options(ctx.params),
+        messages=[{"role": "system", "content": replace_invalid_utf8(system)}] if system else [],
+        request_options=build_request_options(ctx.params, host.console.info),
     )
+    if prompt and model is None and is_model_name(prompt, load_last_model(host)):
+        host.console.info(f"warning: sending {prompt!a} as the prompt; to chat with that model: exo chat -m {prompt}")
+    read_stdin = read_stdin or prompt == "-"
     full_prompt = _build_prompt(
-        host, prompt, file or [], read_stdin and _is_stdin_unclaimed([tools, json_schema, *(file or [])])
+        host, prompt, file or [], read_stdin and _is_stdin_unclaimed([prompt, tools, json_schema, *(file or [])])
     )
     if full_prompt is None:
-        _run_interactive(host, conversation, start)
+        _run_interactive(host, conversation, start, history)
         return
     conversation.messages.append({"role": "user", "content": full_prompt})
     _run_single_prompt(host, conversation, start)
@@ -254,26 +261,23 @@ def _resolve_output_format(host: Host, ctx: typer.Context, option_value: AnswerF
     return output_format
 
 
-def _replace_invalid_utf8(text: str) -> str:
-    """Replace invalid UTF-8 bytes in command-line or terminal input with U+FFFD."""
-    return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
-
-
 def _is_stdin_unclaimed(files: Sequence[str | None]) -> bool:
-    """Return whether no file option reads stdin (`-`). Raise UsageError if more than one does."""
+    """Return whether no argument or option reads stdin (`-`). Raise UsageError if more than one does."""
     if (count := files.count("-")) > 1:
-        raise UsageError("only one file option can read stdin (-)", "exo chat --help")
+        raise UsageError("only one argument or option can read stdin (-)", "exo chat --help")
     return not count
 
 
 def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_stdin: bool) -> str | None:
     """Join the argument, files and stdin with blank lines. Return None to request an interactive session."""
+    if argument == "-":
+        argument = read_prompt_file("-", "")
     attachments = read_attachments(host, files)
     stdin_text = read_stdin_text(host, beside_argument=argument is not None or bool(files)) if read_stdin else None
     if parts := [
         part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part is not None and part.strip()
     ]:
-        prompt = _replace_invalid_utf8("\n\n".join(parts))
+        prompt = replace_invalid_utf8("\n\n".join(parts))
         if len(prompt.encode()) > MAX_PROMPT_BYTES:
             raise UsageError(PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat")
         return prompt
@@ -315,12 +319,14 @@ def _print_solo_node_hint(host: Host, client: Client) -> None:
         host.console.info("to keep a node running between chats: exo node start --detach && exo place smollm2")
 
 
-def _run_interactive(host: Host, conversation: Conversation, start: bool) -> None:
+def _run_interactive(host: Host, conversation: Conversation, start: bool, save_history: bool) -> None:
+    from exo_cli.commands.chat.repl import run_session
+
     if "tools" in conversation.request_options:
         raise UsageError(
             "--tools requires a prompt: interactive sessions cannot return tool results", "exo chat --help"
         )
     with _connect_or_start_node(host, start) as client:
         preload_model(host, client, conversation)
-        run_session(host, client, conversation, map(_replace_invalid_utf8, host.console.read_lines()))
+        run_session(host, client, conversation, save_history=save_history)
         _print_solo_node_hint(host, client)

@@ -1,54 +1,115 @@
 """The interactive chat loop and its slash commands."""
 
-import json
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+import os
+import re
+import shlex
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
-from exo_cli.api import (
-    BadDataError,
-    ExoError,
-    Host,
-)
+from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError
+from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG, SAMPLING_OPTIONS, replace_invalid_utf8
 from exo_cli.commands.chat.session import Conversation, stream_response
+from exo_cli.commands.chat.transcript import encode_transcript, load_transcript, save_transcript
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_count
-from exo_cli.engine.system.files import open_atomic
-from exo_cli.input_files import load_json
-from exo_cli.ui.console import CANCELED_LINE
+from exo_cli.ui.console import sanitize, should_use_color
 
 _MULTILINE_DELIMITER = '"""'
-_ROLES = {role: role for role in ("system", "user", "assistant")}
-"""Roles accepted by /load. Any other role would make the node reject every later request."""
+_PROMPT = "> "
+_DOUBLE_INTERRUPT_SECONDS = 1.0
 
 
-def run_session(host: Host, client: Client, conversation: Conversation, lines: Iterator[str]) -> None:
-    """Handle prompts and slash commands until /exit or Ctrl-D. An error ends only the current turn."""
-    host.console.info("Ctrl-C cancels a response and discards its prompt, Ctrl-D exits, /help lists commands")
-    for line in lines:
-        text = "" if line == CANCELED_LINE else _read_message(line, lines)
-        if line.lstrip().startswith("/"):  # triple-quoted text is always a prompt
-            name, _, argument = text.partition(" ")
-            if name == "/exit":
-                return
-            _run_slash_command(host, client, conversation, name, argument.strip())
-        elif text:
-            conversation.messages.append({"role": "user", "content": text})
-            _run_turn(host, client, conversation)
+@dataclass(slots=True)
+class Repl:
+    """An interactive session. `own_files` hold this conversation, so /save replaces them without asking."""
+
+    host: Host
+    client: Client
+    conversation: Conversation
+    save_history: bool
+    read_entry: Callable[[str], str] = input
+    own_files: set[Path] = field(default_factory=set[Path])
 
 
-def _read_message(line: str, lines: Iterator[str]) -> str:
-    """Return `line`, or read the whole multiline message if it starts with triple quotes."""
-    text = line.strip()
-    if not text.startswith(_MULTILINE_DELIMITER):
-        return text
-    parts = [text.removeprefix(_MULTILINE_DELIMITER)]
-    while not parts[-1].rstrip().endswith(_MULTILINE_DELIMITER) and (next_line := next(lines, None)) is not None:
-        if next_line == CANCELED_LINE:
-            return ""
-        parts.append(next_line)
+def run_session(host: Host, client: Client, conversation: Conversation, *, save_history: bool) -> None:
+    """Handle prompts and slash commands until /exit, Ctrl-D or a double Ctrl-C. An error ends only the current turn."""
+    repl, last_interrupt = Repl(host, client, conversation, save_history), 0.0
+    host.console.info("Ctrl-C cancels a response, Ctrl-D exits, /help lists commands")
+    with _open_input(repl) as repl.read_entry, suppress(EOFError):
+        while True:
+            try:
+                _handle_entry(repl, replace_invalid_utf8(repl.read_entry(_PROMPT)))
+            except ExoError as error:
+                host.console.error(error, machine=host.machine)
+            except KeyboardInterrupt:
+                if time.monotonic() - last_interrupt < _DOUBLE_INTERRUPT_SECONDS:
+                    raise
+                last_interrupt = time.monotonic()
+
+
+def _open_input(repl: Repl) -> AbstractContextManager[Callable[[str], str]]:
+    """Open the line editor, or fall back to plain lines if there is no terminal to draw it on."""
+    console = repl.host.console
+    terminal = console.out if console.on_terminal else console.err
+    if not terminal.isatty() or os.environ.get("TERM") == "dumb":
+        return nullcontext(partial(_read_plain_line, repl.host))
+    from exo_cli.ui.line_editor import CommandCompleter, InputHistory, open_editor
+
+    commands = {name: command.description for name, command in SLASH_COMMANDS.items()}
+    commands |= {alias: commands[name] for alias, name in _ALIASES.items()}
+    commands |= {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
+    return open_editor(
+        terminal,
+        InputHistory(repl.host.config.state / "chat-history.json", lambda: repl.save_history),
+        CommandCompleter(commands, [name for name, command in SLASH_COMMANDS.items() if command.argument == "FILE"]),
+        color=should_use_color(terminal, console.color, os.environ),
+    )
+
+
+def _read_plain_line(host: Host, prompt: str) -> str:
+    try:
+        host.console.err.write(prompt)
+        host.console.err.flush()
+        return input()
+    except (EOFError, KeyboardInterrupt):
+        host.console.info("")
+        raise
+
+
+def _handle_entry(repl: Repl, entry: str) -> None:
+    name, argument = _split_word(entry)
+    # A path or pasted code can start with a slash too.
+    if _ALIASES.get(name, name) in SLASH_COMMANDS or (re.fullmatch(r"/\w*", name) and "\n" not in entry.strip()):
+        _run_slash_command(repl, name, argument)
+    elif text := _read_message(repl, entry):
+        if len(text.encode()) > MAX_PROMPT_BYTES:
+            raise UsageError(PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat")
+        repl.conversation.messages.append({"role": "user", "content": text})
+        _run_turn(repl.host, repl.client, repl.conversation)
+
+
+def _split_word(text: str) -> tuple[str, str]:
+    word, rest, *_ = (*text.strip().split(maxsplit=1), "", "")
+    return word, rest
+
+
+def _read_message(repl: Repl, entry: str) -> str:
+    """Return the message that starts with `entry`, reading on to the closing triple quotes if it opens them."""
+    text = entry.strip()
+    body = text.removeprefix(_MULTILINE_DELIMITER)
+    # Pasted code keeps its indentation, and may begin with a docstring.
+    if body == text or _MULTILINE_DELIMITER in body.removesuffix(_MULTILINE_DELIMITER):
+        return entry.lstrip("\n").rstrip() if "\n" in text else text
+    parts = [body]
+    with suppress(EOFError):
+        while not parts[-1].rstrip().endswith(_MULTILINE_DELIMITER):
+            parts.append(replace_invalid_utf8(repl.read_entry(f"...{_PROMPT}")))
     return "\n".join(parts).rstrip().removesuffix(_MULTILINE_DELIMITER).strip()
 
 
@@ -90,24 +151,39 @@ def _stream_with_reconnect(host: Host, client: Client, conversation: Conversatio
     return stream_response(host, client, conversation)
 
 
-def _run_slash_command(host: Host, client: Client, conversation: Conversation, name: str, argument: str) -> None:
-    if name == "/again":
-        _regenerate(host, client, conversation)
-    elif (command := SLASH_COMMANDS.get(name)) and command[1]:
-        try:
-            host.console.info(command[1](conversation, argument))
-        except ExoError as error:
-            host.console.error(error, machine=host.machine)
-        except KeyboardInterrupt:
-            host.console.info("")
-    else:
-        if name != "/help":
-            host.console.info(f"unknown command {name}; available commands:")
-        for command_name, (description, _) in SLASH_COMMANDS.items():
-            host.console.info(f"{command_name:16} {description}")
+def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
+    word, rest = _split_word(argument)
+    if (subcommand := f"{name} {word}") in SLASH_COMMANDS:
+        name, argument = subcommand, rest
+    if (command := SLASH_COMMANDS.get(_ALIASES.get(name, name))) is None:
+        raise UsageError(f"unknown command {name}", "/help")
+    with suppress(KeyboardInterrupt):
+        for line in (command.handler(repl, argument) or "").splitlines():
+            repl.host.console.info(line)
 
 
-def _regenerate(host: Host, client: Client, conversation: Conversation) -> None:
+def _format_help(_repl: Repl, argument: str) -> str:
+    """List the top-level commands, or the subcommands of `argument`."""
+    prefix = f"/{argument.removeprefix('/')} "
+    subcommands = [name for name in SLASH_COMMANDS if name.startswith(prefix)]
+    names = subcommands or [name for name in SLASH_COMMANDS if " " not in name]
+    rows = {f"{name} {SLASH_COMMANDS[name].argument}": SLASH_COMMANDS[name].description for name in names}
+    rows |= {} if subcommands else _KEY_HELP
+    return "\n".join(f"{usage:{max(map(len, rows))}}  {description}" for usage, description in rows.items())
+
+
+def _list_subcommands(name: str, repl: Repl, argument: str) -> str:
+    if argument:
+        raise UsageError(f"unknown command {name} {argument.split()[0]}", f"/help {name}")
+    return _format_help(repl, name)
+
+
+def _exit(_repl: Repl, _argument: str) -> None:
+    raise EOFError
+
+
+def _regenerate(repl: Repl, _argument: str) -> None:
+    host, client, conversation = repl.host, repl.client, repl.conversation
     if conversation.unanswered_prompt is not None:
         conversation.messages.append(conversation.unanswered_prompt)
         _run_turn(host, client, conversation)
@@ -126,69 +202,173 @@ def _system_messages(conversation: Conversation) -> list[Message]:
     return [message for message in conversation.messages if message["role"] == "system"]
 
 
-def _clear_history(conversation: Conversation, _argument: str) -> str:
+def _clear_history(repl: Repl, _argument: str) -> str:
+    conversation = repl.conversation
     conversation.messages, conversation.unanswered_prompt = _system_messages(conversation), None
+    repl.own_files.clear()
     return "history cleared"
 
 
-def _show_or_set_system_prompt(conversation: Conversation, argument: str) -> str:
+def _show_system_prompt(repl: Repl, _argument: str) -> str:
+    return (
+        "\n".join(str(message["content"]) for message in _system_messages(repl.conversation)) or "no system prompt set"
+    )
+
+
+def _show_or_set_system_prompt(repl: Repl, argument: str) -> str:
     if not argument:
-        return "".join(str(message["content"]) for message in _system_messages(conversation)) or "no system prompt set"
-    rest = [message for message in conversation.messages if message["role"] != "system"]
-    conversation.messages = [{"role": "system", "content": argument}, *rest]
+        return _show_system_prompt(repl, argument)
+    rest = [message for message in repl.conversation.messages if message["role"] != "system"]
+    repl.conversation.messages = [{"role": "system", "content": _read_message(repl, argument)}, *rest]
     return "system prompt updated"
 
 
-def _save_conversation(conversation: Conversation, argument: str) -> str:
-    path = _parse_path_argument(argument, "/save chat.json")
-    with open_atomic(path, replace=True) as file:
-        file.write(f"{json.dumps(conversation.messages, ensure_ascii=False, indent=1)}\n".encode())
-    return f"saved {format_count(len(conversation.messages), 'message')} to {path}"
+def _save_conversation(repl: Repl, argument: str) -> str:
+    path = parse_path_argument(argument, "/save chat.json")
+    # Path.is_file raises for an inaccessible path, which `save_transcript` reports.
+    is_foreign = os.path.isfile(path) and path.resolve() not in repl.own_files  # noqa: PTH113
+    if is_foreign and not _confirm(repl, f"{path} already exists; overwrite it?"):
+        return "not saved"
+    save_transcript(path, repl.conversation.messages)
+    repl.own_files.add(path.resolve())
+    return f"saved {format_count(len(repl.conversation.messages), 'message')} to {path}"
 
 
-def _load_conversation(conversation: Conversation, argument: str) -> str:
-    path = _parse_path_argument(argument, "/load chat.json")
-    document = load_json(str(path.absolute()), "/load", "/save chat.json")
-    if (messages := _parse_messages(document)) is None:
-        raise BadDataError(f"{path} is not a saved conversation", "/save chat.json")
-    conversation.messages, conversation.unanswered_prompt = messages, None
+def _confirm(repl: Repl, question: str) -> bool:
+    with suppress(EOFError):
+        return repl.read_entry(f"{sanitize(question)} [y/N] ").strip().lower() in {"y", "yes"}
+    return False
+
+
+def _load_conversation(repl: Repl, argument: str) -> str:
+    path = parse_path_argument(argument, "/load chat.json")
+    try:
+        messages = load_transcript(path, repl.host.console.info)
+    except NotFoundError as error:  # Ollama's /load takes a model
+        raise NotFoundError(error.message, *error.hints, "exo chat -m MODEL  # to change the model") from None
+    repl.conversation.messages, repl.conversation.unanswered_prompt = messages, None
+    repl.own_files.clear()
+    with suppress(OSError):
+        if path.is_file() and path.read_bytes() == encode_transcript(messages):  # otherwise saving could lose fields
+            repl.own_files.add(path.resolve())
     return f"loaded {format_count(len(messages), 'message')}"
 
 
-def _parse_messages(document: Any) -> list[Message] | None:
-    """Return the messages of a saved conversation, or None if the document is malformed."""
-    try:
-        messages = [
-            {"role": _ROLES[entry["role"]], "content": _replace_lone_surrogates(str(entry["content"]))}
-            for entry in document
-        ]
-    except (TypeError, KeyError):
-        return None
-    return messages if isinstance(document, list) else None
-
-
-def _replace_lone_surrogates(text: str) -> str:
-    """Replace lone surrogates, which JSON allows but UTF-8 cannot encode."""
-    return text.encode("utf-8", "replace").decode()
-
-
-def _parse_path_argument(argument: str, hint: str) -> Path:
-    if not argument:
-        raise BadDataError("missing file name", hint)
+def parse_path_argument(argument: str, hint: str) -> Path:
+    """Parse a file name. It may be shell-quoted, as when a file is dragged onto the terminal."""
+    with suppress(ValueError):
+        [argument] = shlex.split(argument)
+    if not argument or "\0" in argument:
+        raise BadDataError("invalid file name" if argument else "missing file name", hint)
     try:
         return Path(argument).expanduser()
     except RuntimeError:
         raise BadDataError(f"{argument}: no such user", hint) from None
 
 
-SlashHandler = Callable[[Conversation, str], str]
-SLASH_COMMANDS: dict[str, tuple[str, SlashHandler | None]] = {
-    "/again": ("regenerate the last response", None),
-    "/clear": ("clear the conversation history", _clear_history),
-    "/system": ("show or set the system prompt", _show_or_set_system_prompt),
-    "/save": ("save the conversation to a file", _save_conversation),
-    "/load": ("load a conversation from a file", _load_conversation),
-    _MULTILINE_DELIMITER: ("start or end a multiline message", None),
-    "/exit": ("exit the session", None),
+def _set_parameter(repl: Repl, argument: str) -> str:
+    from pydantic import ValidationError
+
+    from exo_cli.engine.core.tasks import Sampling
+
+    name, value = _split_word(argument)
+    name, hint = _OLLAMA_PARAMETERS.get(name, name.replace("-", "_")), "/set parameter temperature 0.2"
+    if name == "num_ctx":
+        raise UsageError("the context length is set when a model is placed", "exo place MODEL --context TOKENS")
+    if not value or name not in {*SAMPLING_OPTIONS, "stop"}:
+        raise UsageError(f"expected a value for one of {', '.join(SAMPLING_OPTIONS)}, stop", hint)
+    try:
+        if name == "stop":
+            repl.conversation.stop = [text for text in shlex.split(value) if text]
+        else:
+            repl.conversation.sampling[name] = getattr(Sampling.model_validate_strings({name: value}), name)
+    except ValueError as error:
+        reason = error.errors()[0]["msg"] if isinstance(error, ValidationError) else str(error)
+        raise UsageError(f"{name}: {reason.lower()}", hint) from None
+    return f"{name} set to {value}"
+
+
+def _set_format(repl: Repl, argument: str) -> str:
+    if argument != "json":
+        raise UsageError("the only format is json", "/set format json")
+    repl.conversation.request_options["json_schema"] = '{"type": "object"}'
+    return "JSON mode on"
+
+
+def _unset_format(repl: Repl, _argument: str) -> str:
+    repl.conversation.request_options.pop("json_schema", None)
+    return "JSON mode off"
+
+
+def _set_think(repl: Repl, argument: str, *, enabled: bool) -> str:
+    if argument:
+        raise UsageError(f"unexpected argument {argument!a}", "/help /set")
+    repl.conversation.request_options["think"] = enabled
+    return f"reasoning {'on' if enabled else 'off'}"
+
+
+def _set_stats(repl: Repl, _argument: str, *, enabled: bool) -> str:
+    repl.conversation.stats = enabled
+    return f"statistics {'on' if enabled else 'off'}"
+
+
+def _set_history(repl: Repl, _argument: str, *, enabled: bool) -> str:
+    repl.save_history = enabled
+    return f"input history {'on' if enabled else 'off'}"
+
+
+def _show_parameters(repl: Repl, _argument: str) -> str:
+    conversation = repl.conversation
+    values = conversation.sampling | ({"stop": shlex.join(conversation.stop)} if conversation.stop else {})
+    return "\n".join(f"{name:20}{value}" for name, value in values.items())
+
+
+def _show_info(repl: Repl, _argument: str) -> str:
+    model = repl.conversation.model or repl.conversation.served_model or "selected at the first prompt"
+    return f"{'model':20}{model}\n{'messages':20}{len(repl.conversation.messages)}\n{_show_parameters(repl, '')}"
+
+
+class SlashCommand(NamedTuple):
+    """A command's help and its handler, which takes the argument and returns the text to print."""
+
+    argument: str
+    description: str
+    handler: Callable[[Repl, str], str | None]
+
+
+SLASH_COMMANDS = {
+    "/again": SlashCommand("", "regenerate the last response", _regenerate),
+    "/clear": SlashCommand("", "clear the conversation history", _clear_history),
+    "/system": SlashCommand("[TEXT]", "show or set the system prompt", _show_or_set_system_prompt),
+    "/save": SlashCommand("FILE", "save the conversation", _save_conversation),
+    "/load": SlashCommand("FILE", "load a conversation", _load_conversation),
+    "/set": SlashCommand("...", "change a setting of this session", partial(_list_subcommands, "/set")),
+    "/set system": SlashCommand("TEXT", "set the system prompt", _show_or_set_system_prompt),
+    "/set parameter": SlashCommand("NAME VALUE", "set a sampling parameter", _set_parameter),
+    "/set format": SlashCommand("json", "constrain responses to JSON", _set_format),
+    "/set noformat": SlashCommand("", "do not constrain responses", _unset_format),
+    "/set think": SlashCommand("", "enable reasoning", partial(_set_think, enabled=True)),
+    "/set nothink": SlashCommand("", "disable reasoning", partial(_set_think, enabled=False)),
+    "/set verbose": SlashCommand("", "show token counts and timing", partial(_set_stats, enabled=True)),
+    "/set quiet": SlashCommand("", "hide token counts and timing", partial(_set_stats, enabled=False)),
+    "/set history": SlashCommand("", "save input history to disk", partial(_set_history, enabled=True)),
+    "/set nohistory": SlashCommand("", "stop saving input history", partial(_set_history, enabled=False)),
+    "/show": SlashCommand("...", "show the model and settings", partial(_list_subcommands, "/show")),
+    "/show info": SlashCommand("", "show the model and a summary of the session", _show_info),
+    "/show parameters": SlashCommand("", "show the sampling parameters that are set", _show_parameters),
+    "/show system": SlashCommand("", "show the system prompt", _show_system_prompt),
+    "/help": SlashCommand("", "list commands", _format_help),
+    "/exit": SlashCommand("", "exit the session", _exit),
 }
-"""Help text and handler by command name. A handler takes the command's argument and returns the message to print."""
+_ALIASES = {"/?": "/help", "/bye": "/exit", "/quit": "/exit"}
+_OLLAMA_PARAMETERS = {
+    "num_predict": "max_tokens",
+    "repeat_penalty": "repetition_penalty",
+    "repeat_last_n": "repetition_context",
+}
+_KEY_HELP = {
+    _MULTILINE_DELIMITER: "start or end a multiline message",
+    "Alt-Enter": "insert a line break",
+    "Up, Ctrl-R": "recall or search earlier input",
+    "Tab": "complete a command or file name",
+}

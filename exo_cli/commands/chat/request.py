@@ -1,8 +1,7 @@
 """Build chat request parameters from `exo chat` options, attached files and stdin."""
 
 import json
-from codecs import getincrementaldecoder
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from mimetypes import guess_type
 from typing import Any, cast
 
@@ -10,12 +9,11 @@ from exo_cli.api import AnswerFormat, BadDataError, Host, UsageError
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_bytes, parse_logit_bias
 from exo_cli.engine.system.files import quote_path
-from exo_cli.input_files import load_json, read_input_bytes
+from exo_cli.input_files import decode_input, format_unknown_keys, load_json, read_input_bytes
 
 MAX_PROMPT_BYTES = 4 << 20
 """About a million tokens, more than any model accepts. The node enforces the actual context length."""
 PROMPT_TOO_LONG = f"prompt exceeds the size limit ({format_bytes(MAX_PROMPT_BYTES)})"
-_MAX_UTF8_CHAR_BYTES = 4
 
 
 def read_attachments(host: Host, files: Sequence[str]) -> list[str]:
@@ -28,7 +26,7 @@ def read_attachments(host: Host, files: Sequence[str]) -> list[str]:
     """
     texts, remaining_bytes = list[str](), MAX_PROMPT_BYTES
     for file in files:
-        text = _read_required_stdin(host) if file == "-" else _read_text_file(file, remaining_bytes)
+        text = _read_required_stdin(host) if file == "-" else read_prompt_file(file, "--file")
         remaining_bytes -= len(text.encode())
         if remaining_bytes < 0:
             raise UsageError(
@@ -40,13 +38,9 @@ def read_attachments(host: Host, files: Sequence[str]) -> list[str]:
 
 
 def read_stdin_text(host: Host, *, beside_argument: bool) -> str | None:
-    """Return the text on stdin, or None if stdin is not redirected. Raise BadDataError if it is not UTF-8 text."""
-    data = host.console.read_stdin(MAX_PROMPT_BYTES + _MAX_UTF8_CHAR_BYTES, beside_argument=beside_argument)
-    if data is None:
-        return None
-    if (text := _decode_text(data, MAX_PROMPT_BYTES)) is None:
-        raise BadDataError("stdin is not UTF-8 text", "file -")
-    return text
+    """Return the text on stdin, or None if stdin is not redirected. Raises like `read_attachments`."""
+    data = host.console.read_stdin(MAX_PROMPT_BYTES + 1, beside_argument=beside_argument)
+    return None if data is None else _decode_prompt(data, "-", "")
 
 
 def _read_required_stdin(host: Host) -> str:
@@ -55,47 +49,62 @@ def _read_required_stdin(host: Host) -> str:
     return text
 
 
-def _read_text_file(file: str, max_bytes: int) -> str:
-    data = read_input_bytes(file, "--file", max_bytes + _MAX_UTF8_CHAR_BYTES)
-    if (text := _decode_text(data, max_bytes)) is None:
-        problem = "an image; only text is supported" if _is_image(file) else "not UTF-8 text"
-        raise BadDataError(f"--file: {file} is {problem}", f"file {quote_path(file)}")
-    return text
-
-
-def _decode_text(data: bytes, max_bytes: int) -> str | None:
-    """Decode UTF-8 text, or return None for binary data.
-
-    Data longer than `max_bytes` may end mid-character. That character is dropped; the rest still exceeds the limit.
-    """
+def read_prompt_file(file: str, option: str) -> str:
+    """Read a text file, or stdin until EOF even if it is a terminal. Raises like `read_attachments`."""
+    data = read_input_bytes(file, option, MAX_PROMPT_BYTES + 1)
     try:
-        text = getincrementaldecoder("utf-8-sig")().decode(data, final=len(data) <= max_bytes)
-    except UnicodeDecodeError:
-        return None
-    return None if "\0" in text else text
+        return _decode_prompt(data, file, option)
+    except (BadDataError, UsageError):
+        if _is_image(file):
+            raise BadDataError(
+                f"--file: {file} is an image; only text is supported", f"file {quote_path(file)}"
+            ) from None
+        raise
+
+
+def _decode_prompt(data: bytes, file: str, option: str) -> str:
+    # Check before decoding, which can shrink truncated data to below the limit.
+    if len(data) > MAX_PROMPT_BYTES:
+        raise UsageError(
+            f"{option}: {file}: {PROMPT_TOO_LONG}" if option else PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat"
+        )
+    return decode_input(data, file, option, MAX_PROMPT_BYTES)
+
+
+def replace_invalid_utf8(text: str) -> str:
+    """Replace invalid UTF-8 bytes in command-line or terminal input with U+FFFD."""
+    return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
 def _is_image(file: str) -> bool:
     return (guess_type(file)[0] or "").startswith("image/")
 
 
-_TOOLS_HINT = """echo '[{"name": "weather", "parameters": {"type": "object"}}]' > tools.json"""
+_TOOLS_HINT = """echo '[{"name": "weather", "parameters": {"type": "object"}}]' | exo chat --tools - PROMPT"""
 _TOOL_FIELDS = ("name", "description", "parameters")
+_TOOL_KEY_ALIASES = {"input_schema": "parameters", "inputSchema": "parameters"}
 
 
-def load_tools(file: str) -> list[Message]:
-    """Load one tool definition or a list of them, each with or without OpenAI's `function` wrapper.
+def load_tools(file: str, warn: Callable[[str], None]) -> list[Message]:
+    """Load one tool definition or a list of them, in OpenAI, Anthropic or MCP format.
 
     Raises:
         NotFoundError: the file does not exist.
         BadDataError: the file is unreadable or is not a set of tool definitions.
     """
     document = load_json(file, "--tools", _TOOLS_HINT)
+    if isinstance(document, dict):
+        document = document.get("tools", document)
     tools = [
-        _unwrap_tool(entry) for entry in (cast("list[object]", document) if isinstance(document, list) else [document])
+        {_TOOL_KEY_ALIASES.get(key, key): value for key, value in _unwrap_tool(entry).items()}
+        for entry in (document if isinstance(document, list) else [document])
     ]
     if not tools or not all(isinstance(tool.get("name"), str) for tool in tools):
-        raise BadDataError(f"--tools: {file} does not contain valid tool definitions", _TOOLS_HINT)
+        raise BadDataError(f"--tools: {file} does not contain valid tool definitions: each needs a name", _TOOLS_HINT)
+    for warning in format_unknown_keys(
+        file, [key for tool in tools for key in tool], (*_TOOL_FIELDS, "strict", "type")
+    ):
+        warn(warning)
     return [
         {name: tool[name] for name in _TOOL_FIELDS if tool.get(name) is not None}
         | ({"strict": True} if tool.get("strict") is True else {})
@@ -113,7 +122,7 @@ def _unwrap_tool(entry: object) -> Message:
             return {}
 
 
-_SAMPLING_OPTIONS = (
+SAMPLING_OPTIONS = (
     "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
     "frequency_penalty", "max_tokens", "seed",
 )  # fmt: skip
@@ -121,10 +130,10 @@ _SAMPLING_OPTIONS = (
 
 def build_sampling_params(options: Mapping[str, Any]) -> Message:
     """Return the sampling parameters that are set in the command's options."""
-    return {name: options[name] for name in _SAMPLING_OPTIONS if options[name] is not None}
+    return {name: options[name] for name in SAMPLING_OPTIONS if options[name] is not None}
 
 
-def build_request_options(options: Mapping[str, Any]) -> Message:
+def build_request_options(options: Mapping[str, Any], warn: Callable[[str], None]) -> Message:
     """Build the remaining per-request parameters: reasoning, tools, logit bias, JSON schema and logprobs.
 
     Raises:
@@ -136,11 +145,11 @@ def build_request_options(options: Mapping[str, Any]) -> Message:
     if options["think"] is not None:
         params["think"] = options["think"]
     if options["tools"] is not None:
-        params["tools"] = load_tools(options["tools"])
+        params["tools"] = load_tools(options["tools"], warn)
     if options["logit_bias"]:
         params["logit_bias"] = [_parse_logit_bias_option(bias) for bias in options["logit_bias"]]
     if (file := options["json_schema"]) is not None:
-        schema = load_json(file, "--json-schema", """echo '{"type": "object"}' > schema.json""")
+        schema = load_json(file, "--json-schema", """echo '{"type": "object"}' | exo chat --json-schema - PROMPT""")
         params["json_schema"] = json.dumps(schema, ensure_ascii=False)
     if (count := options["top_logprobs"]) is not None:
         if options["output"] == AnswerFormat.TEXT:

@@ -44,6 +44,7 @@ class Conversation:
     unanswered_prompt: Message | None = None
     requested_model: str | None = None
     request_options: Message = field(default_factory=dict[str, object])
+    served_model: str | None = None
     _deadline: float | None = None
 
     def start_turn(self) -> None:
@@ -241,7 +242,7 @@ def _consume_stream(host: Host, stream: ResponseStream, writer: AnswerWriter, co
                 host.console.end_progress()
                 if event.get("warning"):
                     host.console.info(views.format_model_warning(event))
-                writer.about = event
+                writer.about, conversation.served_model = event, event.get("model")
                 save_last_model(host, conversation.requested_model or str(event.get("model")))
             case "chunk":
                 writer.write_text(str(event.get("text", "")), event.get("logprobs"))

@@ -33,6 +33,7 @@ _LINE_PREFIXES = (b'{"index":', b'{"kind":"')
 _HEADER_PREFIX = b'{"kind":"exo-log"'
 # String values cannot match this pattern, because JSON escapes their quotes.
 _CRC_SUFFIX = re.compile(rb',"crc":"[0-9a-f]{8}"\}')
+_SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.zst)?")
 _NEWLINE = 10
 _ZERO_RUN = b"\0" * 8
 _CHUNK_BYTES = 1 << 20
@@ -89,7 +90,7 @@ class ScanPosition(NamedTuple):
 
 def list_segments(directory: Path) -> list[Path]:
     """List the segments in a directory, oldest first, preferring `.log` to `.log.zst` when both exist."""
-    segments = (path for path in directory.iterdir() if re.fullmatch(r"[0-9]{20}\.log(\.zst)?", path.name))
+    segments = (path for path in directory.iterdir() if _SEGMENT_NAME.fullmatch(path.name))
     return list({path.name[:20]: path for path in sorted(segments, reverse=True)}.values())[::-1]
 
 
@@ -173,6 +174,8 @@ class _SegmentScanner:
         self.skip_bad = skip_bad
         self.skip_unknown = skip_unknown
         self.is_file = False
+        # An editor or shell may have added whitespace to an export. In a node's own segment, that is corruption.
+        self.is_export = not _SEGMENT_NAME.fullmatch(Path(path).name)
         self.at_eof = False
         self.deferred_error: Exception | None = None
         self.line_number = 0
@@ -231,7 +234,12 @@ class _SegmentScanner:
 
     def _check_line(self, raw: bytes, line: SegmentLine | BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
         """Handle the slow path: the first line of a segment, or a line that failed to decode."""
-        if not isinstance(line, BadLineError) and (isinstance(line, SegmentHeader) or self.skip_bad):
+        if isinstance(line, BadLineError) and self.is_export:
+            if content := raw.strip():
+                [line] = decode_lines([content + b"\n"])
+            elif not self._exceeds_skip_limit():
+                return
+        if not isinstance(line, BadLineError) and (self.last_line or isinstance(line, SegmentHeader) or self.skip_bad):
             self.last_line = line
             yield ScannedLine(line, self.line_number, self.offset, self.path, len(raw))
             return
@@ -260,7 +268,7 @@ class _SegmentScanner:
             if self._is_torn(raw, unpadded):
                 yield self._torn_tail(0, len(raw))
                 return
-        if self.last_line is None and (self.line_number > _MAX_SKIPPED_LINES or self.offset > _MAX_SKIPPED_BYTES):
+        if self._exceeds_skip_limit():
             raise BadDataError(
                 f"{self.path} is not an event log: no valid record in {self.line_number} lines", "exo replay --help"
             )
@@ -269,6 +277,9 @@ class _SegmentScanner:
                 f"is corrupt: {error}", f"exo replay --skip-bad {quote_path(self.path)}"
             ) from None
         yield SkippedLine(self.path, self.line_number, self.offset, str(error), unknown=False)
+
+    def _exceeds_skip_limit(self) -> bool:
+        return self.last_line is None and (self.line_number > _MAX_SKIPPED_LINES or self.offset > _MAX_SKIPPED_BYTES)
 
     def _recover_line(self, unpadded: bytes) -> SegmentLine | None:
         """Decode a line whose newline was replaced by trailing zeros. Return None if the line is incomplete."""
@@ -324,8 +335,10 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
             else _tail_segment(current, directory, wait)
         )
         for number, raw in enumerate(batch, 1):
+            if not (content := raw.strip() if directory is None else raw):
+                continue
             try:
-                yield decode_line(raw), len(raw)
+                yield decode_line(content), len(raw)
             except BadLineError as error:
                 location = f"{current}: line {number}"
                 raise BadDataError(

@@ -14,6 +14,7 @@ import zstandard
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.text import Utf8Reader, detect_encoding
 
 SourceFormat = Literal["ours", "frames", "array"]
 ZSTD_SUFFIX = ".zst"
@@ -108,9 +109,9 @@ class _PrefetchedStream(io.RawIOBase):
 
 
 def open_source(path: Path) -> io.BufferedReader:
-    """Open a log file, decompressing it if needed. Raises NotFoundError or BadDataError."""
+    """Open a log file, decompressing or transcoding it. Raises NotFoundError or BadDataError."""
     try:
-        return _decompress_if_zstd(path.open("rb"), str(path))
+        return _decode_stream(path.open("rb"), str(path))
     except FileNotFoundError:
         raise NotFoundError(f"log not found: {path}", f"ls {quote_path(path.parent)}") from None
     except OSError as error:
@@ -118,19 +119,22 @@ def open_source(path: Path) -> io.BufferedReader:
 
 
 def open_stream_source(stream: BinaryIO, name: str) -> io.BufferedReader:
-    """Wrap an open stream, decompressing it if needed. The caller still owns `stream`. Raises BadDataError."""
+    """Wrap an open stream, decompressing or transcoding it. The caller still owns `stream`. Raises BadDataError."""
     with translate_read_errors(name):
-        return _decompress_if_zstd(io.BufferedReader(_PrefetchedStream(stream), 1 << 16), name)
+        return _decode_stream(io.BufferedReader(_PrefetchedStream(stream), 1 << 16), name)
 
 
-def _decompress_if_zstd(stream: io.BufferedReader, name: str) -> io.BufferedReader:
+def _decode_stream(stream: io.BufferedReader, name: str) -> io.BufferedReader:
     try:
-        is_compressed = peek_head(stream).startswith(_ZSTD_MAGIC)
+        head = peek_head(stream)
     except OSError:
         stream.close()
         raise
-    if is_compressed:
+    if head.startswith(_ZSTD_MAGIC):
         return io.BufferedReader(ZstdReader(stream, name), 1 << 16)
+    # The length prefix of a msgpack frame can look like UTF-16.
+    if detect_encoding(head) != "utf-8" and detect_format(stream) != "frames":
+        return io.BufferedReader(Utf8Reader(stream), 1 << 16)
     return stream
 
 

@@ -161,14 +161,16 @@ def _replay_steps(
 
 
 def _read_lines(file: BinaryIO, name: str) -> Iterator[_Line]:
-    """Yield numbered lines. Raises BadDataError on a read error or an oversized line."""
+    """Yield the non-blank lines with their numbers. Raises BadDataError on a read error or an oversized line."""
     number = 0
     try:
         while line := file.readline(MAX_RECORDING_LINE_BYTES + 1):
             number += 1
             if len(line) > MAX_RECORDING_LINE_BYTES:
                 raise _bad_line_error(name, number, BadLineError(f"longer than {MAX_RECORDING_LINE_BYTES} bytes"))
-            yield _Line(number, line, line.endswith(b"\n"))
+            if content := line.strip():
+                is_complete = line.endswith(b"\n")
+                yield _Line(number, content + b"\n" if is_complete else line, is_complete)
     except OSError as error:
         raise BadDataError(f"cannot read {name}: {error.strerror}", f"ls -l {shlex.quote(name)}") from None
 

@@ -55,10 +55,11 @@ def follow_log(
 def _locate_followable_log(path: str) -> tuple[Path | None, list[Path]]:
     if not (is_pipe(path) or is_url(path)):
         with LogSource(path) as source:
-            if source.directory is not None or not (source.is_upstream or source.is_compressed):
+            if source.directory is not None or not (source.is_upstream or source.is_encoded):
                 return source.directory, source.files
     raise UsageError(
-        "--follow requires a native log directory or uncompressed log file", f"exo replay {shlex.quote(path)}"
+        "--follow requires a native log directory or uncompressed log file in UTF-8 without a BOM",
+        f"exo replay {shlex.quote(path)}",
     )
 
 

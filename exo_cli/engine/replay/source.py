@@ -1,6 +1,7 @@
 """Open an event log from a file, directory, pipe or upstream exo server, and feed it to a fold."""
 
 import json
+import re
 import shlex
 import sys
 from collections.abc import Callable, Iterator
@@ -37,6 +38,7 @@ from exo_cli.engine.log.sources import (
 )
 from exo_cli.engine.log.upstream import RawUpstreamEvent, read_upstream_events
 from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.text import Utf8Reader
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.replay.upstream import Fields
@@ -142,6 +144,8 @@ _MAX_SUGGESTED_HOMES = 16
 _TAIL_BYTES = 1 << 17
 _PROGRESS_INTERVAL_LINES = 4096
 _RECORDING_PREFIX = b'{"kind":"exo-record"'
+# Printed records have a space after the colon; stored ones do not.
+_EVENT_LISTING = re.compile(rb'\s*\{\s*"index": ')
 
 
 class SkipPolicy(NamedTuple):
@@ -179,6 +183,11 @@ class LogSource:
             if self.stream is not None and peek_head(self.stream).startswith(_RECORDING_PREFIX):
                 hint = f"exo replay {shlex.quote(path)} --rerun"
                 raise BadDataError(f"{self.name} is a node recording (--record), not an event log", hint)
+            if self.stream is not None and _EVENT_LISTING.match(peek_head(self.stream)):
+                raise BadDataError(
+                    f"{self.name} is a listing of events, not an event log: it has no header or checksums",
+                    "exo replay --export FILE",
+                )
         except BadDataError:
             self.close()
             raise
@@ -189,9 +198,9 @@ class LogSource:
         return self.format != "ours"
 
     @property
-    def is_compressed(self) -> bool:
-        """Whether the log is a single compressed file."""
-        return isinstance(getattr(self.stream, "raw", None), ZstdReader)
+    def is_encoded(self) -> bool:
+        """Whether the log is a single compressed or transcoded file, whose offsets are not those on disk."""
+        return isinstance(getattr(self.stream, "raw", None), ZstdReader | Utf8Reader)
 
     @property
     def files(self) -> list[Path]:
@@ -230,7 +239,7 @@ class LogSource:
 
     def _estimate_fraction_read(self, path: str, offset: int, sizes: dict[str, int]) -> float | None:
         """Return the fraction of the log's bytes read, or None for a stream or a single compressed file."""
-        if path not in sizes or (self.is_compressed and self.directory is None):
+        if path not in sizes or (self.is_encoded and self.directory is None):
             return None
         preceding_bytes = sum(size for name, size in sizes.items() if name < path)
         return (preceding_bytes + (0 if path.endswith(ZSTD_SUFFIX) else offset)) / max(1, sum(sizes.values()))

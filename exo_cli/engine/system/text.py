@@ -63,6 +63,8 @@ class Utf8Reader(io.RawIOBase):
             head += stream.read(_HEAD_BYTES - len(head))
         codec = detect_encoding(head)
         self._decoder = None if codec.startswith("utf-8") else codecs.getincrementaldecoder(codec)("surrogatepass")
+        if codec != "utf-8":  # a caller that peeks at the first read needs more than the byte order mark
+            head += stream.read1(_CHUNK_BYTES)
         self._output = memoryview(self._transcode(head.removeprefix(codecs.BOM_UTF8)))
 
     def readable(self) -> bool:

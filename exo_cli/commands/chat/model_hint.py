@@ -1,0 +1,26 @@
+"""Recognize a model name given as the prompt, as users of `ollama run MODEL` type it."""
+
+import json
+import re
+from pathlib import Path
+
+# Read directly: `load_catalog` imports pydantic, which would delay every one-word prompt.
+_CATALOG = Path(__file__).parents[2] / "engine/store/catalogue.json"
+
+
+def is_model_name(prompt: str, last_model: str | None) -> bool:
+    """Return whether a prompt is the last used model, a GGUF file, or a model or family in the catalog."""
+    if not re.fullmatch(r"[\w./:@~-]{3,255}", prompt):
+        return False
+    if prompt == last_model or prompt.endswith(".gguf"):
+        return True
+    name = _normalize(prompt)
+    known = {_normalize(row[key]) for row in json.loads(_CATALOG.read_bytes()) for key in ("name", "repository")}
+    # Without a version or tag, a family name such as "llama" could be a real prompt.
+    is_versioned = bool(name) and re.search(r"[\d:-]", prompt) is not None
+    return name in known or (is_versioned and any(alias.startswith(name) for alias in known))
+
+
+def _normalize(name: str) -> str:
+    """Drop the organization, tag and punctuation, so that `llama3.2:1b` matches `llama-3.2-1b`."""
+    return re.sub(r"[\W_]", "", name.rpartition("/")[2].partition(":")[0].lower())

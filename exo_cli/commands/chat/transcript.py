@@ -1,0 +1,88 @@
+"""Save a conversation as JSON, and load one that exo or an OpenAI-style client saved."""
+
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from exo_cli.api import BadDataError
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
+from exo_cli.engine.system.files import open_atomic, quote_path
+from exo_cli.input_files import format_unknown_keys, parse_json, read_text
+
+_ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
+_MESSAGE_KEYS = ("role", "content", "images")
+
+
+def encode_transcript(messages: Sequence[Message]) -> bytes:
+    """Return the content of a saved conversation."""
+    return f"{json.dumps(messages, ensure_ascii=False, indent=1)}\n".encode()
+
+
+def save_transcript(path: Path, messages: Sequence[Message]) -> None:
+    """Atomically write an owner-only file. Raises ExoError."""
+    with open_atomic(path, replace=True) as file:
+        file.write(encode_transcript(messages))
+
+
+def load_transcript(path: Path, warn: Callable[[str], None]) -> list[Message]:
+    """Load a list of messages, or a request body that has one. Raises NotFoundError or BadDataError."""
+    file, hint = str(path.absolute()), f"head -c 500 {quote_path(path)}"
+    match parse_json(read_text(file, "/load", MAX_REQUEST_BYTES), file, hint, option="/load"):
+        case list(entries):
+            keys = list[object]()
+        case {"messages": list(entries), **other_fields}:
+            keys = list(other_fields)
+        case _:
+            raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
+    messages = []
+    for number, entry in enumerate(entries, 1):
+        try:
+            messages.append(_parse_message(entry))
+        except ValueError as error:
+            raise BadDataError(f"{path} is not a saved conversation: message {number}: {error}", hint) from None
+        keys += [key for key, value in entry.items() if value]
+    for warning in format_unknown_keys(str(path), list(map(str, keys)), _MESSAGE_KEYS):
+        warn(warning)
+    return messages
+
+
+def _parse_message(entry: object) -> Message:
+    """Validate a message now, since an invalid one would make the node reject every later request."""
+    match entry:
+        case {"role": "tool"} | {"tool_calls": [_, *_]}:
+            raise ValueError("interactive sessions do not support tool calls")
+        case {"role": str(role), "content": content, **other_fields} if role in _ROLES:
+            # JSON allows lone surrogates, which UTF-8 cannot encode.
+            message: Message = {
+                "role": _ROLES[role],
+                "content": _extract_text(content).encode(errors="replace").decode(),
+            }
+            images = other_fields.get("images")
+            return message | {"images": _check_images(images)} if images else message
+        case {"role": _, "content": _}:
+            raise ValueError(f"role must be one of {', '.join(_ROLES)}")
+        case _:
+            raise ValueError("expected an object with role and content")
+
+
+def _extract_text(content: object) -> str:
+    match content:
+        case None:
+            return ""
+        case str(text) | {"text": str(text)}:
+            return text
+        case list(parts):
+            return "\n".join(map(_extract_text, parts))
+        case {"type": str(kind)}:
+            raise ValueError(f"unsupported content of type {kind[:40]!a}")
+        case _:
+            raise ValueError("content must be a string or a list of text parts")
+
+
+def _check_images(images: object) -> object:
+    if isinstance(images, list) and all(
+        isinstance(image, dict) and isinstance(image.get("data"), str) for image in images
+    ):
+        return images
+    raise ValueError("images must be a list of objects with base64 data")

@@ -1,0 +1,112 @@
+"""Interactive input on prompt_toolkit: bracketed paste, persistent history and slash-command completion."""
+
+import json
+import sys
+import termios
+import tty
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TextIO
+
+from prompt_toolkit import PromptSession
+from prompt_toolkit.application import create_app_session
+from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
+from prompt_toolkit.document import Document
+from prompt_toolkit.history import History
+from prompt_toolkit.key_binding import KeyBindings
+from prompt_toolkit.output import ColorDepth, create_output
+
+from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.system.files import open_atomic
+from exo_cli.engine.system.paths import ensure_dir
+
+MAX_HISTORY_ENTRIES = 500
+MAX_ENTRY_CHARACTERS = 1 << 14
+
+
+class InputHistory(History):
+    """Recent entries in an owner-only JSON file. prompt_toolkit's `FileHistory` is world-readable and unbounded."""
+
+    def __init__(self, path: Path, is_enabled: Callable[[], bool]) -> None:
+        """Use the file only while `is_enabled()`. Entries are always kept in memory."""
+        super().__init__()
+        self._path, self._is_enabled = path, is_enabled
+
+    def load_history_strings(self) -> list[str]:
+        """Return the stored entries, newest first. A damaged file counts as empty."""
+        with suppress(OSError, ValueError, RecursionError):
+            if self._is_enabled() and isinstance(entries := json.loads(self._path.read_bytes()), list):
+                return [entry for entry in entries if isinstance(entry, str)]
+        return []
+
+    def store_string(self, string: str) -> None:
+        """Store an entry, rereading the file to keep those of concurrent sessions."""
+        if self._is_enabled() and len(string) <= MAX_ENTRY_CHARACTERS:
+            entries = [string, *self.load_history_strings()][:MAX_HISTORY_ENTRIES]
+            with suppress(OSError, ExoError):
+                ensure_dir(self._path.parent)
+                with open_atomic(self._path, replace=True) as file:
+                    file.write(json.dumps(entries).encode())
+
+
+class CommandCompleter(Completer):
+    """Completes slash commands word by word, and file names after `path_commands`."""
+
+    def __init__(self, commands: Mapping[str, str], path_commands: Collection[str]) -> None:
+        """`commands` maps each command or subcommand, such as `/set system`, to its description."""
+        self._commands, self._path_commands = commands, path_commands
+
+    def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterator[Completion]:
+        """Yield the candidates for the word before the cursor."""
+        text = document.text_before_cursor
+        name, space, argument = text.partition(" ")
+        if space and name in self._path_commands:
+            yield from PathCompleter(expanduser=True).get_completions(Document(argument.lstrip()), complete_event)
+            return
+        start = text.rfind(" ") + 1
+        for command, description in self._commands.items():
+            if command.startswith(text) and " " not in command[start:]:
+                yield Completion(command[start:], start - len(text), display_meta=description)
+
+
+@contextmanager
+def open_editor(
+    terminal: TextIO, history: History, completer: Completer, *, color: bool
+) -> Iterator[Callable[[str], str]]:
+    """Yield a replacement for `input` that draws on `terminal`.
+
+    Between prompts, echo stays off and bracketed paste stays on. Text that is typed or pasted during a response then
+    reaches the next prompt intact, instead of garbling the response and being submitted line by line.
+    """
+    output, bindings = create_output(terminal), KeyBindings()
+    bindings.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
+    saved_attributes = termios.tcgetattr(sys.stdin)
+    with create_app_session(output=output):
+        session = PromptSession[str](
+            history=history,
+            completer=completer,
+            complete_while_typing=False,
+            key_bindings=bindings,
+            prompt_continuation="  ",
+            enable_suspend=True,
+            enable_open_in_editor=True,
+            color_depth=None if color else ColorDepth.MONOCHROME,
+        )
+        session.app.renderer.cpr_not_supported_callback = None
+
+        def read_entry(prompt: str) -> str:
+            try:
+                return session.prompt(prompt)
+            finally:
+                output.enable_bracketed_paste()
+                output.flush()
+
+        try:
+            tty.setcbreak(sys.stdin, termios.TCSANOW)
+            yield read_entry
+        finally:
+            with suppress(OSError, termios.error):  # the terminal may have been closed
+                termios.tcsetattr(sys.stdin, termios.TCSANOW, saved_attributes)
+                output.disable_bracketed_paste()
+                output.flush()
