@@ -14,6 +14,7 @@ from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
 from exo_cli.engine.core.limits import MIN_SAMPLING_VALUE
 from exo_cli.engine.core.tasks import DEFAULT_SAMPLING, Bias, Sampling
 from exo_cli.engine.inference import check_tokens
+from exo_cli.engine.inference.mlx import sampling_ops
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 
 LogitsProcessor = Callable[[mx.array], mx.array]
@@ -134,9 +135,9 @@ class Sampler:
     def sample(self, logits: mx.array, position: int) -> tuple[mx.array, mx.array]:
         """Sample from `logits` [1, V]. Return the token [1] and a normalizer that is finite if the logits are valid."""
         logits = logits.astype(mx.float32)
-        # max detects non-finite logits as well as logsumexp does, in a tenth of the time.
+        # max detects non-finite logits as well as logsumexp does, in less time.
         needs_logprobs = self._temperature > 0 or self._logprob_collector is not None
-        normalizer = (mx.logsumexp if needs_logprobs else mx.max)(logits, axis=-1, keepdims=True)
+        normalizer = sampling_ops.logsumexp(logits) if needs_logprobs else mx.max(logits, axis=-1, keepdims=True)
         token = self._select_token(logits, normalizer, position)
         if self._logprob_collector is not None:
             self._logprob_collector.gather(logits - normalizer, token)
@@ -148,12 +149,12 @@ class Sampler:
         if self._temperature == 0:
             return mx.argmax(logits, axis=-1)
         # Renormalize after processing, or the remaining probabilities could underflow.
-        logprobs = logits - (mx.logsumexp(logits, axis=-1, keepdims=True) if self._processors else normalizer)
+        logprobs = logits - (sampling_ops.logsumexp(logits) if self._processors else normalizer)
         for apply_filter in self._filters:
             logprobs = apply_filter(logprobs)
         # Use the Gumbel-max trick. MLX's sampler uses cumulative sums, where rounding differences between batch sizes
         # change about one token in a hundred.
-        noise = mx.random.gumbel(logprobs.shape, key=mx.random.key((self._seed << 32) + position))
+        noise = sampling_ops.gumbel(logprobs.shape, key=mx.random.key((self._seed << 32) + position))
         return mx.argmax(logprobs * (1 / self._temperature) + noise, axis=-1)
 
 
@@ -167,8 +168,8 @@ def _apply_top_k(logprobs: mx.array, count: int) -> mx.array:
 
 def _apply_top_p(logprobs: mx.array, top_p: float) -> mx.array:
     """Keep the most likely tokens that cover `top_p` of the mass left by earlier filters."""
-    sorted_logprobs = mx.sort(logprobs, axis=-1)
-    probs = mx.exp(sorted_logprobs)
+    sorted_logprobs = sampling_ops.sort(logprobs)
+    probs = sampling_ops.exp(sorted_logprobs)
     mass_above = mx.cumsum(probs, axis=-1, reverse=True, inclusive=False)
     total = mass_above[..., :1] + probs[..., :1]
     dropped = mx.sum(mass_above >= top_p * total, axis=-1, keepdims=True)

@@ -118,3 +118,11 @@ def test_restarted_runner_reuses_saved_prefix(tmp_path):
     assert results[1][0] == results[0][0]
     assert results[0][1] == 0
     assert results[1][1] > len(QUESTION) // 2
+
+
+def test_fast_kernels_read_the_exact_cache_but_do_not_write_it(tmp_path, model):
+    exact, fast = (DiskPrefixCache(tmp_path / "p", model, mode, 1 << 20) for mode in ("stored", "stored, fast"))
+    exact.write([([1], make_cache(1))])
+    assert list_prefixes(fast) == [[1]]
+    fast.write([([2], make_cache(1))])
+    assert (list_prefixes(exact), list_prefixes(fast)) == ([[1]], [[2]])
