@@ -419,6 +419,8 @@ class ImageRequest(GenerationRequest):
     prompt: str = Field(min_length=1, max_length=32_000)
     n: int = Field(default=1, ge=1, le=10)
     size: str | None = None
+    steps: int | None = Field(default=None, ge=1, le=200)
+    guidance: float | None = Field(default=None, ge=0, le=30)
     seed: Seed = None
     stream: bool = False
     # Unsupported: only the no-op values are accepted.
@@ -435,7 +437,7 @@ class ImageRequest(GenerationRequest):
         return NodeRequest("image", [self._build_params(model)])
 
     def _build_params(self, model: str | None) -> JsonObject:
-        return drop_none(model=model, prompt=self.prompt, n=self.n, size=self.size, seed=self.seed)
+        return drop_none(model=model, prompt=self.prompt, n=self.n, size=self.size, seed=self.seed, steps=self.steps, guidance=self.guidance)
 
 
 def _as_base64(value: object) -> object:

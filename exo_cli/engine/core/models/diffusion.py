@@ -46,6 +46,7 @@ def card_from_pipeline_config(model_id: str, config: Mapping[str, object], stora
         family=FAMILY_BY_PIPELINE.get(pipeline, pipeline[:64]),
         inner_size=vae_channels or 256,
         splittable=False,
+        capabilities=("image", "image_edit"),
     )
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
+from exo_cli.engine.core.models.diffusion import FAMILY_BY_PIPELINE
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import InfeasibleError, UsageError
 from exo_cli.engine.core.models.capabilities import (
@@ -44,6 +45,9 @@ def check_capabilities(state: State, command: PlaceInstance, required: str | Non
     for capability in CAPABILITY_LABELS:
         if capability == required and capability not in served:
             raise missing_capability_error(card, command.engine, served, capability)
+    if command.engine == "diffusion" and card.family not in FAMILY_BY_PIPELINE.values():
+        reason = f"{card.model_id} has diffusion pipeline {card.family!a}; only FLUX.2 klein and Z-Image are supported"
+        raise InfeasibleError(reason, f"exo place {EXAMPLE_MODELS['image']}", code="unsupported_model")
     families = ENCODER_MODULES if card.supports("rerank") else EMBEDDING_MODULES
     if command.engine == "embedding" and card.family not in families:
         reason = (

@@ -229,7 +229,7 @@ class RequestRouter:
 
         Raises `routing_error` if automatic placement is off or would not help.
         """
-        if routing_error.code != "no_instance" or model is None or client is None:
+        if routing_error.code not in {"no_instance", "no_image_engine"} or model is None or client is None:
             raise routing_error
         params = {
             "model": model,
@@ -283,12 +283,12 @@ class RequestRouter:
         )
 
     def _no_image_instance_error(self, model: str | None) -> NotFoundError:
-        state = self._node.state
+        state, hint = self._node.state, f"exo place {EXAMPLE_MODELS['image']}"
         if any("image" in instance_capabilities(state, instance) for instance in state.instances.values()):
             return NotFoundError(
                 f"no instance of {model!a} supports image generation", "exo runners -o wide", code="no_instance"
             )
-        return NotFoundError("no image engine on this cluster", "exo runners -o wide", code="no_image_engine")
+        return NotFoundError("no image engine on this cluster", hint, code="no_image_engine")
 
     def _suspects(self) -> set[str]:
         node, now = self._node, trio.current_time()

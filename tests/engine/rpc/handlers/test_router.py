@@ -154,7 +154,7 @@ async def route_request(node, request=None, **options):
 async def test_missing_model_is_placed_only_when_allowed():
     node = FakeNode()
     assert await route_request(node) == ("no_instance", [])
-    assert (await route_request(node, ImageParams(prompt="a cat"), auto_place_client="me"))[0] == "no_image_engine"
+    assert (await route_request(node, ImageParams(prompt="a cat")))[0] == "no_image_engine"
     model, [text] = await route_request(node, auto_place_client="me")
     assert (model, text.startswith("waiting for i-")) == ("org/m", True)
     assert await route_request(node, auto_place_client="me") == ("org/m", [])
