@@ -33,6 +33,7 @@ from exo_cli.engine.core.errors import (
     WaitTimeoutError,
 )
 from exo_cli.engine.core.lib.units import format_elapsed, parse_duration
+from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.paths import Paths, find_paths
 from exo_cli.settings import option_source
@@ -53,7 +54,8 @@ __all__ = [
     "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "Column", "ConflictError",
     "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
     "HeadersOption", "Host", "InfeasibleError", "InternalError", "Kind", "NotFoundError", "OutputOption", "Paths",
-    "PluginFacts", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "install_command",
+    "PluginFacts", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "decode_vector", "install_command",
+    "split_inputs",
 ]  # fmt: skip
 
 API_VERSION = 1

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import trio
 from pydantic.json_schema import JsonSchemaMode, models_json_schema
 from starlette import routing
 from starlette.convertors import PathConvertor, register_url_convertor
@@ -17,12 +18,12 @@ from starlette.convertors import PathConvertor, register_url_convertor
 from exo_cli import __version__
 from exo_cli.api import BadStateError, ExoError, NotFoundError, UsageError
 from exo_serve import handlers
-from exo_serve.apis import anthropic, ollama, openai, openai_responses
+from exo_serve.apis import anthropic, embeddings, ollama, openai, openai_responses
 from exo_serve.apis.openai_responses import ResponsesApiSerializer
 from exo_serve.context import ServerContext
 from exo_serve.generation import Generation, JsonObject, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
-from exo_serve.streaming import ErrorFormatter, ResponseSerializer, send_error, send_generation
+from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_results, send_error, send_generation
 from exo_serve.validation import RequestModel, parse_body
 
 if TYPE_CHECKING:
@@ -123,6 +124,26 @@ def make_ollama_handler(
             await handlers.handle_ollama_load(context, exchange, body)
         else:
             await _generate(context, exchange, body, make_serializer, "ollama-")
+
+    return handle
+
+
+def make_embedding_handler(body_type: type[embeddings.EmbeddingBody]) -> RouteHandler:
+    """Create a handler for an embedding or rerank endpoint. `truncated` in a response lists the cut inputs."""
+
+    async def handle(context: ServerContext, exchange: Exchange, _id: str) -> None:
+        body, started_at = parse_body(await exchange.read_body(), body_type), trio.current_time()
+        generation = Generation(f"embd-{os.urandom(12).hex()}", context.node, context.build_node_request(body))
+        exchange.headers["x-request-id"] = generation.generation_id
+        if not generation.request.choices:
+            await handlers.find_instance(context, context.aliases.get(body.model, body.model))
+        with context.track(generation):
+            results = await collect_results(exchange, generation)
+        context.metrics.record_usage(results)
+        merged = embeddings.merge_results(generation.generation_id, results, trio.current_time() - started_at)
+        await exchange.reply(
+            200, body.build_response(merged) | ({"truncated": merged.truncated} if merged.truncated else {})
+        )
 
     return handle
 
@@ -238,6 +259,36 @@ ROUTES = (
         ollama.ShowRequest,
         ollama.format_ollama_error,
     ),
+    Route(
+        "POST",
+        "/v1/embeddings",
+        "Create embeddings",
+        make_embedding_handler(embeddings.EmbeddingRequest),
+        embeddings.EmbeddingRequest,
+    ),
+    Route(
+        "POST",
+        "/v1/rerank",
+        "Rank documents by relevance to a query",
+        make_embedding_handler(embeddings.RerankRequest),
+        embeddings.RerankRequest,
+    ),
+    Route(
+        "POST",
+        "/api/embed",
+        "Create embeddings (Ollama)",
+        make_embedding_handler(embeddings.OllamaEmbedRequest),
+        embeddings.OllamaEmbedRequest,
+        ollama.format_ollama_error,
+    ),
+    Route(
+        "POST",
+        "/api/embeddings",
+        "Create one embedding (Ollama)",
+        make_embedding_handler(embeddings.OllamaEmbeddingsRequest),
+        embeddings.OllamaEmbeddingsRequest,
+        ollama.format_ollama_error,
+    ),
     Route("GET", "/", "Check that the server is running", handlers.show_banner),
     Route(
         "GET",
@@ -330,8 +381,6 @@ def _no_route_error(exchange: Exchange, routes: Mapping[str, Route]) -> ExoError
             code="method_not_allowed",
             details={"allow": allow},
         )
-    if path in {"/v1/embeddings", "/api/embed", "/api/embeddings"}:
-        return NotFoundError("embeddings are not supported", code="unknown_url")
     # The usual cause is a base URL without `/v1`.
     lacks_prefix = any(route.path_regex.match(f"/v1{path}") for route in exchange.request["router"].routes)
     hint = f"/v1{path}" if lacks_prefix else "/openapi.json"

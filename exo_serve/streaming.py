@@ -144,6 +144,14 @@ def _start_generation(exchange: Exchange, generation: Generation) -> None:
     generation.start(exchange.nursery)
 
 
+async def collect_results(exchange: Exchange, generation: Generation) -> list[ChoiceResult]:
+    """Run a generation that has no incremental output and return its results."""
+    _start_generation(exchange, generation)
+    while await generation.receive_events() is not None:
+        pass
+    return generation.results
+
+
 async def _collect_response(generation: Generation, serializer: ResponseSerializer) -> JsonObject:
     all_events = list[GenerationEvent]()
     while (events := await generation.receive_events()) is not None:

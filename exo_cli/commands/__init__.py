@@ -25,6 +25,7 @@ COMMANDS = (
     CommandEntry("tasks", "List and cancel running requests", "exo_cli.commands.tasks:app"),
     CommandEntry("models", "Find, download and manage models", "exo_cli.commands.models:app"),
     CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
+    CommandEntry("embed", "Compute text embeddings", "exo_cli.commands.embed:app"),
     CommandEntry("bench", "Measure the throughput and latency of a placed model", "exo_cli.commands.bench:app"),
     CommandEntry("events", "Print cluster events, or run a command for each", "exo_cli.commands.events:app"),
     CommandEntry("state", "Print the current or a past cluster state", "exo_cli.commands.state:app"),

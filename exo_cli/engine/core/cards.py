@@ -10,7 +10,12 @@ from typing import Self
 from pydantic import Field, model_validator
 
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, capabilities_from_config
+from exo_cli.engine.core.models.capabilities import (
+    MAX_EMBEDDING_CONTEXT,
+    TEXT_ONLY,
+    Capability,
+    capabilities_from_config,
+)
 from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, nemotron_pattern
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
@@ -102,7 +107,6 @@ def card_from_config(
     path: str | None = None,
     commit: str | None = None,
     own_code: bool = False,
-    has_pooling: bool = False,
 ) -> ModelCard:
     """Build a card from a Hugging Face `config.json` and the total size of the weight files.
 
@@ -141,10 +145,15 @@ def card_from_config(
         path=path,
         commit=commit,
         own_code=own_code or None,
-        capabilities=capabilities_from_config(config, has_pooling=has_pooling),
+        capabilities=capabilities_from_config(config, has_pooling=config.get("has_pooling") is True),
         splittable=is_splittable(config),
         tensor_sizes=tensor_parallel_sizes(config),
     )
+    if card.supports("embedding") or card.supports("rerank"):
+        # RoBERTa's positions start after its padding index.
+        positions = max(1, card.context_length - 2) if "roberta" in card.family else card.context_length
+        limit = parse_optional_size(fields.get("max_seq_length")) or positions
+        return card.model_copy(update={"context_length": min(positions, limit, MAX_EMBEDDING_CONTEXT)})
     dimensions = CardDimensions(*(getattr(card, name) for name in CardDimensions._fields))
     return card.model_copy(update={"layout": layout_from_config(dimensions, fields)})
 

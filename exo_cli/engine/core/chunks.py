@@ -113,6 +113,16 @@ class ImageChunk(FrozenModel):
     image: Image
 
 
+class Embeddings(FrozenModel):
+    """One base64 little-endian float32 vector per input, and the indexes of the inputs that were truncated.
+
+    They travel in the terminal frame, so an interrupted task has no partial output and can run again on any replica.
+    """
+
+    vectors: tuple[str, ...]
+    truncated: tuple[int, ...] = ()
+
+
 FinishReason = Literal["stop", "length", "cancelled", "error"]
 
 
@@ -131,6 +141,7 @@ class Finish(FrozenModel):
     usage: Usage = Usage()
     seed: int | None = None
     stopped_by: str | None = None
+    embeddings: Embeddings | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 Chunk = TokenChunk | CallChunk | ImageChunk | PromptChunk

@@ -1,6 +1,6 @@
 """Generation tasks, runner lifecycle tasks and request parameters.
 
-Generation tasks (text, image, image edit) are logged with digests and counts, never with prompts. Lifecycle tasks
+Generation tasks (text, image, embedding) are logged with digests and counts, never with prompts. Lifecycle tasks
 (create, download, connect, load, warm up, cancel, shut down) are planner actions; only upstream exo logs them.
 """
 
@@ -13,6 +13,7 @@ from pydantic import Field
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize
+from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.tools import ToolCall, ToolParams
@@ -127,6 +128,12 @@ class ImageEdits(_GenerationBase):
     type: Literal["ImageEdits"] = "ImageEdits"
 
 
+class TextEmbedding(_GenerationBase):
+    """A task that embeds texts, or scores them against a query."""
+
+    type: Literal["TextEmbedding"] = "TextEmbedding"
+
+
 class _LifecycleTask(FrozenModel):
     instance_id: Identifier
     task_id: Identifier | None = None
@@ -183,18 +190,20 @@ class Shutdown(_LifecycleTask):
     runner_id: Identifier
 
 
-GenerationTask = TextGeneration | ImageGeneration | ImageEdits
-GenerationKind = Literal["TextGeneration", "ImageGeneration", "ImageEdits"]
+GenerationTask = TextGeneration | ImageGeneration | ImageEdits | TextEmbedding
+GenerationKind = Literal["TextGeneration", "ImageGeneration", "ImageEdits", "TextEmbedding"]
 GENERATION_TYPES_BY_KIND: Mapping[GenerationKind, type[GenerationTask]] = {
     "TextGeneration": TextGeneration,
     "ImageGeneration": ImageGeneration,
     "ImageEdits": ImageEdits,
+    "TextEmbedding": TextEmbedding,
 }
 GENERATION_TYPES = frozenset(GENERATION_TYPES_BY_KIND.values())
 Task = Annotated[
     TextGeneration
     | ImageGeneration
     | ImageEdits
+    | TextEmbedding
     | CreateRunner
     | DownloadModel
     | ConnectToGroup
@@ -329,7 +338,35 @@ class ImageParams(FrozenModel):
         return "image" if self.image is None else "image_edit"
 
 
-GenerationParams = ChatParams | ImageParams
+class EmbeddingParams(FrozenModel):
+    """The parameters of an embedding request. Like `ChatParams`, they are sent point to point and never logged.
+
+    Attributes:
+        query: Rerank instead: each input's vector has one value, the logit of its relevance to this query.
+        truncate: Cut inputs to the context length instead of failing.
+        dimensions: Keep this many leading values, before any normalization.
+        prompt_name: Prepend this prompt from the model's sentence-transformers config.
+    """
+
+    inputs: tuple[str, ...] = Field(min_length=1, max_length=MAX_TASK_INPUTS)
+    query: str | None = None
+    truncate: bool = True
+    dimensions: int | None = Field(default=None, ge=1)
+    prompt_name: str | None = Field(default=None, max_length=256)
+    sampling: ClassVar[None] = None
+
+    @property
+    def kind(self) -> GenerationKind:
+        """The task type that is admitted and logged for this request."""
+        return "TextEmbedding"
+
+    @property
+    def capability(self) -> Capability:
+        """The capability that an instance needs to serve this request."""
+        return "embedding" if self.query is None else "rerank"
+
+
+GenerationParams = ChatParams | ImageParams | EmbeddingParams
 
 
 # Aliases for the names released in 0.1.0.

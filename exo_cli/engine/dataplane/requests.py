@@ -183,6 +183,7 @@ class RequestManager:
                 usage=usage,
                 seed=done.seed,
                 stopped_by=done.stopped_by,
+                embeddings=done.embeddings,
             )
         if task is None:
             return

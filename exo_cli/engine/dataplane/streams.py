@@ -13,6 +13,7 @@ import trio
 
 from exo_cli.engine.core.chunks import (
     CallChunk,
+    Embeddings,
     Finish,
     FinishReason,
     Frame,
@@ -72,6 +73,8 @@ def estimate_frame_bytes(frame: Frame) -> int:
         return len(frame.image.data)
     if isinstance(frame, CallChunk):
         return MAX_JSON_BYTES_PER_CHAR * len(frame.call.arguments)
+    if isinstance(frame, Finish) and frame.embeddings:
+        return sum(map(len, frame.embeddings.vectors))
     return 0
 
 
@@ -201,6 +204,7 @@ class Stream:
         usage: Usage | None = None,
         seed: int | None = None,
         stopped_by: str | None = None,
+        embeddings: Embeddings | None = None,
     ) -> bool:
         """Append the terminal frame. Return False if the stream was already finished."""
         if not self.is_open:
@@ -216,6 +220,7 @@ class Stream:
                 usage=usage or Usage(),
                 seed=seed,
                 stopped_by=stopped_by,
+                embeddings=embeddings,
             )
         )
         self._notify_readers()

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
-from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.shards import Instance, Shard
@@ -119,7 +119,8 @@ class TextDelta:
 class GenerationResult:
     """The final output of a task.
 
-    `error` and `code` are set when `reason` is "error". `stopped_by` is the stop string that matched.
+    `error` and `code` are set when `reason` is "error". `stopped_by` is the stop string that matched. `embeddings`
+    answers an embedding request.
     """
 
     reason: FinishReason
@@ -128,6 +129,7 @@ class GenerationResult:
     error: str | None = None
     code: str | None = None
     stopped_by: str | None = None
+    embeddings: Embeddings | None = None
 
 
 EngineOutput = TextDelta | ToolCall | Image | GenerationResult | Exception

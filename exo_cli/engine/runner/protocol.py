@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, TypeAdapter
 
-from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
@@ -123,6 +123,7 @@ class Done(FrozenModel):
     seed: int | None = None
     digest: str | None = None
     stopped_by: str | None = None
+    embeddings: Embeddings | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class Memory(FrozenModel):

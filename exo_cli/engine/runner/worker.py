@@ -15,7 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image
 from exo_cli.engine.core.runners import FrozenModel
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams
+from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import Engine, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
 from exo_cli.engine.inference.panics import convert_panics
@@ -345,6 +345,7 @@ class Worker:
                 seed=result.seed,
                 digest=digest or None,
                 stopped_by=result.stopped_by,
+                embeddings=result.embeddings,
             )
         )
 
@@ -376,6 +377,8 @@ def _prompt_digest(params: GenerationParams) -> str:
         content: object = params.model_dump(
             include={"messages", "tools", "suffix", "prompt_token_ids"}, exclude_defaults=True
         )
+    elif isinstance(params, EmbeddingParams):
+        content = [params.query, params.inputs]
     else:
         content = [params.prompt, params.image]
     return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:16]

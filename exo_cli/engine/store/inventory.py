@@ -17,6 +17,7 @@ from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, NotFoundError
 from exo_cli.engine.core.gguf import Header, card_from_headers, parse_header
 from exo_cli.engine.core.ids import derive_id, validate_model_name
+from exo_cli.engine.core.models.capabilities import read_pooling_settings
 from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
@@ -99,6 +100,7 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
             origin = {"commit": read_commit(folder)} if source == "hub" else {"source": source, "path": str(folder)}
             return card.model_copy(update=origin)
         config = read_json(folder / CONFIG)
+        config |= read_pooling_settings(lambda file: (folder / file).is_file(), lambda file: read_json(folder / file))
         remote_code = folder_has_remote_code(folder, config)
         storage_bytes = total_weight_bytes(folder)
         if source == "hub":

@@ -36,7 +36,7 @@ async def test_load_and_pull_succeed_for_placed_model(api):
         ("/api/show", {**SHOW_REQUEST, "name": "n"}, 404, "model 'n' is not placed"),
         ("/api/pull", {"name": "n"}, 404, "model 'n' is not placed"),
         ("/api/generate", {"model": "m", "keep_alive": "0s"}, 400, "cannot unload m: it stays loaded until deleted"),
-        ("/api/embed", {}, 404, "embeddings are not supported"),
+        ("/api/embed", {}, 400, "model: field required"),
         ("/api/copy", {}, 404, "unknown path '/api/copy'"),
     ],
 )

@@ -1,6 +1,6 @@
 """The kinds of request that a model can serve, and their detection from its config."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Literal
 
 Capability = Literal["completion", "vision", "embedding", "rerank", "image", "image_edit"]
@@ -19,6 +19,26 @@ CAPABILITY_LABELS: Mapping[Capability, str] = {
 ENCODER_MODULES = {"bert": "bert", "modernbert": "modernbert", "roberta": "xlm_roberta", "xlm-roberta": "xlm_roberta"}
 """The module of `mlx_vlm.models` for each architecture that can embed or rerank."""
 EMBEDDING_MODULES = ENCODER_MODULES | {"qwen3": "qwen3_embedding", "gemma3_text": "gemma3_embedding"}
+MAX_EMBEDDING_CONTEXT = 8192
+"""These models process an input in one pass, with attention masks that grow quadratically."""
+
+MODULES_FILE = "modules.json"
+SENTENCE_CONFIG = "config_sentence_transformers.json"
+TRANSFORMER_CONFIG = "sentence_bert_config.json"
+
+
+def read_pooling_settings(
+    has_file: Callable[[str], bool], read: Callable[[str], Mapping[str, object]]
+) -> dict[str, object]:
+    """Return the keys that a sentence-transformers model adds to its config for `card_from_config`."""
+
+    def get(file: str, key: str) -> object:
+        return read(file).get(key) if has_file(file) else None
+
+    if not has_file(MODULES_FILE) or get(SENTENCE_CONFIG, "model_type") not in (None, "SentenceTransformer"):
+        return {}
+    limit = get(TRANSFORMER_CONFIG, "max_seq_length") or get("tokenizer_config.json", "model_max_length")
+    return {"has_pooling": True, "max_seq_length": limit}
 
 
 def capabilities_from_config(config: Mapping[str, object], *, has_pooling: bool) -> tuple[Capability, ...] | None:

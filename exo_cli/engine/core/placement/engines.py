@@ -47,6 +47,8 @@ class EngineProfile:
     gpu_batch_tokens: int = 0
 
 
+EMBEDDING_CPU_BATCH_TOKENS = 512
+"""Small enough that a layer's activations stay in the CPU cache."""
 MLX_BACKENDS = ("mlx_metal", "mlx_cuda", "mlx_cpu")
 ENGINES: dict[str, EngineProfile] = {
     "embedding": EngineProfile(
@@ -54,6 +56,7 @@ ENGINES: dict[str, EngineProfile] = {
         runner_bytes=160 << 20,
         vocab_token_bytes=1280,
         capabilities=("embedding", "rerank"),
+        gpu_batch_tokens=4096,
         extra="multimodal",
         can_shard=False,
         is_optional=True,

@@ -12,7 +12,7 @@ from operator import sub
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.placement.engines import engine_profile, runs_on_cpu
+from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, runs_on_cpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance, Precision, Shard
@@ -72,6 +72,8 @@ def estimate_memory(
     if engine == "mlx" and card.layout is not None:
         runtime = RuntimeMemory(card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, kv_bits=kv_bits)
         return _estimate_from_layout(card, runtime, tp_size, on_cpu=on_cpu, precision=precision)
+    if engine == "embedding":
+        return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
     # Other engines and older cards get equal layers with full attention. Recordings pin this formula.
     profile = engine_profile(engine)
     embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
@@ -105,6 +107,16 @@ def estimate_draft_bytes(
     profile = engine_profile(engine)
     cost = estimate_memory(card, engine, context_tokens, on_cpu=on_cpu, precision=precision)
     return cost.total_bytes(card.n_layers, is_first=True) - profile.runner_bytes - on_cpu * profile.cpu_overhead_bytes
+
+
+def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -> MemoryCost:
+    """Count the weights and one layer's float32 activations for a batch. There is no KV cache."""
+    profile = engine_profile("embedding")
+    batch_tokens = max(context_tokens, EMBEDDING_CPU_BATCH_TOKENS if on_cpu else profile.gpu_batch_tokens)
+    # Per token: hidden states, MLP activations and attention masks, with their temporary copies.
+    activations = 12 * card.hidden_size + 6 * (card.inner_size or 4 * card.hidden_size) + 4 * context_tokens
+    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + 4 * batch_tokens * activations
+    return MemoryCost(runner, card.embedding_bytes + profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
 
 
 def _estimate_from_layout(

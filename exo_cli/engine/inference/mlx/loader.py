@@ -288,7 +288,7 @@ def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, 
         weights = checkpoint.sanitize(model)
         prune_to_stage(model, stage_spec)
         if quantization := folder.config.get("quantization"):
-            _quantize_modules(model, quantization, weights)
+            quantize_modules(model, quantization, weights)
         if not stage_spec.is_first_rank:
             expected = _flatten_parameters(model)
             weights = {name: value for name, value in weights.items() if name in expected}
@@ -300,7 +300,7 @@ def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, 
     return model, checkpoint.tensors_by_layer()
 
 
-def _quantize_modules(model: Any, quantization: dict[str, Any], weights: dict[str, mx.array]) -> None:
+def quantize_modules(model: Any, quantization: dict[str, Any], weights: dict[str, mx.array]) -> None:
     """Replace modules with quantized ones wherever the checkpoint has quantized weights."""
 
     def class_predicate(path: str, module: Any) -> bool | dict[str, Any]:

@@ -1,4 +1,4 @@
-"""RPC handlers for text and image generation."""
+"""RPC handlers for text generation, image generation and embeddings."""
 
 import itertools
 import shlex
@@ -14,7 +14,7 @@ from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.scheduler.migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
 from exo_cli.engine.core.shards import Instance
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams, Migration
+from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams, ImageParams, Migration
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.deadline import WaitDeadline
@@ -54,6 +54,14 @@ class GenerationHandlers:
         request = ImageParams.model_validate(fields | {"image": base64_param(params, "image")})
         return await self._generate(request, params, emit)
 
+    async def embed(self, params: Params, emit: Emit) -> Item:
+        """Embed or rerank with `model` and the fields of `EmbeddingParams`.
+
+        Emits `waiting` and `started`. The result adds the fields of `Embeddings` to those of `chat`.
+        """
+        fields = {name: value for name in EmbeddingParams.model_fields if (value := params.get(name)) is not None}
+        return await self._generate(EmbeddingParams.model_validate(fields), params, emit)
+
     async def generate_on(self, instance: Instance, request: ChatParams, client: str, emit: Emit) -> Item:
         """Like `chat`, but on the given instance and without migration."""
         generation = _Generation(self._node, self._router, request, {"client": client}, None, emit)
@@ -85,7 +93,7 @@ class _Generation:
     ) -> None:
         self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
         self._model, self._client = str_param(params, "model"), _client_name(params)
-        self._auto_place_client = self._client if params.get("place") and isinstance(request, ChatParams) else None
+        self._auto_place_client = self._client if params.get("place") and not isinstance(request, ImageParams) else None
         self._deadline = WaitDeadline(params)
         self._min_context = preset.context_tokens if preset else None
         self._migration: Migration | None = None
@@ -241,8 +249,12 @@ def _result_or_raise(frame: Finish, task_info: Item, instance: Instance) -> Item
     }
     if frame.stopped_by is not None:
         item["stopped_by"] = frame.stopped_by
+    if frame.embeddings is not None:
+        item |= frame.embeddings.model_dump(mode="json")
     if frame.reason in {"stop", "length"}:
         return {"item": item}
+    if instance.engine == "embedding" and frame.code in {"context_overflow", "bad_request"}:
+        raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=item)
     if frame.code == "context_overflow":
         raise UsageError(frame.error or frame.reason, _overflow_hint(instance), code=frame.code, details=item)
     if frame.code == "bad_template":

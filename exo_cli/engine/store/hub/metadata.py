@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, cast
 from huggingface_hub.errors import HFValidationError
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
+from exo_cli.engine.core.models.capabilities import read_pooling_settings
 from exo_cli.engine.core.models.hub_names import gguf_variants, parse_hub_name
 from exo_cli.engine.core.models.weight_files import (
     has_native_weights,
@@ -161,6 +162,7 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
             "own_code": False,
         }
     model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
+    model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json_file)
     remote_code = requires_remote_code(
         model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
     )

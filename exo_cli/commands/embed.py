@@ -1,0 +1,189 @@
+"""`exo embed`: print the embedding of each argument or input line."""
+
+import shlex
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from queue import Queue
+from typing import Annotated, Generic, TypeVar
+
+import typer
+
+from exo_cli.api import (
+    PRODUCT,
+    EndpointOption,
+    Host,
+    UsageError,
+    decode_vector,
+    normalize_model_name,
+    split_inputs,
+)
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
+from exo_cli.ui.console import format_json
+
+app = typer.Typer(rich_markup_mode=None, add_completion=False)
+DEFAULT_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+_MAX_LINE_BYTES = 1 << 20
+_TASKS_PER_REPLICA = 3
+T = TypeVar("T")
+Line = tuple[int, str]
+
+
+@app.command()
+def embed(
+    ctx: typer.Context,
+    texts: Annotated[
+        list[str] | None, typer.Argument(metavar="TEXT...", help="Texts to embed instead of stdin.")
+    ] = None,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            "--model",
+            "-m",
+            metavar="MODEL",
+            help="Model to use; placed first if needed.",
+            show_default="the placed embedding model, else all-MiniLM-L6-v2",
+        ),
+    ] = None,
+    file: Annotated[
+        str | None, typer.Option("--file", metavar="FILE", help="Embed each line of FILE (- for stdin).")
+    ] = None,
+    dimensions: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="Keep the first N values of each vector.", show_default="all")
+    ] = None,
+    prompt_name: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Prepend one of the model's prompts, such as query.")
+    ] = None,
+    truncate: Annotated[
+        bool,
+        typer.Option("--truncate/--no-truncate", help="Truncate texts that exceed the context instead of failing."),
+    ] = True,
+    start: Annotated[
+        bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")
+    ] = True,
+    place: Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")] = True,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Compute text embeddings.
+
+    Prints one JSON object per argument or non-blank input line, in order, with the keys line, text, truncated and
+    embedding. Input is processed as it arrives, on all replicas of the model. Requires the multimodal extra.
+    """
+    host = Host.of(ctx)
+    lines, n_truncated = _read_input(host, texts or [], file), 0
+    with host.connect_or_start("command", start=start) as client:
+        instances = [item for item in client.call("instances")["items"] if "embedding" in item.get("capabilities", ())]
+        params = {
+            "model": normalize_model_name(model) if model else _select_model(instances),
+            "dimensions": dimensions,
+            "prompt_name": prompt_name,
+            "truncate": truncate,
+            "client": PRODUCT,
+        }
+        for batch, result in _embed_lines(host, lines, params, place, _TASKS_PER_REPLICA * max(1, len(instances))):
+            n_truncated += len(result["truncated"])
+            host.console.text("".join(_format_rows(batch, result)))
+    if n_truncated:
+        host.console.info(f"warning: truncated {n_truncated} of the texts to the model's context length")
+
+
+def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line]:
+    """Start reading, so that a missing file or empty input is reported before a node starts."""
+    from exo_cli.input_files import iter_lines
+
+    if texts and file is not None:
+        raise UsageError("--file cannot be combined with TEXT arguments", "exo embed --help")
+    if not all(text.strip() for text in texts):
+        raise UsageError("a TEXT argument is empty", "exo embed --help")
+    if texts:
+        return enumerate((text.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for text in texts), 1)
+    lines = iter_lines("-" if file is None else file, "--file" if file else "", _MAX_LINE_BYTES)
+    if (file is None and host.console.stdin_is_tty) or (first := next(lines, None)) is None:
+        raise UsageError("no input: pass an argument or pipe lines to stdin", 'exo embed "Hello world"')
+    return chain([first], lines)
+
+
+def _select_model(instances: list[Message]) -> str:
+    models = sorted({str(instance["model"]) for instance in instances})
+    if len(models) > 1:
+        message = f"multiple embedding models are placed: {', '.join(models)}"
+        raise UsageError(message, f"exo embed --model {shlex.quote(models[0])}", code="several_models")
+    return models[0] if models else DEFAULT_MODEL
+
+
+def _embed_lines(
+    host: Host, lines: Iterator[Line], params: Message, place: bool, n_tasks: int
+) -> Iterator[tuple[list[Line], Message]]:
+    """Yield each batch with its result, in order, with up to `n_tasks` tasks in flight."""
+
+    def show_progress(event: Message) -> None:
+        if event["type"] == "waiting":
+            host.console.progress(event["text"])
+
+    def run_task(batch: list[Line], *, is_first: bool = False) -> Iterator[tuple[list[Line], Message]]:
+        with host.connect() as client:
+            stream = client.stream("embed", inputs=[text for _, text in batch], place=place and is_first, **params)
+            reply = host.follow(stream, show_progress if is_first else lambda _event: None)
+        yield batch, reply["item"]
+
+    # Only the first task places the model, so that deleting the instance ends the command.
+    yield from run_task([next(lines)], is_first=True)
+    tasks = (_Prefetcher(run_task(batch), 1) for batch in _batch_lines(lines))
+    for task in _Prefetcher(tasks, n_tasks - 2):  # One more is being awaited, and one is being queued.
+        yield from task
+
+
+def _batch_lines(lines: Iterable[Line]) -> Iterator[list[Line]]:
+    """Group the lines that have arrived, without waiting for a slow producer to fill a batch."""
+    source = _Prefetcher(lines, MAX_TASK_INPUTS)
+    for first in source:
+        ready = dict([first, *source.take_ready(MAX_TASK_INPUTS - 1)])
+        remaining = iter(ready.items())
+        for group in split_inputs(ready.values()):
+            yield list(islice(remaining, len(group)))
+
+
+class _Prefetcher(Generic[T]):
+    """Runs an iterator up to `size` items ahead, in a daemon thread so that a blocked read cannot delay the exit."""
+
+    def __init__(self, items: Iterable[T], size: int) -> None:
+        self._queue = Queue[T | Exception](size)
+        self._end: Exception | None = None
+        # The thread keeps stdin alive: finalizing it during a read would abort the interpreter.
+        threading.Thread(target=self._fill, args=(items, sys.stdin), daemon=True).start()
+
+    def __iter__(self) -> Iterator[T]:
+        while self._end is None:
+            yield from self._take()
+        if not isinstance(self._end, StopIteration):
+            raise self._end
+
+    def take_ready(self, limit: int) -> list[T]:
+        """Return up to `limit` items without blocking."""
+        return [item for _ in range(min(limit, self._queue.qsize())) for item in self._take()]
+
+    def _take(self) -> list[T]:
+        if isinstance(item := self._queue.get(), Exception):
+            self._end = item
+            return []
+        return [item]
+
+    def _fill(self, items: Iterable[T], _stdin: object) -> None:
+        try:
+            for item in items:
+                self._queue.put(item)
+        except Exception as error:
+            self._queue.put(error)
+        else:
+            self._queue.put(StopIteration())
+
+
+def _format_rows(batch: list[Line], result: Message) -> Iterator[str]:
+    for index, ((number, text), data) in enumerate(zip(batch, result["vectors"], strict=True)):
+        fields = format_json({"line": number, "text": text, "truncated": index in result["truncated"]})
+        # Nine digits identify a float32; the json module would print 17.
+        vector = decode_vector(data)
+        values = ",".join(["%.9g"] * len(vector)) % vector
+        yield f'{fields.removesuffix("}")},"embedding":[{values}]}}\n'

@@ -1,0 +1,1 @@
+"""The embedding engine: embedding models and cross-encoders from mlx-vlm."""

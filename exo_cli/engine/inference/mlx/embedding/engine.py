@@ -1,0 +1,103 @@
+"""The engine for embedding and reranking requests. It runs a model on one node."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import mlx.core as mx
+
+from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, ENGINES
+from exo_cli.engine.core.tasks import EmbeddingParams, GenerationParams
+from exo_cli.engine.inference import (
+    Cancelled,
+    EngineConfig,
+    EngineError,
+    EngineOutput,
+    LoadResult,
+    OperationCancelledError,
+    Progress,
+    check_tokens,
+)
+from exo_cli.engine.inference.mlx import device, loader
+from exo_cli.engine.inference.mlx.cpu import ops
+from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
+from exo_cli.engine.inference.mlx.embedding.scheduler import BatchScheduler, EmbeddingRequest
+from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer
+
+_BUFFER_CACHE_BYTES = 64 << 20
+"""Batches vary in shape, so an unlimited MLX buffer cache would keep growing."""
+
+
+class EmbeddingEngine:
+    """Implements `Engine` for `EmbeddingParams`."""
+
+    seats = 32
+    cache_bytes = 0
+    _tokenizer: InputTokenizer
+    _model: EmbeddingModel
+    _scheduler: BatchScheduler
+    _dimensions: int
+
+    def __init__(self, config: EngineConfig, argument: str) -> None:
+        if argument:
+            raise EngineError("the embedding engine takes no argument", "no_engine")
+        self._config, self._card = config, config.instance.model_card
+
+    def connect(self, ring: Sequence[str], rank: int) -> None:
+        """Reject a group of more than one rank."""
+        if len(ring) > 1:
+            raise EngineError("the embedding engine cannot split a model", "no_ring")
+
+    def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
+        """Load the tokenizer and the weights."""
+        device.set_wired_limit()
+        mx.set_cache_limit(_BUFFER_CACHE_BYTES)
+        if not device.on_gpu():
+            ops.install_cpu_ops()
+        self._tokenizer = InputTokenizer(model_path, self._config.instance.context_tokens)
+        self._model = EmbeddingModel(model_path, is_reranker=self._card.supports("rerank"))
+        network = self._model.network
+        if not device.on_gpu():
+            loader.compute_in_float32(network)
+        mx.eval(network.parameters())
+        if cancelled():
+            raise OperationCancelledError("loading")
+        if device.has_cpu_kernels():
+            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+
+            device.set_blas_threads(1)
+            install_matmul_kernels(network, self._config.threads)
+        on_progress(self._card.n_layers, self._card.n_layers)
+        return LoadResult(loader.model_bytes(network))
+
+    def warmup(self, cancelled: Cancelled) -> None:
+        """Run one batch, which compiles the kernels and gives the vector size."""
+        inputs = self._tokenizer.encode(EmbeddingParams(inputs=("warm up " * 8, "warm up")))
+        self._dimensions = self._model.forward(inputs).shape[1]
+        if cancelled():
+            raise OperationCancelledError("warm-up")
+        batch_tokens = ENGINES["embedding"].gpu_batch_tokens if device.on_gpu() else EMBEDDING_CPU_BATCH_TOKENS
+        self._scheduler = BatchScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
+
+    def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
+        """Tokenize a request and queue its inputs."""
+        if not isinstance(params, EmbeddingParams) or not self._card.supports(params.capability):
+            raise EngineError(f"{self._card.model_id} does not support {params.capability} requests", "unsupported")
+        if (params.dimensions or 0) > self._dimensions:
+            raise EngineError(f"dimensions: the model has {self._dimensions}, got {params.dimensions}", "bad_request")
+        inputs = self._tokenizer.encode(params)
+        check_tokens("input", (max(item.token_ids) for item in inputs), self._card.vocab_size)
+        self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions))
+
+    def step(self) -> Iterator[tuple[str, EngineOutput]]:
+        """Run one batch."""
+        return self._scheduler.step()
+
+    def skip(self) -> None:
+        """Do nothing: there are no other ranks to release."""
+
+    def follow(self) -> None:
+        """Fail: there are no other ranks."""
+        raise EngineError("the embedding engine has only rank 0", "wrong_rank")
+
+    def close(self) -> None:
+        """Do nothing: the process exit frees the weights."""

@@ -1,0 +1,123 @@
+"""Load an mlx-vlm encoder with the pooling, projections and normalization in its sentence-transformers config.
+
+mlx-vlm's own loader imports transformers, which takes seconds, and its models always normalize.
+"""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn
+import numpy as np
+
+from exo_cli.engine.core.models.capabilities import EMBEDDING_MODULES, ENCODER_MODULES, MODULES_FILE
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.embedding.scheduler import Array
+from exo_cli.engine.inference.mlx.embedding.tokenizer import TokenizedInput
+from exo_cli.engine.inference.mlx.loader import quantize_modules
+from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+from exo_cli.engine.inference.model_files import load_model_json
+from exo_cli.engine.store.files import CONFIG, weight_files
+
+nn: Any = mlx.nn  # mlx.nn has no type annotations.
+_DENSE_ACTIVATIONS = {"Identity": nn.Identity, "Tanh": nn.Tanh, "ReLU": nn.ReLU, "GELU": nn.GELU}
+
+
+class EmbeddingModel:
+    """Maps inputs to vectors, which the caller normalizes if `normalize` is set. A reranker's vector is its logit."""
+
+    def __init__(self, folder: Path, *, is_reranker: bool) -> None:
+        """Load the weights lazily. Raises EngineError if the model is damaged or has an unsupported module."""
+        config = load_model_json(folder, CONFIG)
+        self._family, self._is_reranker = str(config.get("model_type")), is_reranker
+        self._pooling: dict[str, Any] = {"pooling_mode": "lasttoken" if self._family == "qwen3" else "mean"}
+        self.normalize = False
+        try:
+            self.network = self._load_network(folder, config)
+            if not is_reranker and (folder / MODULES_FILE).is_file():
+                self._load_modules(folder)
+        except (OSError, RuntimeError, ValueError, LookupError, TypeError) as error:
+            raise EngineError(f"cannot load {folder}: {error!s:.300}", "bad_model") from error
+
+    def forward(self, inputs: Sequence[TokenizedInput]) -> Array:
+        """Return float32 [B, D] for a batch of inputs."""
+        batch = np.zeros((3, len(inputs), max(len(item.token_ids) for item in inputs)), np.int32)
+        for row, item in enumerate(inputs):
+            length = len(item.token_ids)
+            batch[:, row, :length] = item.token_ids, item.type_ids, [1] * length
+        token_ids, type_ids, mask = map(mx.array, batch)
+        has_types = getattr(self.network.config, "type_vocab_size", 1) > 1
+        output = self.network(token_ids, attention_mask=mask, token_type_ids=type_ids if has_types else None)
+        if self._is_reranker:
+            return np.array(output.logits.astype(mx.float32))
+        vectors = import_mlx_vlm("models.pooling").pool_by_config(output.last_hidden_state, mask, self._pooling)
+        for layer in self.network.dense:
+            vectors = layer(vectors)
+        return np.array(vectors.astype(mx.float32))
+
+    def _load_network(self, folder: Path, config: dict[str, Any]) -> Any:
+        module = import_mlx_vlm(f"models.{EMBEDDING_MODULES[self._family]}")
+        model_class = module.SequenceClassificationModel if self._is_reranker else module.Model
+        network = model_class(module.ModelConfig.from_dict(_flatten_rope_parameters(config)))
+        stored = {name: value for file in weight_files(folder) for name, value in _load_tensors(file).items()}
+        # Early BERT checkpoints use TensorFlow's names.
+        weights = network.sanitize(
+            {
+                name.replace("Norm.gamma", "Norm.weight").replace("Norm.beta", "Norm.bias"): value
+                for name, value in stored.items()
+            }
+        )
+        if "dense.0.weight" not in weights:  # MLX conversions keep the projections in the main file.
+            network.dense = []
+        if quantization := config.get("quantization"):
+            quantize_modules(network, quantization, weights)
+        network.load_weights(list(weights.items()))
+        network.eval()
+        return network
+
+    def _load_modules(self, folder: Path) -> None:
+        has_projections = bool(self.network.dense)
+        for module in json.loads((folder / MODULES_FILE).read_bytes()):
+            kind, path = str(module["type"]).rpartition(".")[2], folder / module["path"]
+            if folder not in (path, path.parent) or path.name == "..":
+                raise ValueError(f"{MODULES_FILE} has the invalid path {module['path']!a}")
+            if kind == "Pooling":
+                # MLX conversions may lack this file. Only for a decoder does the architecture imply the mode.
+                if self._family in ENCODER_MODULES or (path / CONFIG).is_file():
+                    self._pooling = load_model_json(path, CONFIG)
+            elif kind == "Dense" and not self.normalize:
+                self.network.dense += [] if has_projections else _load_dense(path)
+            elif kind == "Normalize":
+                self.normalize = True
+            elif kind != "Transformer":
+                raise ValueError(f"unsupported sentence-transformers module {kind!a}")
+
+
+def _load_dense(folder: Path) -> list[Any]:
+    config = load_model_json(folder, CONFIG)
+    activation = str(config["activation_function"]).rpartition(".")[2]
+    if activation not in _DENSE_ACTIVATIONS:
+        raise ValueError(f"unsupported activation {activation!a} in {folder.name}")
+    linear = nn.Linear(config["in_features"], config["out_features"], bias=config["bias"])
+    weights = _load_tensors(folder / "model.safetensors")
+    linear.load_weights([(name.removeprefix("linear."), value) for name, value in weights.items()])
+    return [linear, _DENSE_ACTIVATIONS[activation]()]
+
+
+def _load_tensors(file: Path) -> Any:
+    return mx.load(str(file))
+
+
+def _flatten_rope_parameters(config: dict[str, Any]) -> dict[str, Any]:
+    """Add the RoPE bases of a transformers 5 config under their older names, which are the ones that mlx-vlm reads."""
+    rope = config.get("rope_parameters") or {}
+    full, sliding = (rope.get(kind, rope).get("rope_theta") for kind in ("full_attention", "sliding_attention"))
+    bases = {
+        "rope_theta": full,
+        "global_rope_theta": full,
+        "local_rope_theta": sliding,
+        "rope_local_base_freq": sliding,
+    }
+    return config | {name: base for name, base in bases.items() if base}

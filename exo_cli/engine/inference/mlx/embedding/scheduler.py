@@ -1,0 +1,98 @@
+"""Batch the inputs of all running requests by length."""
+
+import base64
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from exo_cli.engine.core.chunks import Embeddings, Usage
+from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, TextDelta
+from exo_cli.engine.inference.mlx.embedding.tokenizer import TokenizedInput
+
+Array = np.ndarray[Any, Any]
+_MAX_PADDING_FRACTION = 1 / 16
+"""Of the token budget. More padding costs more than another forward pass."""
+
+
+@dataclass(slots=True)
+class EmbeddingRequest:
+    """A running request. `vectors` holds the finished outputs by input index."""
+
+    inputs: Sequence[TokenizedInput]
+    cancelled: Cancelled
+    dimensions: int | None = None
+    vectors: dict[int, Array] = field(default_factory=dict[int, Array])
+    started_at: float = field(default_factory=time.monotonic)
+
+    def pending(self) -> list[tuple[int, int]]:
+        """Return the length and index of each unfinished input."""
+        return [(len(item.token_ids), index) for index, item in enumerate(self.inputs) if index not in self.vectors]
+
+
+class BatchScheduler:
+    """Runs one padded batch per step, of at most `batch_tokens` tokens or else of a single input.
+
+    Steps alternate between the oldest request and the smallest, so a query neither waits for a bulk job nor starves it.
+    Inputs of similar length from any request fill the batch.
+    """
+
+    def __init__(
+        self, forward: Callable[[Sequence[TokenizedInput]], Array], batch_tokens: int, *, normalize: bool
+    ) -> None:
+        self._forward, self._batch_tokens, self._normalize = forward, batch_tokens, normalize
+        self._requests = dict[str, EmbeddingRequest]()
+        self._is_oldest_turn = False
+
+    def add_request(self, task_id: str, request: EmbeddingRequest) -> None:
+        """Queue a request."""
+        self._requests[task_id] = request
+
+    def step(self) -> Iterator[tuple[str, EngineOutput]]:
+        """Run one batch. Yield the result of each finished request, and an empty delta as progress for the others."""
+        for task_id in [task_id for task_id, request in self._requests.items() if request.cancelled()]:
+            del self._requests[task_id]
+            yield task_id, GenerationResult("cancelled")
+        if not self._requests:
+            return
+        batch = self._select_batch()
+        vectors = self._forward([self._requests[task_id].inputs[index] for task_id, index in batch])
+        for (task_id, index), vector in zip(batch, vectors, strict=True):
+            self._requests[task_id].vectors[index] = vector
+        for task_id in dict(batch):
+            is_finished = not self._requests[task_id].pending()
+            yield task_id, self._build_result(self._requests.pop(task_id)) if is_finished else TextDelta("", 0)
+
+    def _select_batch(self) -> list[tuple[str, int]]:
+        pending = {task_id: request.pending() for task_id, request in self._requests.items()}
+        self._is_oldest_turn = not self._is_oldest_turn
+        first = next(iter(pending)) if self._is_oldest_turn else min(pending, key=lambda key: len(pending[key]))
+        width = max(pending[first])[0]
+        candidates = sorted(
+            (width - length, task_id != first, task_id, index)
+            for task_id, inputs in pending.items()
+            for length, index in inputs
+            if length <= width
+        )
+        batch, total_padding = list[tuple[str, int]](), 0
+        for padding, _, task_id, index in candidates[: max(1, self._batch_tokens // width)]:
+            if (total_padding := total_padding + padding) > self._batch_tokens * _MAX_PADDING_FRACTION:
+                break
+            batch.append((task_id, index))
+        return batch
+
+    def _build_result(self, request: EmbeddingRequest) -> GenerationResult | EngineError:
+        vectors = np.stack([request.vectors[index][: request.dimensions] for index in range(len(request.inputs))])
+        if not np.isfinite(vectors).all():
+            return EngineError("the model's output is not finite; its weights may be damaged")
+        if self._normalize:
+            vectors /= np.maximum(np.linalg.norm(vectors, axis=1, keepdims=True), 1e-12)
+        embeddings = Embeddings(
+            vectors=tuple(base64.b64encode(row.tobytes()).decode() for row in vectors.astype("<f4")),
+            truncated=tuple(index for index, item in enumerate(request.inputs) if item.is_truncated),
+        )
+        n_tokens = sum(len(item.token_ids) for item in request.inputs)
+        usage = Usage(prompt_tokens=n_tokens, seconds=time.monotonic() - request.started_at)
+        return GenerationResult("stop", usage, embeddings=embeddings)

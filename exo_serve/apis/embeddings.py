@@ -1,0 +1,174 @@
+"""Requests and responses of the embedding APIs (OpenAI, Ollama) and the rerank API (Cohere, Jina).
+
+A request becomes one `embed` RPC per group of inputs, so a large one runs on all replicas of the model.
+"""
+
+import math
+from abc import abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, field_validator
+
+from exo_cli.api import decode_vector, split_inputs
+from exo_serve.generation import ChoiceResult, JsonObject, NodeRequest
+from exo_serve.validation import RequestModel, drop_none
+
+MAX_INPUTS = 2048
+"""The limit of the OpenAI API."""
+Text = Annotated[str, Field(min_length=1)]
+Count = Annotated[int, Field(ge=1, le=1_000_000)]
+
+
+@dataclass(frozen=True, slots=True)
+class EmbeddingResult:
+    """The merged results of a request's tasks. `vectors` are base64, and `truncated` holds input indexes."""
+
+    request_id: str
+    vectors: list[str]
+    truncated: list[int]
+    tokens: int
+    seconds: float
+
+
+def merge_results(request_id: str, results: Sequence[ChoiceResult], seconds: float) -> EmbeddingResult:
+    """Concatenate task results in input order."""
+    vectors, truncated = list[str](), list[int]()
+    for result in sorted(results, key=lambda result: result.choice):
+        truncated += [len(vectors) + index for index in result.item["truncated"]]
+        vectors += result.item["vectors"]
+    tokens = sum(result.item["usage"]["prompt_tokens"] for result in results)
+    return EmbeddingResult(request_id, vectors, truncated, tokens, seconds)
+
+
+class EmbeddingBody(RequestModel):
+    """Base class for the request bodies of these APIs."""
+
+    model: str
+    truncate: bool = True
+
+    @abstractmethod
+    def to_node_request(self, model: str | None) -> NodeRequest:
+        """Convert this request to `embed` RPC requests."""
+
+    @abstractmethod
+    def build_response(self, result: EmbeddingResult) -> JsonObject:
+        """Build the response body."""
+
+    def _build_tasks(self, model: str | None, texts: str | Sequence[str], **options: object) -> NodeRequest:
+        params = drop_none(model=model, truncate=self.truncate, **options)
+        groups = split_inputs([texts] if isinstance(texts, str) else texts)
+        return NodeRequest("embed", [{**params, "inputs": group} for group in groups])
+
+
+class EmbeddingRequest(EmbeddingBody):
+    """Request body of `POST /v1/embeddings`. `user` is ignored."""
+
+    input: Text | Annotated[list[Text], Field(min_length=1, max_length=MAX_INPUTS)]
+    encoding_format: Literal["float", "base64"] = "float"
+    dimensions: Count | None = None
+    prompt_name: Text | None = None
+    user: str | None = None
+
+    @field_validator("input", mode="before")
+    @classmethod
+    def _reject_token_ids(cls, value: object) -> object:
+        # Clients send the IDs of OpenAI's tokenizer, which would give meaningless vectors.
+        match value:
+            case [int() | [int(), *_], *_]:
+                raise ValueError(
+                    "token IDs are not supported; send text (in LangChain: check_embedding_ctx_length=False)"
+                )
+            case _:
+                return value
+
+    def to_node_request(self, model: str | None) -> NodeRequest:
+        return self._build_tasks(model, self.input, dimensions=self.dimensions, prompt_name=self.prompt_name)
+
+    def build_response(self, result: EmbeddingResult) -> JsonObject:
+        vectors = result.vectors if self.encoding_format == "base64" else map(decode_vector, result.vectors)
+        return {
+            "object": "list",
+            "data": [{"object": "embedding", "index": i, "embedding": vector} for i, vector in enumerate(vectors)],
+            "model": self.model,
+            "usage": {"prompt_tokens": result.tokens, "total_tokens": result.tokens},
+        }
+
+
+class _OllamaBody(EmbeddingBody):
+    # Accepted but ignored.
+    keep_alive: str | float | None = None
+    options: dict[str, Any] | None = None
+
+    @field_validator("model")
+    @classmethod
+    def _remove_default_tag(cls, model: str) -> str:
+        return model.removesuffix(":latest")
+
+
+class OllamaEmbedRequest(_OllamaBody):
+    """Request body of `POST /api/embed`. Without input, it only checks that the model is placed."""
+
+    input: str | Annotated[list[str], Field(max_length=MAX_INPUTS)] = ""
+    dimensions: Count | None = None
+
+    def to_node_request(self, model: str | None) -> NodeRequest:
+        return self._build_tasks(model, self.input or [], dimensions=self.dimensions)
+
+    def build_response(self, result: EmbeddingResult) -> JsonObject:
+        return {
+            "model": self.model,
+            "embeddings": [decode_vector(vector) for vector in result.vectors],
+            "total_duration": round(result.seconds * 1e9),
+            "load_duration": 0,
+            "prompt_eval_count": result.tokens,
+        }
+
+
+class OllamaEmbeddingsRequest(_OllamaBody):
+    """Request body of the older `POST /api/embeddings`."""
+
+    prompt: str = ""
+
+    def to_node_request(self, model: str | None) -> NodeRequest:
+        return self._build_tasks(model, self.prompt or [])
+
+    def build_response(self, result: EmbeddingResult) -> JsonObject:
+        return {"embedding": decode_vector(result.vectors[0]) if result.vectors else []}
+
+
+class RerankDocument(RequestModel):
+    """A document given as an object."""
+
+    text: str
+
+
+class RerankRequest(EmbeddingBody):
+    """Request body of `POST /v1/rerank`."""
+
+    query: Text
+    documents: list[str | RerankDocument] = Field(max_length=MAX_INPUTS)
+    top_n: Count | None = None
+    return_documents: bool = True
+
+    @property
+    def texts(self) -> list[str]:
+        """The text of each document."""
+        return [document if isinstance(document, str) else document.text for document in self.documents]
+
+    def to_node_request(self, model: str | None) -> NodeRequest:
+        return self._build_tasks(model, self.texts, query=self.query)
+
+    def build_response(self, result: EmbeddingResult) -> JsonObject:
+        logits, texts = [decode_vector(vector)[0] for vector in result.vectors], self.texts
+        results = [
+            {
+                "index": index,
+                "relevance_score": (1 + math.tanh(logits[index] / 2)) / 2,  # the sigmoid, without overflow
+                **({"document": {"text": texts[index]}} if self.return_documents else {}),
+            }
+            for index in sorted(range(len(logits)), key=lambda index: -logits[index])[: self.top_n]
+        ]
+        usage = {"prompt_tokens": result.tokens, "total_tokens": result.tokens}
+        return {"id": result.request_id, "model": self.model, "results": results, "usage": usage}
