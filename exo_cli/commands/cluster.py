@@ -1,4 +1,4 @@
-"""`exo cluster`: init, join, invite, show, promote, rotate and leave."""
+"""`exo cluster`: init, join, invite, show, topology, promote, rotate and leave."""
 
 import sys
 import time
@@ -18,6 +18,7 @@ from exo_cli.api import (
     ExitCode,
     ExoError,
     Format,
+    HeadersOption,
     Host,
     NotFoundError,
     OutputOption,
@@ -26,7 +27,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client.daemon import check_no_node_running, connect_if_running, start_detached_node, stop_node
 from exo_cli.engine.client.endpoint import Message, local_endpoint
-from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.options import NodeOptions
@@ -493,6 +494,61 @@ def show(ctx: typer.Context, output: OutputOption = None, endpoint: EndpointOpti
         host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(CLUSTER, reply)
+
+
+def _format_rtt(link: views.Item) -> str:
+    return f"{seconds * 1000:.2f} ms" if isinstance(seconds := link.get("rtt_seconds"), float) else "-"
+
+
+def _format_bandwidth(link: views.Item) -> str:
+    return format_bit_rate(rate) if isinstance(rate := link.get("bytes_per_second"), int) else "-"
+
+
+def _format_selection(link: views.Item) -> str:
+    return ("preferred" if link.get("preferred") else "yes") if link.get("selected") else "-"
+
+
+LINK = views.Kind(
+    "Link",
+    "link",
+    "address",
+    (
+        views.Column("FROM", views.field_formatter("source_name")),
+        views.Column("TO", views.field_formatter("sink_name")),
+        views.Column("ADDRESS", views.field_formatter("address")),
+        views.Column("VIA", views.field_formatter("source_interface")),
+        views.Column("STATE", views.field_formatter("state")),
+        views.Column("RTT", _format_rtt),
+        views.Column("BANDWIDTH", _format_bandwidth),
+        views.Column("USED", _format_selection),
+    ),
+)
+
+
+@app.command()
+def topology(
+    ctx: typer.Context,
+    measure: Annotated[bool, typer.Option("--measure", help="Measure all links again first.")] = False,
+    output: OutputOption = None,
+    headers: HeadersOption = True,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Show the links between nodes, with their latency and bandwidth.
+
+    Lists each direction and address. The link marked USED carries activations, model files and forwarded requests.
+    Override the choice with exo node start --prefer-link.
+    """
+    host = Host.of(ctx)
+    with host.connect() as client:
+        reply = host.follow(
+            client.stream("topology", measure=measure),
+            lambda event: host.console.progress(f"measuring the links of {sanitize(str(event.get('name')))}"),
+        )
+    host.show_list(LINK, reply, "no links: the cluster has one node")
+    if silent := reply.get("silent"):
+        host.console.info(f"measurement did not finish on {sanitize(', '.join(silent))}")
+    elif not measure and any(link.get("state") == "unmeasured" for link in reply["items"]):
+        host.console.info("some links are not measured; run: exo cluster topology --measure")
 
 
 app.command()(promote)

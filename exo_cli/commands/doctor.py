@@ -482,7 +482,13 @@ def check_versions(client: Client) -> Iterator[CheckResult]:
 
 def check_cluster_health(client: Client) -> Iterator[CheckResult]:
     """Report the problems listed in the cluster status."""
-    problems: list[Message] = client.call("status")["item"].get("faults") or []
+    status: Message = client.call("status")["item"]
+    links: list[Message] = status.get("broken_links") or []
+    for link in links:
+        state = NOTE if link["fallback"] else UNHEALTHY
+        yield CheckResult("network", state, f"{link['id']} {link['what']}", "exo cluster topology --measure")
+    reported = {link["what"] for link in links}
+    problems = [problem for problem in status.get("faults") or () if problem.get("what") not in reported]
     for problem in problems:
         state = UNHEALTHY if problem.get("fatal") else NOTE
         yield CheckResult("cluster", state, f"{problem.get('id')} {problem.get('what')}", "exo runners why")

@@ -250,6 +250,14 @@ BeaconOption = Annotated[
     bool,
     typer.Option("--beacon/--no-beacon", help="Discover cluster peers on the local network (UDP 7100)."),
 ]
+PreferLinkOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME|ADDRESS",
+        help="Send data over this network interface whenever it reaches the peer; repeatable.",
+        show_default="the fastest link",
+    ),
+]
 InterfaceOption = Annotated[
     list[str] | None,
     typer.Option(metavar="NAME|ADDRESS", help="Network interface for discovery; repeatable.", show_default="all"),
@@ -276,6 +284,7 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         strict=params["strict"],
         beacon=params["beacon"],
         interfaces=tuple(params["interface"] or ()),
+        preferred_links=tuple(params["prefer_link"] or ()),
         chaos=params.get("chaos"),
     )
     check_node_options(options)
@@ -309,7 +318,8 @@ def check_node_options(options: NodeOptions) -> None:
     if options.chaos is not None:
         parse_chaos_spec(options.chaos)
     for interface in options.interfaces:
-        _check_interface(interface)
+        _check_interface(interface, "--interface")
+    _check_preferred_links(options)
     if options.name is not None and (error := _validate_name(options.name)):
         raise UsageError(f"--name {error}", "exo node start --name desk")
     if options.record is not None:
@@ -325,7 +335,18 @@ def check_node_options(options: NodeOptions) -> None:
         )
 
 
-def _check_interface(interface: str) -> None:
+def _check_preferred_links(options: NodeOptions) -> None:
+    has_one_address = options.advertise or (options.listen and not options.listen.startswith(("0.0.0.0:", "[::]:")))
+    for interface in options.preferred_links:
+        _check_interface(interface, "--prefer-link")
+        if has_one_address:
+            option = "--advertise" if options.advertise else "--listen"
+            raise UsageError(
+                f"--prefer-link has no effect: {option} limits this node to one address", "exo node start --help"
+            )
+
+
+def _check_interface(interface: str, option: str) -> None:
     """Raise UsageError for an unknown interface name. Accept any IP address, since it may be assigned later."""
     import ipaddress
     import socket
@@ -337,8 +358,8 @@ def _check_interface(interface: str) -> None:
     if interface not in names:
         available = ", ".join(names)
         raise UsageError(
-            f"--interface: unknown interface {interface!a}; available: {available}",
-            f"exo node start --interface {names[-1]}",
+            f"{option}: unknown interface {interface!a}; available: {available}",
+            f"exo node start {option} {names[-1]}",
         )
 
 
@@ -442,6 +463,7 @@ def start(
     share: ShareOption = True,
     beacon: BeaconOption = True,
     interface: InterfaceOption = None,
+    prefer_link: PreferLinkOption = None,
     record: RecordOption = None,
     chaos: ChaosOption = None,
     keep_alive: KeepAliveOption = None,

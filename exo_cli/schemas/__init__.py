@@ -21,6 +21,7 @@ KINDS_BY_COMMAND = {
     "cluster promote": ("Node",),
     "cluster rotate": ("Rotation",),
     "cluster show": ("Cluster",),
+    "cluster topology": ("LinkList",),
     "config explain": ("SettingList",),
     "delete": ("InstanceList",),
     "diff": ("ChangeList",),

@@ -22,6 +22,7 @@ from exo_cli.schemas.models import (
     Invitation,
     JsonObject,
     KindOfPlan,
+    Link,
     LogLine,
     Model,
     ModelFit,
@@ -45,7 +46,7 @@ ITEM_MODELS = (
 )  # fmt: skip
 LIST_MODELS = (
     Awaited, Benchmark, Change, Finding, FoundModel, Instance, KindOfPlan, LogLine, Model, ModelFit, Node, NodeModel,
-    Plugin, Reached, Reason, Runner, Setting, Task,
+    Link, Plugin, Reached, Reason, Runner, Setting, Task,
 )  # fmt: skip
 # Kinds that are printed without an envelope.
 UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {

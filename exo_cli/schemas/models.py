@@ -240,6 +240,34 @@ class Fault(BaseModel):
     fatal: bool
 
 
+class BrokenLink(BaseModel):
+    """A broken or one-way link from the node `id`. Without a `fallback` address, it is also a fault."""
+
+    id: str
+    what: str
+    fallback: str | None
+
+
+class Link(BaseModel):
+    """The link from `source` to one address of `sink`. `selected` marks the one that carries the pair's data.
+
+    `state` is `up`, `broken`, `one-way`, `unmeasured`, or `unreachable` for an extra address that never worked.
+    """
+
+    source: str
+    source_name: str
+    source_interface: str | None
+    sink: str
+    sink_name: str
+    sink_interface: str | None
+    address: str
+    state: str
+    rtt_seconds: float | None
+    bytes_per_second: int | None
+    selected: bool
+    preferred: bool
+
+
 class Download(BaseModel):
     """The progress of a model download on one node."""
 
@@ -254,6 +282,7 @@ class Status(BaseModel):
 
     health: str
     faults: list[Fault]
+    broken_links: list[BrokenLink] | None = None
     cluster_id: str | None
     master: str | None
     term: int

@@ -38,6 +38,19 @@ def boot(machine: Machine) -> None:
     wait_until(machine.show, f"the node on {machine.name}", 60)
 
 
+def form_cluster(machines: list[Machine]) -> None:
+    """Give three machines one secret, and boot them."""
+    first = machines[0]
+    first.exo("cluster", "init", seconds=60).ok()
+    first.exo("node", "stop").ok()
+    for machine in machines:
+        machine.paths.secret.parent.mkdir(parents=True, exist_ok=True)
+        machine.paths.secret.touch(mode=0o600)
+        machine.paths.secret.write_bytes(first.paths.secret.read_bytes())
+        boot(machine)
+    wait_until(lambda: len(first.call("status")["item"]["voters"]) == 3, "three voters", 60)
+
+
 def power_off(*machines: Machine) -> None:
     """Disconnect before killing, so that the peers get no FIN or RST."""
     for machine in machines:
@@ -67,14 +80,7 @@ class Cluster:
     def __init__(self, machines: list[Machine]) -> None:
         self.machines = machines
         first = machines[0]
-        first.exo("cluster", "init", seconds=60).ok()
-        first.exo("node", "stop").ok()
-        for machine in machines:
-            machine.paths.secret.parent.mkdir(parents=True, exist_ok=True)
-            machine.paths.secret.touch(mode=0o600)
-            machine.paths.secret.write_bytes(first.paths.secret.read_bytes())
-            boot(machine)
-        wait_until(lambda: len(first.call("status")["item"]["voters"]) == 3, "three voters", 60)
+        form_cluster(machines)
         first.exo("place", "smollm2", "--min-nodes", 2, "--context", CONTEXT_TOKENS, seconds=RECOVERY_SECONDS).ok()
         self.answer = first.exo(*CHAT, *QUESTION, seconds=60).ok().out
         assert "Paris" in self.answer

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import DownloadChanged, RunnerChanged
+from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import (
@@ -21,6 +22,7 @@ from exo_cli.engine.core.tasks import (
     StartWarmup,
     TaskStatus,
 )
+from exo_cli.engine.core.topology import address_host
 from tests.support.builders import make_download, make_status
 
 if TYPE_CHECKING:
@@ -110,7 +112,9 @@ class SimExecutor:
         if runner_id in self.processes:
             self.world.fail(f"{self.node.name} creates {runner_id} twice")
         local = self.node.replica.reconciler.local.runners[runner_id]
-        endpoint = f"{self.node.name}:{self.world.rng.randint(20000, 60000)}"
+        edge = ring_link(self.node.replica.state, local.instance, local.shard.rank)
+        host = address_host(edge.address) if edge else self.node.name
+        endpoint = f"{host}:{self.world.rng.randint(20000, 60000)}"
         process = SimRunner(runner_id, local.attempt, local.instance, local.shard.rank, endpoint)
         self.processes[runner_id] = process
         self._report_status_after(self.world.rng.uniform(0.05, 0.6), process, "Idle", ring_endpoint=endpoint)
@@ -136,7 +140,7 @@ class SimExecutor:
         """Return the live, reachable runner at each group endpoint, or None where there is none."""
         members: list[SimRunner | None] = []
         for endpoint in process.group:
-            name = (endpoint or ":").partition(":")[0]
+            name = (endpoint or ":").partition(":")[0].removesuffix(".cable")
             node = self.world.nodes.get(name)
             reachable = node is not None and node.is_alive and not self.world.is_partitioned(name, self.node.name)
             candidates = node.executor.processes.values() if node is not None and reachable else ()

@@ -58,7 +58,7 @@ def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool 
         enable_admin_operations(world)
         enable_placements(world)
     try:
-        _run_faults_then_recovery(world)
+        run_faults_then_recovery(world)
     except InvariantViolationError as error:
         error.world = world  # type: ignore[attr-defined]
         raise
@@ -72,7 +72,7 @@ def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool 
     return world
 
 
-def _run_faults_then_recovery(world: World) -> None:
+def run_faults_then_recovery(world: World) -> None:
     clients, faults = Clients(world), FaultInjector(world)
     for node in world.nodes.values():
         world.call_later(world.rng.uniform(0.0, 3.0), node.start)

@@ -9,6 +9,7 @@ from typing import Literal
 import trio
 
 from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
+from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
@@ -24,8 +25,9 @@ from exo_cli.engine.core.tasks import (
     Shutdown,
     StartWarmup,
 )
+from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.dataplane.requests import RequestManager
-from exo_cli.engine.net.addresses import choose_bind_host, reserve_port
+from exo_cli.engine.net.addresses import choose_bind_host, is_local_ip, reserve_port
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.ports import RunnerHandle, RunnerHost
 from exo_cli.engine.runner.protocol import (
@@ -53,6 +55,7 @@ class _RunnerProcess:
     handle: RunnerHandle | None = None
     started: trio.Event = field(default_factory=trio.Event)
     ring_socket: socket.socket | None = None
+    bind_host: str = ""
     error: str | None = None
     memory: Memory | None = None
     commands: list[RunnerCommand] = field(default_factory=list[RunnerCommand])
@@ -196,18 +199,25 @@ class ActionExecutor:
         local = process.local
         if isinstance(status, RunnerIdle) and local.shard.world_size > 1:
             self._ring_ports.rotate(-1)  # a stale rank of an earlier group may still dial the last port
-            process.ring_socket = reserve_port(choose_bind_host(self._ring_host()), self._ring_ports)
+            host = self._choose_ring_host(local)
+            process.bind_host = choose_bind_host(host)
+            process.ring_socket = reserve_port(process.bind_host, self._ring_ports)
             if process.ring_socket is None:
                 process.error = f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}"
                 self._nursery.start_soon(self.shut_down, local.runner_id)
                 return
-            status = RunnerIdle(ring_endpoint=f"{self._ring_host()}:{process.ring_socket.getsockname()[1]}")
+            status = RunnerIdle(ring_endpoint=f"{host}:{process.ring_socket.getsockname()[1]}")
         if isinstance(status, RunnerShutdown) and process.error is not None:
             status = RunnerFailed(error_message=process.error, phase="RunnerIdle")
         if isinstance(status, RunnerFailed | RunnerShutdown):
             # Release the runner ID and port before reporting the exit: the next action may reuse them.
             self._release(process)
         await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+
+    def _choose_ring_host(self, local: LocalRunner) -> str:
+        """Return this node's IP on the best link from the previous rank, else its advertised host."""
+        edge = ring_link(self._state(), local.instance, local.shard.rank)
+        return host if edge and is_local_ip(host := address_host(edge.address)) else self._ring_host()
 
     def _send_command(self, runner_id: str, command: RunnerCommand) -> None:
         # A missing process has exited, and its final report already covers that.
@@ -239,7 +249,7 @@ class ActionExecutor:
             return
         # Peers dial the advertised host, but this rank must bind to a local one.
         rank = process.local.shard.rank
-        ring[rank] = f"{choose_bind_host(self._ring_host())}:{ring[rank].rpartition(':')[2]}"
+        ring[rank] = f"{process.bind_host}:{ring[rank].rpartition(':')[2]}"
         secret = self._secret() if instance.prefers_tls else None
         process.enqueue(Connect(ring=tuple(ring), key=secret and secret.derive_ring_key(instance_id).text))
 

@@ -27,17 +27,18 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
+from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.core.topology import Endpoint, NodeFacts
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.net.addresses import split_address
+from exo_cli.engine.net.interfaces import list_endpoints
 from exo_cli.engine.node.bootstrap import (
     build_log_footer,
     create_replica,
@@ -53,6 +54,7 @@ from exo_cli.engine.node.dispatcher import RequestDispatcher
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.node.event_loop import Diagnostics, EventLoop, ResponseFuture
 from exo_cli.engine.node.executor import ActionExecutor
+from exo_cli.engine.node.link_prober import LinkProber, request_over_best_link
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
 from exo_cli.engine.node.recorder import Recorder
@@ -73,6 +75,7 @@ from exo_cli.engine.system.resources import usable_cpu_count
 
 TICK_SECONDS = 0.25
 FACTS_REFRESH_SECONDS = 10.0
+INTERFACE_POLL_SECONDS = 1.0
 SUBMIT_TIMEOUT_SECONDS = 10.0
 STOP_TIMEOUT_SECONDS = 12.0
 SOLO_GRACE_SECONDS = 30.0
@@ -109,6 +112,7 @@ class Node:
     control: ControlServer
     discovery: Discovery
     _nursery: trio.Nursery
+    _link_prober: LinkProber
 
     def __init__(
         self, options: NodeOptions, paths: Paths, on_ready: Callable[[dict[str, object]], None] | None
@@ -167,7 +171,14 @@ class Node:
         log_dir, addresses = None if self.options.solo else str(self.paths.log), (address,)
         base_probe = partial(probe_node, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
         probe = partial(base_probe, runner_pids=runner_pids, options=self.options)
-        return await trio.to_thread.run_sync(probe)
+        facts = await trio.to_thread.run_sync(probe)
+        return facts.model_copy(update={"endpoints": await self._list_endpoints(address)})
+
+    async def _list_endpoints(self, address: str) -> tuple[Endpoint, ...]:
+        if self.options.solo:
+            return ()
+        preferred, listens_on_all = self.options.preferred_links, has_dynamic_address(self.options, self.secret)
+        return await trio.to_thread.run_sync(partial(list_endpoints, address, preferred, listens_on_all=listens_on_all))
 
     async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
         environment = await trio.to_thread.run_sync(blas_environment, self.paths.blas, usable_cpu_count())
@@ -207,6 +218,7 @@ class Node:
                 secret=lambda: self.secret,
             )
             self.discovery = Discovery(self.options, self.paths, self.event_loop)
+            self._link_prober = LinkProber(self.event_loop, self.submit)
             method_table = build_method_table(self, nursery)
             self.relay = RpcRelay(nursery, method_table)
             dispatcher = RequestDispatcher(self.event_loop, self.relay, self.requests, self.store)
@@ -214,7 +226,7 @@ class Node:
             self.control = ControlServer(self.paths.control_socket, self._hello_item, method_table)
             await nursery.start(partial(self.transport.serve, dispatcher.handle_control, dispatcher.handle_data))
             await self.event_loop.start()
-            background_tasks = (self._tick, self._refresh_facts, self._handle_signals)
+            background_tasks = (self._tick, self._refresh_facts, self._link_prober.run, self._handle_signals)
             for task in (self.event_loop.run, self.event_loop.listen, self.discovery.run, *background_tasks):
                 nursery.start_soon(task)
             await nursery.start(self.control.serve)
@@ -278,11 +290,20 @@ class Node:
 
     async def _refresh_facts(self) -> None:
         while True:
-            await trio.sleep(FACTS_REFRESH_SECONDS)
+            with trio.move_on_after(FACTS_REFRESH_SECONDS):
+                await self._wait_for_endpoint_change()
             with suppress(OSError):  # e.g. too many open files; keep the previous facts
                 await self.event_loop.enqueue(
                     FactsChanged(await self._probe_facts(self.address, *self.executor.pids.values()))
                 )
+
+    async def _wait_for_endpoint_change(self) -> None:
+        if not has_dynamic_address(self.options, self.secret):
+            await trio.sleep_forever()
+        while True:
+            await trio.sleep(INTERFACE_POLL_SECONDS)
+            if await self._list_endpoints(self.address) != self.replica.facts.endpoints:
+                return
 
     # Actions and commands
 
@@ -325,10 +346,11 @@ class Node:
     # Peers
 
     async def _request_data(self, address: str, message: Message, seconds: float) -> Message:
-        try:
-            return (await self.event_loop.request(address, message, seconds, data=True)).body
-        except InvalidMessageError as error:
-            raise trio.BrokenResourceError(str(error)) from None
+        return await request_over_best_link(self.event_loop, address, message, seconds)
+
+    async def measure_links(self) -> None:
+        """Measure this node's outgoing links again, and wait until the state reflects the results."""
+        await self._link_prober.measure_all()
 
     # RPC context
 

@@ -15,6 +15,7 @@ STREAMING_METHODS = frozenset(
         "import_model",
         "node_logs",
         "promote",
+        "topology",
         "pull_model",
         "runner_logs",
         "verify_model",

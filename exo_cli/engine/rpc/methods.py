@@ -14,6 +14,7 @@ from exo_cli.engine.rpc.handlers.models import model_methods
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
 from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
+from exo_cli.engine.rpc.handlers.topology import TopologyHandlers
 from exo_cli.engine.rpc.handlers.watch import WatchHandlers
 from exo_cli.engine.rpc.server import RpcMethod
 
@@ -39,6 +40,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **model_methods(node),
         **ClusterModelHandlers(node).methods(),
         **tasks.methods(),
+        **TopologyHandlers(node).methods(),
         **WatchHandlers(node, tasks.list_all).methods(),
         **DrainHandlers(node, instances).methods(),
         **LeadershipHandlers(node, instances).methods(),

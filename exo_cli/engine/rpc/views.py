@@ -8,6 +8,7 @@ import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.protocol.link_views import link_problem_items
 from exo_cli.engine.core.protocol.views import Item, instance_items, needed_downloads
 from exo_cli.engine.core.scheduler.decider import reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
@@ -126,10 +127,13 @@ def cluster_status_item(node: NodeInfo) -> Item:
     state, link = node.state, master_link_item(node)
     nodes, instances = node_items(node), instance_items(state)
     problems = [*_node_problems(node, link, nodes), *_instance_problems(instances)]
+    broken_links = list(link_problem_items(state))
+    problems += [_problem_item(str(item["id"]), str(item["what"])) for item in broken_links if not item["fallback"]]
     heartbeats = node.replica.membership.peers
     return {
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
         "faults": problems,
+        "broken_links": broken_links,
         "cluster_id": state.cluster_id,
         "master": state.master,
         "term": state.term,

@@ -70,7 +70,7 @@ def decide_promote(state: State, command: PromoteNode) -> Decision:
     return (SuccessorNamed(node_id=command.node_id),)
 
 
-def decide(state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
+def decide(state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:  # noqa: C901
     """Return the ordered events that a command produces (empty for a no-op), or a rejection.
 
     `busy` lists the instances whose nodes report running requests, which may not be in the log yet.

@@ -12,7 +12,7 @@ from exo_cli.engine.core.topology import Edge, address_host, edge_key
 
 MIN_INTERVAL_SECONDS = 2.0
 MAX_PINGS_PER_SECOND = 1.0
-MAX_BACKOFF_SECONDS = 60.0
+MAX_BACKOFF_SECONDS = 30.0
 BROKEN_AFTER_FAILURES = 3
 BROKEN_AFTER_SECONDS = 4.0  # longer than a stopped peer still counts as alive
 _MATERIAL_RATIO = 1.5

@@ -1,0 +1,172 @@
+"""Link selection: three machines on a 10 Mbit/s LAN, of which `desk` and `mini` also share a fast cable.
+
+The machines are network namespaces, so this needs root. Only `desk` starts with the model, and `laptop` gets it from
+its own disk. The tests share one cluster and run in order.
+"""
+
+import re
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from exo_cli.engine.node.node import RING_PORTS
+from tests.accept.home_network import CHAT, QUESTION, RECOVERY_SECONDS, STORY, form_cluster, health
+from tests.e2e.cluster import wait_until
+from tests.e2e.namespaces import Machine, create_lan, run_ip
+from tests.e2e.shaping import Cable, limit_rate, sent_bytes
+from tests.support.output_schemas import validate_output
+
+pytestmark = pytest.mark.model
+
+IDLE_SECONDS = 30.0
+DATA_PORT = 7103
+PACKET_HEADER_BYTES = 66
+
+
+def wait_for(condition, what: str) -> float:
+    started_at = time.monotonic()
+    wait_until(lambda: time.sleep(0.5) or condition(), what, RECOVERY_SECONDS)
+    return time.monotonic() - started_at
+
+
+def links(machine: Machine) -> dict:
+    return {(link["source_name"], link["address"].split(":")[0]): link for link in machine.call("topology")["items"]}
+
+
+def sockets(machine: Machine, *arguments: str) -> str:
+    return run_ip("netns", "exec", machine.namespace, "ss", "-Htn", *arguments)
+
+
+def ring_hosts(*machines: Machine) -> set[str]:
+    """Return the local IPs of the listening and accepted ring sockets, according to the kernel."""
+    query = ("state", "listening", "state", "established", f"sport >= :{RING_PORTS[0]} and sport <= :{RING_PORTS[-1]}")
+    return {line.split()[3].split(":")[0] for machine in machines for line in sockets(machine, *query).splitlines()}
+
+
+def wait_for_ring(lan, hosts) -> float:
+    return wait_for(lambda: ring_hosts(*lan.pair) == set(hosts) and health(lan.desk) == "ok", f"a ring on {hosts}")
+
+
+def place(machine: Machine, *options: object) -> None:
+    machine.clear()
+    machine.exo("place", "smollm2", "--context", 2048, "--strategy", "pipeline", *options, seconds=300).ok()
+
+
+def cable_share(lan, action) -> float:
+    """Return the cable's share of everything that the pair sends during `action`, heartbeats included."""
+
+    def counters() -> list[int]:
+        return [sum(sent_bytes(machine, device) for machine in lan.pair) for device in (lan.cable.device, "eth0")]
+
+    before = counters()
+    action()
+    cable, switch = (end - start for start, end in zip(before, counters(), strict=True))
+    return cable / (cable + switch)
+
+
+@pytest.fixture(scope="module")
+def lan(tmp_path_factory):
+    root = tmp_path_factory.mktemp("lan")
+    with create_lan(root, "desk", "mini", "laptop", cache=root / "cache") as machines:
+        desk, mini, laptop = machines
+        for machine in machines:
+            limit_rate(machine, 10)
+            run_ip("-n", machine.namespace, "route", "add", "default", "dev", "eth0")
+        cable = Cable(desk, mini)
+        del mini.environment["EXO_MODELS_READ_ONLY_DIRS"]
+        form_cluster(machines)
+        wait_for(lambda: all(link["state"] != "unmeasured" for link in links(desk).values()), "measured links")
+        yield SimpleNamespace(desk=desk, mini=mini, laptop=laptop, pair=(desk, mini), machines=machines, cable=cable)
+
+
+def test_measurements(lan, record_metric):
+    validate_output(lan.laptop.exo("cluster", "topology", "--measure", "-o", "json", seconds=90).ok().out)
+    measured = links(lan.laptop)
+    slow, fast = measured["desk", lan.mini.ip], measured["desk", lan.cable.ips[1]]
+    for label, link in (("10 Mbit/s link", slow), ("cable", fast)):
+        record_metric(label, f"{link['bytes_per_second'] * 8e-6:.1f} Mbit/s, {link['rtt_seconds'] * 1e3:.3f} ms")
+    assert slow["bytes_per_second"] * 8 == pytest.approx(10e6, rel=0.4)
+    assert (slow["selected"], fast["selected"], fast["source_interface"]) == (False, True, lan.cable.device)
+    assert measured["laptop", lan.cable.ips[0]]["state"] == "unreachable"
+    status = lan.desk.call("status")["item"]
+    assert status["broken_links"] == []
+    assert not status["dropped"].keys() & {"wrong_secret", "no_node", "silent"}
+
+
+def test_idle_probing(lan, record_metric):
+    def data_port_bytes(machine: Machine) -> int:
+        report = sockets(machine, "-i", f"sport = :{DATA_PORT} or dport = :{DATA_PORT}")
+        packets = sum(map(int, re.findall(r"\bsegs_(?:in|out):(\d+)", report)))
+        return sum(map(int, re.findall(r"bytes_(?:sent|received):(\d+)", report))) + PACKET_HEADER_BYTES * packets
+
+    before, records = list(map(data_port_bytes, lan.machines)), lan.desk.record_counts()
+    time.sleep(IDLE_SECONDS)
+    rate = (
+        max(data_port_bytes(machine) - start for machine, start in zip(lan.machines, before, strict=True))
+        / IDLE_SECONDS
+    )
+    record_metric("idle probing per node, sent and received", f"{rate:.0f} B/s", "< 2000")
+    assert 0 < rate < 2000
+    assert (lan.desk.record_counts() - records).keys() <= {"NodeGatheredInfo"}  # other processes change free memory
+
+
+@pytest.mark.parametrize("transport", ["tcp", "tls"])
+def test_model_and_activations_take_the_cable(lan, record_metric, transport):
+    options = ("--nodes", "desk,mini", "--min-nodes", 2, "--transport", transport)
+    share = cable_share(lan, lambda: place(lan.desk, *options))
+    if transport == "tcp":  # the first placement copies the model
+        record_metric("cable's share while copying the model", f"{share:.1%}", "> 95%")
+        assert share > 0.95
+    assert ring_hosts(*lan.pair) == set(lan.cable.ips)
+    share = cable_share(lan, lambda: lan.desk.exo(*CHAT, "light " * 1000, "--max-tokens", 8, seconds=120).ok())
+    record_metric(f"cable's share during a chat ({transport})", f"{share:.1%}", "> 95%")
+    assert share > 0.95
+    assert "Paris" in lan.laptop.exo(*CHAT, *QUESTION, seconds=60).ok().out
+
+
+@pytest.mark.parametrize("fault", ["pulled", "dropping packets"])
+def test_response_survives_a_cut_cable(lan, record_metric, fault):
+    set_working = lan.cable.set_plugged if fault == "pulled" else lan.cable.set_forwarding
+    chats = [machine.spawn(*CHAT, STORY[0], "--max-tokens", 200) for machine in lan.pair]  # one is forwarded
+    for chat in chats:
+        chat.wait_for_output(" ", 60)
+    set_working(False)
+    record_metric(f"recovery, cable {fault}", f"{wait_for_ring(lan, (lan.desk.ip, lan.mini.ip)):.1f} s")
+    for chat in chats:
+        chat.wait(RECOVERY_SECONDS).ok()
+    if fault != "pulled":
+        assert f"cannot reach mini at {lan.cable.ips[1]}" in lan.laptop.exo("status").ok().out
+    set_working(True)
+    wait_for_ring(lan, lan.cable.ips)
+
+
+def test_three_way_split(lan):
+    place(lan.desk, "--min-nodes", 3)
+    assert len(ring_hosts(*lan.machines) & set(lan.cable.ips)) == 1
+    assert "Paris" in lan.laptop.exo(*CHAT, *QUESTION, seconds=60).ok().out
+    lan.desk.clear()
+
+
+def test_one_way_link_is_named_and_avoided(lan):
+    rule = ("to", lan.laptop.ip, "ipproto", "tcp", "dport", "7101-7129", "prohibit")
+    lan.desk.exo("cluster", "promote", "desk").ok()
+    run_ip("-n", lan.mini.namespace, "rule", "add", *rule)
+    wait_for(lambda: links(lan.desk)["mini", lan.laptop.ip]["state"] == "one-way", "a one-way link")
+    problem = f"(mini) cannot reach laptop at {lan.laptop.ip}:7101: one-way link"
+    lan.desk.exo("status", "--check").failed(8, problem)
+    assert problem in lan.desk.exo("doctor", seconds=120).out
+    plan = lan.desk.exo("place", "smollm2", "--nodes", "mini,laptop", "--min-nodes", 2, "--dry-run", seconds=60)
+    run_ip("-n", lan.mini.namespace, "rule", "delete", *rule)
+    assert "reach" in plan.err
+    wait_for(lambda: health(lan.desk) == "ok", "the link to recover")
+
+
+def test_preferred_link_applies_in_both_directions(lan):
+    lan.mini.stop()
+    lan.mini.node = lan.mini.spawn("node", "start", "--name", "mini", "--prefer-link", "eth0")
+
+    def preferred() -> set:
+        return {key for key, link in links(lan.desk).items() if link["selected"] and link["preferred"]}
+
+    wait_for(lambda: preferred() >= {("desk", lan.mini.ip), ("mini", lan.desk.ip)}, "the preferred link")

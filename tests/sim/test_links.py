@@ -1,0 +1,90 @@
+"""Link probing and ring failover in the simulator."""
+
+import pytest
+
+from exo_cli.engine.core.protocol.link_views import link_problem_items
+from exo_cli.engine.core.topology import address_host
+from tests.sim.links import Links
+from tests.sim.scenario import FAULTS_SECONDS, enable_placements, make_world, run_faults_then_recovery
+from tests.sim.test_placements import Cluster
+
+
+def start(n_nodes):
+    cluster = Cluster(n_nodes)
+    links = Links(cluster.world)
+    cluster.run(15)
+    cluster.place(min_nodes=n_nodes)
+    cluster.run(5)
+    links.check_converged()
+    return cluster, links
+
+
+def ring_hosts(cluster):
+    runners = cluster.nodes[0].replica.state.runners.values()
+    return {address_host(runner.ring_endpoint) for runner in runners if runner.status.type == "RunnerReady"}
+
+
+def problems(cluster):
+    return [problem["what"] for problem in link_problem_items(cluster.nodes[0].replica.state)]
+
+
+@pytest.mark.parametrize("fault", ["pulled", "dropping"])
+def test_ring_leaves_a_cut_cable_and_returns(fault):
+    cluster, links = start(2)
+    links.cable = fault
+    cluster.run(15)
+    assert ring_hosts(cluster) == {"n0", "n1"}
+    assert not cluster.nodes[0].replica.state.failures
+    is_reported = "(n0) cannot reach n1 at n1.cable:7101: broken link, using n1:7101" in problems(cluster)
+    assert is_reported == (fault == "dropping")
+    links.cable = "up"
+    cluster.settle()
+    assert (ring_hosts(cluster), problems(cluster)) == ({"n0.cable", "n1.cable"}, [])
+
+
+def test_one_preference_overrides_speed_in_both_directions():
+    cluster, links = start(2)
+    links.preferred_hosts = {"n1"}
+    cluster.settle()
+    assert ring_hosts(cluster) == {"n0", "n1"}
+
+
+def test_busy_peers_and_brief_outages_log_nothing():
+    cluster, links = start(3)
+    records, links.probes, links.busy_probability = len(cluster.world.log_lines), 0, 1.0
+    cluster.run(30)
+    assert 0 < links.probes <= 3 * 30
+    for links.cable in ("dropping", "up") * 3:
+        cluster.run(3)
+    assert (len(cluster.world.log_lines), problems(cluster)) == (records, [])
+
+
+def test_dead_node_is_not_a_broken_link():
+    cluster, _ = start(3)
+    cluster.nodes[2].kill()
+    cluster.run(9)
+    assert problems(cluster) == []
+
+
+def test_one_way_link_is_reported_until_it_heals():
+    cluster, _ = start(3)
+    cluster.world.partitions.add(("n1", "n2"))
+    cluster.run(10)
+    assert problems(cluster) == ["(n1) cannot reach n2 at n2:7101: one-way link"]
+    cluster.settle()
+    assert problems(cluster) == []
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_links_converge_after_random_faults(seed):
+    world = make_world(seed, 2 + seed % 2)
+    enable_placements(world)
+    links = Links(world)
+
+    def change_cable():
+        links.cable = world.rng.choice(["up", "up", "dropping", "pulled"])
+
+    for _ in range(4):
+        world.call_later(world.rng.uniform(0, FAULTS_SECONDS), change_cable)
+    run_faults_then_recovery(world)
+    links.check_converged()
