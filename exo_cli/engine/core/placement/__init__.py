@@ -17,7 +17,7 @@ from exo_cli.engine.core.placement.explain import (
     list_plan_options,
     suggest_alternative,
 )
-from exo_cli.engine.core.placement.feasibility import format_cordon_suffix
+from exo_cli.engine.core.placement.feasibility import format_broken_link_suffix, format_cordon_suffix
 from exo_cli.engine.core.placement.plan import Plan, estimate_tokens_per_second
 from exo_cli.engine.core.placement.selection import (
     add_blocking_instances,
@@ -74,7 +74,8 @@ def _reject_insufficient_memory(state: State, command: PlaceInstance, plan: Plan
     )
     fallback_hint = f"{format_place_command(command)} --force" if fits_total_memory else "exo node list"
     hint = fit.nearest.command if fit.nearest else fallback_hint
-    lines = [fit.lines[0] + format_cordon_suffix(state, command), *fit.lines[1:], *explain_gpu_limits(state, fit)]
+    suffix = format_cordon_suffix(state, command) + format_broken_link_suffix(state, plan.problem.node_ids)
+    lines = [fit.lines[0] + suffix, *fit.lines[1:], *explain_gpu_limits(state, fit)]
     return Rejection("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.json_fields)
 
 

@@ -58,6 +58,8 @@ def find_groups(state: State, node_ids: Sequence[str]) -> list[NodeGroup]:
     """
     if not state.edges:
         return [NodeGroup(tuple(node_ids))]
+    if _measures_links(state):
+        return _find_unbroken_groups(state, node_ids)
     requested = {*node_ids}
     adjacency = _build_adjacency(state, [node_id for node_id in state.nodes if node_id in requested])
     mutual = _mutual_edges(adjacency)
@@ -69,8 +71,56 @@ def find_groups(state: State, node_ids: Sequence[str]) -> list[NodeGroup]:
     return cliques + [NodeGroup(_rotate_ring(ring, node_ids), is_ring=True) for ring in _find_rings(adjacency, mutual)]
 
 
+def _measures_links(state: State) -> bool:
+    """Return whether a missing edge means "not measured yet". Before protocol 3, it meant "unreachable"."""
+    return any((node.facts.protocol or 1) >= 3 for node in state.nodes.values())
+
+
+def find_broken_links(state: State, node_ids: Collection[str]) -> list[tuple[str, str]]:
+    """Return the (source, sink) pairs among `node_ids` whose every address is unreachable."""
+    members, edges = {*node_ids}, state.edges.values()
+    broken = {(edge.source, edge.sink) for edge in edges if edge.is_broken}
+    if broken:
+        broken.difference_update((edge.source, edge.sink) for edge in edges if not edge.is_broken)
+    return sorted(pair for pair in broken if members.issuperset(pair))
+
+
+def _find_unbroken_groups(state: State, node_ids: Sequence[str]) -> list[NodeGroup]:
+    """Find the cliques without a broken link. A ring is not enough, because rank 0 also dials every other rank."""
+    broken = find_broken_links(state, node_ids)
+    affected = _mesh_without(sorted({node_id for pair in broken for node_id in pair}), broken)
+    cliques = list(_find_cliques(affected))
+    cliques += [{node_id} for node_id in affected if not any(node_id in clique for clique in cliques)]
+    return [
+        NodeGroup(tuple(node_id for node_id in node_ids if node_id in clique or node_id not in affected))
+        for clique in cliques
+    ]
+
+
+def _mesh_without(node_ids: Sequence[str], broken: Sequence[tuple[str, str]]) -> Adjacency:
+    neighbors = {node_id: {*node_ids} - {node_id} for node_id in node_ids}
+    for source, sink in broken:
+        neighbors[source].discard(sink)
+        neighbors[sink].discard(source)
+    return neighbors
+
+
+def format_broken_link_suffix(state: State, node_ids: Collection[str]) -> str:
+    """Return a suffix for a rejection that names a broken link among `node_ids`; empty if there is none."""
+    broken = find_broken_links(state, node_ids)
+    return f"; node {broken[0][0]} cannot reach {broken[0][1]}" if broken else ""
+
+
+def reject_unreachable(state: State, node_ids: Collection[str], reason: str) -> Rejection:
+    """Build a rejection for nodes that are not connected."""
+    suffix = format_broken_link_suffix(state, node_ids)
+    return reject_infeasible(reason + suffix, "exo cluster topology" if suffix else "exo node list")
+
+
 def mutual_neighbors(state: State, node_ids: Sequence[str]) -> Adjacency:
     """Map each node to the nodes connected to it in both directions."""
+    if _measures_links(state):
+        return _mesh_without(node_ids, find_broken_links(state, node_ids))
     return _mutual_edges(_build_adjacency(state, node_ids))
 
 

@@ -20,7 +20,7 @@ from exo_cli.engine.core.placement.feasibility import (
     count_stranded,
     downloaded_fraction,
     mutual_neighbors,
-    reject_infeasible,
+    reject_unreachable,
     select_preferred_nodes,
     sort_by_capacity,
     split_layers,
@@ -121,7 +121,8 @@ def _best_overcommitted_plan(problem: PlacementProblem, context_tokens: int) -> 
         size = max((size for size in sizes if size <= n_usable), default=sizes[0])
         options.append(members if group.is_ring else sort_by_capacity(members)[:size])
     if not options:
-        return reject_infeasible(f"no {problem.node_counts[0]} nodes can reach each other", "exo node list")
+        reason = f"no {problem.node_counts[0]} nodes can reach each other"
+        return reject_unreachable(problem.state, problem.node_ids, reason)
     ranks = max(options, key=lambda capacities: sum(capacity.spare_bytes for capacity in capacities))
     n_layers = problem.card.n_layers
     return _plan_from_ranks(
@@ -142,7 +143,8 @@ def _plan_explicit_layers(problem: PlacementProblem, counts: Sequence[int]) -> P
         breakdown = f" ({' + '.join(map(str, counts))})" if len(counts) > 1 else ""
         return _reject_usage(f"--layers: {sum(counts)} layers{breakdown}, but {card.model_id} has {card.n_layers}")
     if not any(group.connects(names) for group in problem.groups):
-        return reject_infeasible(f"--layers: {', '.join(names)} cannot reach each other in this order", "exo node list")
+        reason = f"--layers: {', '.join(names)} cannot reach each other in this order"
+        return reject_unreachable(problem.state, names, reason)
     ends = [sum(counts[: rank + 1]) for rank in range(len(counts))]
     layers = [range(end - count, end) for end, count in zip(ends, counts, strict=True)]
     plans = [
