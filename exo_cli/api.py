@@ -58,6 +58,7 @@ __all__ = [
     "split_inputs",
 ]  # fmt: skip
 
+_NODE_START_TIMEOUT_SECONDS = 30.0
 API_VERSION = 1
 PRODUCT = f"exo/{__version__}"
 # When several targets fail, the command exits with the first of these codes that occurred.
@@ -134,6 +135,18 @@ class Host(OutputPrinter):
                 return client.call("nodes", deadline_seconds=2).get("items") or []
         except ExoError:
             return []
+
+    def connect_or_start(self, purpose: str, *, start: bool = True) -> Client:
+        """Connect to the node. If none is running or was specified, start one that exits with its last client."""
+        try:
+            return self.connect()
+        except UnavailableError as error:
+            if self.endpoint.source is not None or error.details.get("reason") != "absent" or not start:
+                raise
+        from exo_cli.engine.client.daemon import start_solo
+
+        self.console.info(f"no node is running: starting one for this {purpose}")
+        return start_solo(self.config.output(solo=True), self.endpoint, _NODE_START_TIMEOUT_SECONDS)
 
     def async_client(self) -> "AsyncClient":
         """Create a trio client for concurrent requests to the node."""

@@ -25,7 +25,7 @@ STATUS_TIMEOUT_SECONDS = 2.0
 
 async def list_models(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """List placed models, presets and aliases in OpenAI format."""
-    data = [openai.format_model_entry(name) for name in await _fetch_instances_by_name(context)]
+    data = [openai.format_model_entry(*entry) for entry in (await _fetch_instances_by_name(context)).items()]
     await exchange.reply(200, {"object": "list", "data": data, "has_more": False})
 
 
@@ -95,8 +95,7 @@ async def show_version(_context: ServerContext, exchange: Exchange, _id: str) ->
 
 async def show_model(context: ServerContext, exchange: Exchange, model: str) -> None:
     """Describe a placed model in OpenAI format."""
-    await find_instance(context, model)
-    await exchange.reply(200, openai.format_model_entry(model))
+    await exchange.reply(200, openai.format_model_entry(model, await find_instance(context, model)))
 
 
 async def find_instance(context: ServerContext, name: str) -> JsonObject:

@@ -305,6 +305,7 @@ def format_tag(name: str, info: JsonObject) -> JsonObject:
         "modified_at": now_rfc3339(),
         "size": info.get("storage_bytes", 0),
         "digest": digest,
+        **drop_none(capabilities=info.get("capabilities")),
         "details": _format_details(info),
     }
 

@@ -249,9 +249,12 @@ def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) ->
     return {**totals, "prompt_tokens_details": {"cached_tokens": cached_tokens}}
 
 
-def format_model_entry(name: str) -> JsonObject:
+def format_model_entry(name: str, instance: JsonObject) -> JsonObject:
     """Describe a placed model for `GET /v1/models`, with the fields of both the OpenAI and Anthropic APIs."""
     openai_fields: JsonObject = {"id": name, "object": "model", "created": 0, "owned_by": "exo"}
+    # In the Anthropic API, `capabilities` is an object with another meaning.
+    if "capabilities" in instance:
+        openai_fields["exo_capabilities"] = instance["capabilities"]
     return openai_fields | {"type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z"}
 
 
@@ -437,7 +440,15 @@ class ImageRequest(GenerationRequest):
         return NodeRequest("image", [self._build_params(model)])
 
     def _build_params(self, model: str | None) -> JsonObject:
-        return drop_none(model=model, prompt=self.prompt, n=self.n, size=self.size, seed=self.seed, steps=self.steps, guidance=self.guidance)
+        return drop_none(
+            model=model,
+            prompt=self.prompt,
+            n=self.n,
+            size=self.size,
+            seed=self.seed,
+            steps=self.steps,
+            guidance=self.guidance,
+        )
 
 
 def _as_base64(value: object) -> object:

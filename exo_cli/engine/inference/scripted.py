@@ -46,7 +46,7 @@ from typing import cast
 
 from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, Usage
 from exo_cli.engine.core.images import Image
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams, ImageParams
+from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams, ImageParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import (
     Cancelled,
@@ -321,6 +321,8 @@ class ScriptedEngine:
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Schedule the directives for the next request. Counting tokens does not advance the script."""
+        if isinstance(params, EmbeddingParams):
+            raise EngineError("the scripted engine does not support embeddings", "unsupported")
         if isinstance(params, ChatParams) and params.count_only:
             self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, ()))
             return
@@ -334,7 +336,7 @@ class ScriptedEngine:
         return self._scheduler.step()
 
     def _generate(
-        self, task_id: str, params: GenerationParams, cancelled: Cancelled, body: Sequence[Directive]
+        self, task_id: str, params: ChatParams | ImageParams, cancelled: Cancelled, body: Sequence[Directive]
     ) -> TaskGenerator:
         """Run a request's directives and yield the parsed output, then the result."""
         interpreter = _Interpreter(_build_script_request(params), cancelled, _ignore_progress)
@@ -380,7 +382,7 @@ def _ignore_progress(_loaded: int) -> None:
     """Discard layer progress outside the load phase."""
 
 
-def _create_parser(task_id: str, params: GenerationParams) -> OutputParser:
+def _create_parser(task_id: str, params: ChatParams | ImageParams) -> OutputParser:
     """Create a parser for the most common format: `<think>` tags and JSON tool calls."""
     if isinstance(params, ImageParams):
         return OutputParser(())
@@ -405,7 +407,7 @@ class _ScriptRequest:
     replayed_tokens: int = 0
 
 
-def _build_script_request(params: GenerationParams) -> _ScriptRequest:
+def _build_script_request(params: ChatParams | ImageParams) -> _ScriptRequest:
     if isinstance(params, ImageParams):
         return _ScriptRequest(params.prompt, (), params.image, params.n, "stop", ("token",), seed=params.seed)
     user_messages = [message.content for message in params.messages if message.role == "user"]

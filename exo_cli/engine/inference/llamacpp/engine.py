@@ -15,8 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.placement.engines import ENGINES
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams, ImageParams, Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams, Sampling
 from exo_cli.engine.inference import (
     Cancelled,
     EngineConfig,
@@ -140,8 +141,10 @@ class LlamaCppEngine:
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Validate a request and start its thread."""
-        if isinstance(params, ImageParams):
-            raise EngineError("the llamacpp engine does not support image generation", "unsupported")
+        if not isinstance(params, ChatParams):
+            raise EngineError(
+                f"the llamacpp engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
+            )
         if self._server is None or self._tokenizer_metadata is None:
             raise EngineError("no model is loaded", "not_ready")
         if self._speculates and params.top_logprobs is not None:

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.installation import backend_install_command
-from exo_cli.engine.system.resources import memory_bytes
+from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _BANDWIDTH_ELEMENTS = 5, 1 << 23
@@ -88,6 +88,12 @@ def openblas_preloaded() -> bool:
 def has_cpu_kernels() -> bool:
     """Whether the JIT-compiled kernels in `cpu.linear` can be used."""
     return not on_gpu() and openblas_preloaded() and find_spec("llvmlite") is not None
+
+
+def kernel_thread_count(assigned: int) -> int:
+    """Return the thread count for the CPU kernels of a model that is not split."""
+    # Use both cores of a two-core machine: one would usually idle, though concurrent runners will contend.
+    return 2 if usable_cpu_count() == 2 else assigned
 
 
 def set_blas_threads(threads: int) -> None:

@@ -7,6 +7,8 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError, NotFoundError
+from exo_cli.engine.core.models.capabilities import TEXT_ONLY
+from exo_cli.engine.core.placement.capabilities import instance_capabilities
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.probe import PROBE_TIMEOUT_SECONDS
@@ -27,7 +29,7 @@ class ModelInfoHandlers:
         self._lock = trio.Lock()
 
     async def show(self, params: Params, _emit: Emit) -> Item:
-        """Describe `model`. `parameters` is an estimate; `capabilities` is only `completion` until its files exist.
+        """Describe `model`. `parameters` is an estimate; `tools`, `thinking` and `insert` are read from its files.
 
         If the files are elsewhere, rank 0's node is asked, unless `local` is set.
         """
@@ -35,11 +37,16 @@ class ModelInfoHandlers:
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
         card = instance.model_card if instance else await self._resolve_stored_model(name)
         shard = instance.shards[0] if instance else None
-        capabilities = await self._read_capabilities(card, shard.layers if shard else None)
+        served = instance_capabilities(self._node.state, instance) if instance else card.capabilities or TEXT_ONLY
+        layers = shard.layers if shard else None
+        capabilities = await self._read_capabilities(card, layers) if "completion" in served else []
         if capabilities is None and shard and shard.node_id != self._node.node_id and not params.get("local"):
             capabilities = await self._query_peer(shard.node_id, card)
         item = card.model_dump(include={"storage_bytes", "bits", "family", "context_length"})
-        item |= {"parameters": estimate_parameter_count(card), "capabilities": capabilities or ["completion"]}
+        item |= {
+            "parameters": estimate_parameter_count(card),
+            "capabilities": list(dict.fromkeys([*(capabilities or ()), *served])),
+        }
         return {"item": item}
 
     async def _resolve_stored_model(self, name: str) -> ModelCard:

@@ -8,6 +8,7 @@ import trio
 from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.placement.capabilities import instance_capabilities
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.views import Item, instance_items, instance_status, pending_runner_items, runner_items
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
@@ -161,8 +162,12 @@ class StatusHandlers:
             ]
             for instance in desired_instances(state)
         }
+        served = {each.instance_id: list(instance_capabilities(state, each)) for each in desired_instances(state)}
         response = self._list_response(
-            [{**item, "presets": aliases[str(item["instance_id"])]} for item in instance_items(state)]
+            [
+                {**item, "presets": aliases[str(item["instance_id"])], "capabilities": served[str(item["instance_id"])]}
+                for item in instance_items(state)
+            ]
         )
         if target:
             response["matches"] = [each.instance_id for each in desired_instances(state) if serves_model(each, target)]

@@ -65,7 +65,7 @@ class EmbeddingEngine:
             from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
             device.set_blas_threads(1)
-            install_matmul_kernels(network, self._config.threads)
+            install_matmul_kernels(network, device.kernel_thread_count(self._config.threads))
         on_progress(self._card.n_layers, self._card.n_layers)
         return LoadResult(loader.model_bytes(network))
 
