@@ -201,6 +201,7 @@ class Instance(BaseModel):
     progress: str | None = None
     error: str | Failure | None = None
     presets: list[str] | None = None
+    capabilities: list[str] | None = None
     changed: str | None = None
     replicated: bool | None = None
     deleted: bool | None = None
@@ -333,6 +334,7 @@ class Model(BaseModel):
     here_bytes: int | None = None
     total_bytes: int | None = None
     keeper: str | None = None
+    capabilities: list[str] | None = None
     commit: str | None = None
     missing: list[str] | None = None
     path: str | None = None
@@ -362,6 +364,7 @@ class NodeModel(BaseModel):
     here_bytes: int | None
     total_bytes: int | None
     keeper: str | None
+    capabilities: list[str] | None = None
     commit: str | None
     missing: list[str] | None
     instances: list[str] | None

@@ -10,6 +10,7 @@ STREAMING_METHODS = frozenset(
         "chat",
         "convert_model",
         "drain",
+        "embed",
         "events",
         "image",
         "import_model",

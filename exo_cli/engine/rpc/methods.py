@@ -51,6 +51,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         "keep": instances.set_keep_alive,
         "restart": instances.restart,
         "chat": generation.chat,
+        "embed": generation.embed,
         "image": generation.image,
         "bench": BenchmarkHandlers(node, generation).bench,
         **MembershipHandlers(node, nursery, instances).methods(),

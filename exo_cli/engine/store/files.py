@@ -34,10 +34,10 @@ def is_model_subfolder(name: str) -> bool:
     return name in diffusers_layout.COMPONENTS or _MODULE_FOLDER.fullmatch(name) is not None
 
 
-def is_module_config(name: str) -> bool:
-    """Return whether a relative path is the config of a sentence-transformers module."""
+def is_module_file(name: str) -> bool:
+    """Return whether a relative path is the config or the weights of a sentence-transformers module."""
     subfolder, _, file = name.partition("/")
-    return file == CONFIG and _MODULE_FOLDER.fullmatch(subfolder) is not None
+    return file in {CONFIG, "model.safetensors"} and _MODULE_FOLDER.fullmatch(subfolder) is not None
 
 
 def list_file_names(folder: Path) -> list[str]:
@@ -249,7 +249,11 @@ def import_model_files(
         if is_gguf := source.is_file():
             files = gguf_parts(source)
         else:
-            auxiliary = (name for name in list_file_names(source) if is_auxiliary_file(name) or is_code_file(name))
+            auxiliary = (
+                name
+                for name in list_file_names(source)
+                if is_auxiliary_file(name) or is_code_file(name) or is_module_file(name)
+            )
             files = [*weight_files(source), *(source / name for name in auxiliary if selection.includes(name))]
         copied_bytes, total = 0, sum(file.stat().st_size for file in files)
         for file in files:

@@ -25,7 +25,7 @@ from exo_cli.engine.store.files import (
     INDEX,
     gguf_parts,
     is_diffusion_folder,
-    is_module_config,
+    is_module_file,
     list_file_names,
     relative_name,
     weight_files,
@@ -89,7 +89,7 @@ def list_model_files(path: Path, *, code: bool = False) -> dict[str, Path]:
         top_level = (name for name in names if "/" not in name)
         names = [
             *(name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))),
-            *filter(is_module_config, names),
+            *filter(is_module_file, names),
         ]
     metadata = (path / name for name in names if is_safe_path(name) and (path / name).is_file())
     return {relative_name(path, file): file for file in sorted([*metadata, *weight_files(path)])}

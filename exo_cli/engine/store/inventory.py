@@ -17,7 +17,7 @@ from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, NotFoundError
 from exo_cli.engine.core.gguf import Header, card_from_headers, parse_header
 from exo_cli.engine.core.ids import derive_id, validate_model_name
-from exo_cli.engine.core.models.capabilities import read_pooling_settings
+from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, read_pooling_settings
 from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
@@ -50,6 +50,8 @@ from exo_cli.engine.store.manifest import (
 from exo_cli.engine.system.files import read_json
 
 MODEL_NAME_HINT = "exo place smollm2  # or org/name[@revision], ./folder, /a/file.gguf"
+_GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
+"""The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""
 _PERMANENT: dict[str, object] = {"permanent": True}
 
 
@@ -108,6 +110,17 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
         return card_from_config(name, config, storage_bytes, source=source, path=str(folder), own_code=remote_code)
     except (OSError, ValueError) as error:
         raise BadDataError(f"{folder}: {error}", f"ls -l {shlex.quote(str(folder))}", details=_PERMANENT) from None
+
+
+def read_capabilities(path: Path) -> tuple[Capability, ...]:
+    """Return the capabilities of a stored model, or none if it is unreadable or a GGUF encoder."""
+    try:
+        if (file := load_path(path) if path.is_dir() else path).is_dir():
+            return card_from_folder(path, "model", "folder").capabilities or TEXT_ONLY
+        with file.open("rb") as stream:
+            return () if _GGUF_NOT_CAUSAL in stream.read(1 << 16) else TEXT_ONLY
+    except (OSError, BadDataError):
+        return ()
 
 
 def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[ModelCard, list[Header]]:

@@ -8,12 +8,14 @@ import trio
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.errors import BadStateError, ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.placement.capabilities import instance_capabilities
 from exo_cli.engine.core.protocol.benchmark import Benchmark, BenchmarkParams, Phase, RequestTiming, Run, summarize_runs
 from exo_cli.engine.core.protocol.views import Item, instance_items
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import RequestHost
+from exo_cli.engine.rpc.handlers.capabilities import missing_capability_error
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.names import resolve_instance_or_host, resolve_model_name
@@ -62,6 +64,8 @@ class BenchmarkHandlers:
         if instance is None or not is_instance_ready(state, instance):
             message = f"instance {instance_id} is not ready: {item['progress']}"
             raise BadStateError(message, f"exo wait {instance_id}", code="not_ready")
+        if "completion" not in (served := instance_capabilities(state, instance)):
+            raise missing_capability_error(instance.model_card, instance.engine, served, "completion")
         return instance
 
 

@@ -14,7 +14,7 @@ from exo_cli.engine.rpc.views import node_items
 _WITHOUT_PRESETS: Params = {"presets": False}
 _MODEL_FIELD_TYPES: Mapping[str, type] = {
     "model": str, "status": str, "here_bytes": int, "total_bytes": int, "keeper": str, "commit": str, "missing": list,
-    "instances": list, "path": str,
+    "instances": list, "path": str, "capabilities": list,
 }  # fmt: skip
 _DOWNLOAD_STATUS = {
     DownloadKind.PENDING: "waiting",

@@ -29,7 +29,7 @@ from exo_cli.engine.store.files import (
     INDEX,
     TOKENIZER,
     is_auxiliary_file,
-    is_module_config,
+    is_module_file,
     select_weight_files,
 )
 from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
@@ -91,7 +91,7 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Lis
         )
         weights = _require_weight_files(name, top_level, index)
         paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weights)
-        paths += sorted(filter(is_module_config, entries))
+        paths += sorted(filter(is_module_file, entries))
         indexed = cast("dict[object, object]", index["weight_map"]) if index else {}
         if set(map(str, indexed.values())) == set(weights):  # A stale index cannot tell which files a shard needs.
             weight_map = {str(weight): str(file) for weight, file in indexed.items()}
@@ -150,7 +150,9 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
     if manifest.gguf_file:
         with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
             return {"gguf": list(pool.map(fetch_part, manifest.files)), "commit": manifest.commit}
-    weight_bytes = sum(size for file, size in manifest.files.items() if file.endswith(".safetensors"))
+    weight_bytes = sum(
+        size for file, size in manifest.files.items() if file.endswith(".safetensors") and not is_module_file(file)
+    )
     if diffusers_layout.is_diffusion_model(manifest.files.__contains__):
         pipeline = diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)
         # A 0.1.0 node reads only `config` and `own_code`, and reports the empty config as invalid.
