@@ -9,7 +9,7 @@ from tests.support.fake_rpc_server import reply_with
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("x = ", "is not valid TOML"),
+        ("x = ", "<stdin>:1:5: invalid TOML"),
         ("", "file is empty"),
         ("[model.a]", "'model' is not a table of models"),
         ("models = 3", "'models' is not a table"),

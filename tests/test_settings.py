@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from exo_cli._command_table import TABLE
-from exo_cli.commands.config import edit_toml, iter_config_options
-from exo_cli.settings import env_var_name
+from exo_cli.commands.config import edit_toml
+from exo_cli.settings import Settings, env_var_name, iter_config_options
 from tests.commands.replay.test_report import STALE
 from tests.commands.test_node_runners import RUNNER
 from tests.support.fake_rpc_server import reply_with
@@ -82,7 +82,7 @@ def test_malformed_config_error_names_file(exo, write_config):
     path = write_config("output = \n")
     outcome = exo("runners")
     assert outcome.code == 12
-    assert f"{path} is not valid TOML" in outcome.err
+    assert f"{path}:1:10: invalid TOML" in outcome.err
     assert exo("chat", "--", "--help").code == 12
 
 
@@ -168,14 +168,14 @@ def test_flags_override_conflicting_settings(exo, node, monkeypatch, tmp_path):
 
 
 def test_plugin_settings_are_not_validated(exo, write_config):
-    write_config("[serve]\nwhatever = 3\n")
-    assert exo("config", "explain").err == ""
+    write_config("[hello]\nwhatever = 3\n")
+    assert list(Settings().format_warnings(lambda: ["hello"])) == []
     assert exo("config", "set", "serve.whatever", "4").code == 0
 
 
 def test_config_explain_warns_about_unknown_key(exo, write_config):
     write_config("[place]\ntimeot = 3\n")
-    assert "unknown option place.timeot in the config file" in exo("config", "explain").err
+    assert "unknown key 'place.timeot'" in exo("config", "explain").err
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_config_explain_warns_about_unknown_key(exo, write_config):
     [
         ("", "output", "1", "output = 1\n"),
         ("", "place.timeout", "1", "[place]\ntimeout = 1\n"),
-        ("#\n[place]\ntimeout = 1 # s\nnew = true\n", "place.timeout", "2", "#\n[place]\ntimeout = 2\nnew = true\n"),
+        ("#\n[place]\ntimeout = 1 # s\n", "place.timeout", "2", "#\n[place]\ntimeout = 2 # s\n"),
         ("[place]\nnew = true\n", "output", "1", "output = 1\n\n[place]\nnew = true\n"),
         ("a = 1\n\n[place]\nnew = true\n", "output", "1", "a = 1\noutput = 1\n\n[place]\nnew = true\n"),
         ("[place]\na = 1\n\n[b]\nc = 1\n", "place.timeout", "1", "[place]\na = 1\ntimeout = 1\n\n[b]\nc = 1\n"),
@@ -192,14 +192,14 @@ def test_config_explain_warns_about_unknown_key(exo, write_config):
     ],
 )  # fmt: skip
 def test_edit_toml_preserves_other_lines(before, key, value, after):
-    assert edit_toml(before, key, value) == after
+    assert edit_toml(before, key, value and int(value)) == after
 
 
 def test_config_set_splits_only_on_toml_newlines(exo, write_config):
     path = write_config("")
     path.write_bytes('# was:\u2028output = "json"\r\n[place]\r\n'.encode())
     assert exo("config", "set", "place.timeout", "6").code == 0
-    assert path.read_bytes().decode() == '# was:\u2028output = "json"\r\n[place]\r\ntimeout = 6\n'
+    assert path.read_bytes().decode() == '# was:\u2028output = "json"\r\n[place]\r\ntimeout = 6\r\n'
 
 
 def test_toml_time_and_nan_are_printed_as_strings(exo, write_config):
@@ -218,10 +218,10 @@ def test_fifo_config_is_rejected(exo, home):
     assert (outcome.code, "is a pipe" in outcome.err) == (12, True)
 
 
-def test_config_set_rejects_inline_table_without_modifying_file(exo, write_config):
-    path = write_config("place = { timeout = 1 }\n")
+def test_config_set_rejects_a_value_in_place_of_a_table_without_modifying_file(exo, write_config):
+    path = write_config("place = 1\n")
     assert exo("config", "set", "place.timeout", "2").code == 12
-    assert path.read_text() == "place = { timeout = 1 }\n"
+    assert path.read_text() == "place = 1\n"
 
 
 def test_option_environment_variables_are_unique():

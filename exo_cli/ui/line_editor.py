@@ -15,6 +15,7 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion, Path
 from prompt_toolkit.document import Document
 from prompt_toolkit.history import History
 from prompt_toolkit.key_binding import KeyBindings
+from prompt_toolkit.layout.processors import TabsProcessor
 from prompt_toolkit.output import ColorDepth, create_output
 
 from exo_cli.engine.core.errors import ExoError
@@ -89,6 +90,7 @@ def open_editor(
             complete_while_typing=False,
             key_bindings=bindings,
             prompt_continuation="  ",
+            input_processors=[TabsProcessor(char1=" ", char2=" ")],
             enable_suspend=True,
             enable_open_in_editor=True,
             color_depth=None if color else ColorDepth.MONOCHROME,

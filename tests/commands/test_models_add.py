@@ -71,7 +71,7 @@ def test_preset_path_reports_missing_base_model(exo, home):
     [
         (("--from", "org/tiny"), None, 2, "NAME is missing"),
         (("brief",), None, 2, "--from is missing"),
-        (("-f", "-"), "nonsense", 12, "--file: - is not valid JSON"),
+        (("-f", "-"), "nonsense", 12, "--file: <stdin>:1:1: invalid JSON"),
         (("-f", "-"), '{"item": {"model": "org/tiny"}}', 12, "--file: not a model preset"),
         (
             ("-f", "-"),

@@ -225,7 +225,7 @@ def test_place_applies_saved_plan(exo, node, tmp_path):
     ("text", "code", "expected"),
     [
         (None, 3, "--plan: no such file: "),
-        ("{", 12, "is not valid JSON"),
+        ("{", 12, "invalid JSON"),
         ("[]", 12, "is not a placement plan"),
         ('{"revision": 1, "item": {}}', 12, "is not a placement plan"),
     ],

@@ -17,7 +17,7 @@ def is_model_name(prompt: str, last_model: str | None) -> bool:
     name = _normalize(prompt)
     known = {_normalize(row[key]) for row in json.loads(_CATALOG.read_bytes()) for key in ("name", "repository")}
     # Without a version or tag, a family name such as "llama" could be a real prompt.
-    is_versioned = bool(name) and re.search(r"[\d:-]", prompt) is not None
+    is_versioned = len(name) >= 4 and re.search(r"[\d:-]", prompt) is not None
     return name in known or (is_versioned and any(alias.startswith(name) for alias in known))
 
 

@@ -110,7 +110,7 @@ def test_json_output_includes_logprobs(exo, node):
         (["--stop", ""], 2, "--stop: stop sequence must not be empty"),
         (["--top-p", "0"], 2, "invalid value for '--top-p'"),
         (["--json-schema", "/nowhere"], 3, "no such file: /nowhere"),
-        (["--json-schema", __file__], 12, "is not valid JSON"),
+        (["--json-schema", __file__], 12, "invalid JSON"),
     ],
 )
 def test_chat_rejects_invalid_generation_options(exo, args, code, expected):
@@ -174,8 +174,8 @@ def test_attachments_are_added_to_prompt_with_file_names(exo, node, tmp_path):
     ("name", "content", "code", "expected"),
     [
         ("absent", None, 3, "no such file:"),
-        ("program", b"\x7fELF\0\0", 12, "is not UTF-8 text"),
-        ("latin", "\u00e9".encode("latin1"), 12, "is not UTF-8 text"),
+        ("program", b"\x7fELF\0\0", 12, "not UTF-8 text"),
+        ("latin", "\u00e9".encode("latin1"), 12, "not UTF-8 text"),
         ("cat.png", b"\x89PNG\r\n", 12, "is an image; only text is supported"),
         ("long", b"\xc3\xa9" * (3 << 20), 2, "prompt exceeds the size limit"),
         (".", None, 12, "cannot read {path}: Is a directory"),
@@ -192,7 +192,7 @@ def test_chat_rejects_invalid_attachment(exo, tmp_path, name, content, code, exp
 def test_only_one_file_option_can_read_stdin(exo):
     outcome = exo("chat", "hi", "--file", "-", "--json-schema", "-", stdin="{}")
     assert outcome.code == 2
-    assert "only one file option can read stdin" in outcome.err
+    assert "only one argument or option can read stdin" in outcome.err
 
 
 @pytest.mark.long
@@ -212,7 +212,7 @@ def test_empty_prompt_is_a_usage_error(exo, args):
 
 
 def test_chat_rejects_non_utf8_stdin(exo):
-    outcome = exo("chat", stdin=b"\xff\xfe")
+    outcome = exo("chat", stdin=b"caf\xe9")
     assert outcome.code == 12
     assert "not UTF-8" in outcome.err
 

@@ -127,3 +127,8 @@ def test_infill_requires_its_tokens(load, tmp_path):
     tokenizer = load(tokens=[*FIM_TOKENS, "<think>"])
     assert render(tokenizer, raw=True, suffix="end") == "<|fim_prefix|>Text0Z<|fim_suffix|>end<|fim_middle|>"
     assert detect_capabilities(tmp_path) == ["completion", "tools", "thinking", "insert"]
+
+
+def test_system_prompt_becomes_user_text_if_the_template_rejects_it(load):
+    source = "{% for m in messages %}{{ raise_exception('no') if m.role == 'system' else m.content }}{% endfor %}"
+    assert load(source).template.render(make_conversation("su")) == "Text0Z\n\nText1Z"

@@ -172,3 +172,11 @@ async def test_deferred_download_suggests_starting_it():
     with pytest.raises(UnavailableError) as raised:
         await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)
     assert raised.value.hints[0].startswith("exo runners restart i ")
+
+
+async def test_unusable_template_fails_once_and_suggests_an_instruct_model():
+    failure = Finish(task_id="t", sequence=0, reason="error", error="no chat template", code="bad_template")
+    node = FakeNode("Ready", streams=[[failure]])
+    with pytest.raises(UsageError, match="tiny: no chat template") as raised:
+        await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)
+    assert (node.admitted, "instruct" in raised.value.hints[0]) == (["i"], True)
