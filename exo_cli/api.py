@@ -260,11 +260,20 @@ class Host(OutputPrinter):
 
 
 def normalize_model_name(given: str) -> str:
-    """Strip the `model/` prefix, convert a hub URL to a name, and make a relative path absolute for the node."""
+    """Strip the `model/` prefix, convert a hub URL to a name, and make a relative path absolute for the node.
+
+    An existing relative path needs no `./`, unless a catalog entry, preset or stored model has the same name.
+    """
     from exo_cli.engine.core.models.hub_names import normalize_hub_name
 
     name = normalize_hub_name(given.removeprefix("model/"))
-    return os.path.abspath(Path(name).expanduser()) if name.startswith(("./", "../", "~/")) else name  # noqa: PTH100
+    if name.startswith(("./", "../", "~/")):
+        return os.path.abspath(Path(name).expanduser())  # noqa: PTH100
+    if given.startswith("/") or not (given.endswith(".gguf") or os.path.lexists(given)):
+        return name
+    from exo_cli.engine.store.relative_paths import is_model_path  # slow, and rarely needed
+
+    return os.path.abspath(given) if is_model_path(given) else name  # noqa: PTH100
 
 
 def parse_keep_alive(given: str | None) -> int | None:

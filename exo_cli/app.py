@@ -37,6 +37,7 @@ from exo_cli.settings import (
     option_source,
 )
 from exo_cli.ui.console import Console
+from exo_cli.ui.help import install_help
 
 DEFER_TO_TYPER = object()
 
@@ -184,6 +185,7 @@ def _add_common_options(command: Any) -> None:
         parameter.expose_value = False
 
     def add_to_subtree(subcommand: Any, path: str) -> None:
+        install_help(subcommand, path)
         subcommand.params.extend(parameters if path in READ_ONLY_COMMANDS else parameters[1:])
         for name, child in getattr(subcommand, "commands", {}).items():
             add_to_subtree(child, f"{path} {name}")
@@ -390,6 +392,7 @@ def _format_bug(error: Exception) -> str:
 def run_command(host: Host, argv: list[str]) -> int:
     """Parse and invoke a command line, and return its exit code. Parse errors raise UsageError."""
     command = defer_setting_errors(apply_settings(install_fast_conversion(typer.main.get_command(app))))
+    install_help(command, "")
     try:
         with command.make_context("exo", list(argv), obj=host) as ctx:
             command.invoke(ctx)

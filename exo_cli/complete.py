@@ -14,6 +14,10 @@ if TYPE_CHECKING:
 _SAFE_CHARS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-:/@+=,%.")
 TIMEOUT_SECONDS = 0.08
 MAX_CANDIDATES = 200
+_MODEL_KINDS = ("model", "draft", "instance", "runner")
+"""Kinds of values that can also be the path of a model."""
+_SUGGESTED_VALUES = {"engine": ("auto", "mlx", "llamacpp"), "keep-alive": ("forever",)}
+"""Values for options that accept others too, such as plugin engines."""
 
 Candidates = list[tuple[str, str]]
 
@@ -93,10 +97,10 @@ def find_candidates(
         if pending is not None:
             prefix, current = name + "=", rest
     if pending is not None:
-        if isinstance(pending, list):  # comma-separated values
+        if isinstance(pending, list) or pending in {"nodes", "layers"}:  # comma-separated values
             completed, comma, current = current.rpartition(",")
             prefix += completed + comma
-        matches = _complete_value(pending)
+        matches = _complete_value(pending, current)
     elif current.startswith("-") and not options_ended:
         matches = [
             (name, text) for name, (text, _) in node["options"].items() if name.startswith("--") or current == "-"
@@ -105,18 +109,21 @@ def find_candidates(
         matches = [(name, child["help"]) for name, child in node["commands"].items() if name not in PLUGINS]
         matches += plugins() if at_root else []
     else:
-        matches = _complete_argument(node["arguments"], position)
+        matches = _complete_argument(node["arguments"], position, current)
     return None if matches is None else [candidate for candidate in matches if candidate[0].startswith(current)], prefix
 
 
-def _complete_argument(arguments: list[tuple[str, bool]], position: int) -> Candidates | None:
+def _complete_argument(arguments: list[tuple[str, bool]], position: int, current: str) -> Candidates | None:
     """Return the candidates for a positional argument. The last argument may be variadic."""
     if not arguments or (position >= len(arguments) and not arguments[-1][1]):
         return []
-    return _complete_value(arguments[min(position, len(arguments) - 1)][0])
+    return _complete_value(arguments[min(position, len(arguments) - 1)][0], current)
 
 
-def _complete_value(kind: "str | tuple[str, ...] | list[str]") -> Candidates | None:
+def _complete_value(kind: "str | tuple[str, ...] | list[str]", current: str) -> Candidates | None:
+    if kind in _MODEL_KINDS:
+        return _complete_name_or_path(str(kind), current)
+    kind = _SUGGESTED_VALUES.get(str(kind), kind)
     if isinstance(kind, (tuple, list)):
         return [(value, "") for value in kind]
     if kind == "file":
@@ -125,7 +132,19 @@ def _complete_value(kind: "str | tuple[str, ...] | list[str]") -> Candidates | N
         from exo_cli._command_table import SETTINGS
 
         return [(key, "") for key in SETTINGS]
+    if kind in {"nodes", "layers"}:
+        return [(f"{name}=" if kind == "layers" else name, text) for name, text in _complete_resource("node")]
     return [] if kind in {"", "number", "time"} else _complete_resource(kind)
+
+
+def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
+    """Return resource names, or None to complete a path if no name starts with `current`."""
+    if current.startswith((".", "/", "~")):
+        return None
+    names = (
+        [("lookup", ""), ("none", ""), *_complete_resource("model")] if kind == "draft" else _complete_resource(kind)
+    )
+    return None if current and not any(name.startswith(current) for name, _ in names) else names
 
 
 def _complete_resource(kind: str) -> Candidates:

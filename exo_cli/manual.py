@@ -28,6 +28,7 @@ from exo_cli.plugins.loader import load_bundled_plugins
 from exo_cli.schemas import generate, get_command_fields
 from exo_cli.settings import iter_config_options as config_options
 from exo_cli.ui.console import Format
+from exo_cli.ui.help import EXAMPLES as COMMAND_EXAMPLES
 from exo_cli.ui.roff import escape_roff, format_paragraphs
 
 _INLINE = re.compile(r"`([^`]+)`|\[([^]]+)\]\([^)]+\)")
@@ -95,9 +96,16 @@ COMPLETION_KINDS: dict[str, CompletionKind] = {
     "FORMAT": tuple(f"{fmt}=" if fmt is Format.VALUE else fmt.value for fmt in Format),
     "DTYPE": CPU_DTYPES, "KIND": generate.KINDS, "KEY": "setting", "TARGET": "instance", "ID": "runner",
     "WHAT": ("ready", "running", "created", "deleted"),
+    "NODE,NODE": "nodes", "NODE=N,...": "layers",
     "TYPE": tuple(event_types()),
     "TOPIC|COMMAND": (*(row.name for row in COMMANDS), *TOPICS),
 }  # fmt: skip
+_KINDS_BY_FLAG: dict[str, CompletionKind] = {
+    "--engine": "engine",
+    "--draft": "draft",
+    "--keep-alive": "keep-alive",
+    "--bits": ("4", "8"),
+}
 
 
 def build_root_command() -> tuple[Any, Any]:
@@ -204,7 +212,11 @@ def _option_flags(option: Any, *, long_last: bool) -> list[str]:
 def _completion_kind(parameter: Any) -> CompletionKind:
     is_number = parameter.type_descriptor.annotation in {int, float}
     fallback = "" if not is_number else "time" if parameter.metavar == "TIME" else "number"
-    kind = parameter_choices(parameter) or COMPLETION_KINDS.get(parameter.metavar or "", fallback)
+    kind = (
+        parameter_choices(parameter)
+        or _KINDS_BY_FLAG.get(parameter.opts[0])
+        or COMPLETION_KINDS.get(parameter.metavar or "", fallback)
+    )
     return None if getattr(parameter, "is_flag", False) else kind
 
 
@@ -230,6 +242,7 @@ def render_command_page(command: Any, context: Any, path: tuple[str, ...]) -> st
         *_render_section(
             "COMMANDS", [_render_subcommand(name, entry, command_summary(child)) for entry, child in subcommands]
         ),
+        *_render_section("EXAMPLES", _render_examples(" ".join(path[1:]))),
         ".SH EXIT STATUS",
         "0 on success. For other codes, see",
         ".BR exo\\-exit\\-codes (7).",
@@ -247,6 +260,11 @@ def _page_date() -> str:
 
 def _render_section(title: str, entries: list[list[str]]) -> list[str]:
     return [f".SH {title}", *(line for entry in entries for line in entry)] if entries else []
+
+
+def _render_examples(path: str) -> list[list[str]]:
+    examples = COMMAND_EXAMPLES.get(path, {})
+    return [[".TP", f"{escape_roff(purpose)}:", escape_roff(line)] for purpose, line in examples.items()]
 
 
 def _render_argument(argument: Any) -> list[str]:

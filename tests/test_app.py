@@ -13,7 +13,6 @@ import typer
 
 from exo_cli import app as app_module
 from exo_cli.app import main
-from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.manual import build_root_command, iter_subcommands
 from exo_cli.plugins.loader import load_bundled_plugins
@@ -40,16 +39,6 @@ def test_help_prints_to_stdout_and_exits_0(exo, argv):
     assert outcome.code == 0
     assert outcome.out.startswith("Usage: exo")
     assert outcome.err == ""
-
-
-def test_help_lists_builtin_commands_in_order_then_plugins(exo):
-    def list_commands(*argv):
-        lines = exo(*argv, "--help").out.partition("Commands:\n")[2].splitlines()
-        return [tuple(line.split(maxsplit=1)) for line in lines]
-
-    table = [(row.name, row.summary) for row in COMMANDS]
-    assert list_commands("--no-plugins") == table
-    assert list_commands() == [*table, ("serve", "Serve the OpenAI, Anthropic and Ollama APIs over HTTP")]
 
 
 @pytest.mark.parametrize(

@@ -44,6 +44,11 @@ def _get_candidates(*argv: str) -> list[str] | None:
         (["node", "s"], ["start", "stop", "show", "service"]),
         (["place", "--mi"], ["--min-nodes"]),
         (["place", "--strategy", ""], ["pipeline", "tensor"]),
+        (["place", "--engine", "l"], ["llamacpp"]),
+        (["place", "--draft", "loo"], ["lookup"]),
+        (["place", "../dir/Q8"], None),
+        (["chat", "-m", "dir/Q8"], None),
+        (["models", "convert", "--bits", ""], ["4", "8"]),
         (["place", "--strategy=t"], ["--strategy=tensor"]),
         (["runners", "-o", "js"], ["json", "jsonl"]),
         (["-o", "json", "nod"], ["node"]),
@@ -123,6 +128,12 @@ def test_resource_names_are_fetched_from_node(node, argv, kind):
     fake = node(complete=reply_with({"lines": ["one\tfirst", "two\tsecond"]}))
     assert _get_candidates(*argv) == ["one", "two"]
     assert fake.requests[0]["params"] == {"kind": kind}
+
+
+def test_node_lists_complete_after_a_comma(node):
+    node(complete=reply_with({"lines": ["desk", "laptop"]}))
+    assert _get_candidates("place", "--nodes", "desk,l") == ["desk,laptop"]
+    assert _get_candidates("place", "--layers", "desk=2,l") == ["desk=2,laptop="]
 
 
 def test_cached_names_are_used_when_node_is_down(node):

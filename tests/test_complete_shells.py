@@ -40,7 +40,10 @@ def handle_complete(params):
 def test_tab_completes_commands_names_and_files(shell, node, tmp_path):
     node(complete=handle_complete)
     (tmp_path / "recorded events.bin").touch()
+    (tmp_path / "Q8.gguf").touch()
     for line, argv in (
+        (f"exo place ../{tmp_path.name}/Q8", ["place", f"../{tmp_path.name}/Q8.gguf"]),
+        ("exo place --engine ll", ["place", "--engine", "llamacpp"]),
         ("exo pla", ["place"]),
         ("exo place smol", ["place", "smollm2"]),
         ("exo place gemma3:", ["place", "gemma3:270m"]),

@@ -20,6 +20,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_count, parse_logit_bias
+from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.rpc import STREAMING_METHODS
 from exo_cli.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
 from exo_cli.input_files import load_json
@@ -340,7 +341,7 @@ def import_model(
     """
     host = Host.of(ctx)
     params = {"path": source and os.path.abspath(Path(source).expanduser())}  # noqa: PTH100 - do not resolve symlinks
-    name_param = {} if name is None else {"model": normalize_model_name(name)}
+    name_param = {} if name is None else {"model": normalize_hub_name(name.removeprefix("model/"))}
     host.show_field(views.MODEL, call_model_rpc(host, "import_model", **params, **name_param), "path")
 
 
@@ -359,7 +360,7 @@ def convert(
     """
     host, name = Host.of(ctx), normalize_model_name(model)
     host.interrupted = f"interrupted; {name} was not converted"
-    name_param = {} if to is None else {"name": normalize_model_name(to)}
+    name_param = {} if to is None else {"name": normalize_hub_name(to.removeprefix("model/"))}
     reply = call_model_rpc(host, "convert_model", model=name, bits=bits, **name_param)
     host.show_field(views.MODEL, reply, "path")
     _print_warning(host, reply["item"])

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import EndpointOption, Format, HeadersOption, Host, OutputOption
+from exo_cli.api import EndpointOption, Format, HeadersOption, Host, OutputOption, normalize_model_name
 from exo_cli.engine.client.watch import ReconnectingClient
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
@@ -69,7 +69,7 @@ def wait(
     _check_paths([goal.partition("=")[0].removeprefix(".")] if "=" in goal else [], targets)
     _check_paths([host.path] if host.path else [], targets)
     params = {
-        "targets": list(dict.fromkeys(targets)),
+        "targets": list(dict.fromkeys(map(normalize_model_name, targets))),
         "for": goal,
         "any": not every,
         "must_exist": must_exist,

@@ -27,6 +27,7 @@ from exo_cli.plugins import (
     trusted_path_dirs,
 )
 from exo_cli.settings import apply_settings
+from exo_cli.ui.help import install_help
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExitCode
@@ -41,6 +42,8 @@ def run_plugin(host: Host, plugin: PluginFacts, arguments: list[str]) -> int:
         if not _is_typer(target):
             return _to_exit_status(int(target(arguments, host) or 0))
         command = build_plugin_command(target)
+        if plugin.dist == PACKAGE:
+            install_help(command, plugin.name)
         context_args = {"obj": host, "help_option_names": ["-h", "--help"]}
         with command.make_context(f"exo {plugin.name}", arguments, **context_args) as context:
             command.invoke(context)

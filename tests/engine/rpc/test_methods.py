@@ -91,7 +91,7 @@ class RunnerLog:
     def __init__(self, folder: Path):
         self.path = folder / "i-a-0.log"
         self.lines: list[str] = []
-        self._node = SimpleNamespace(state=State(), node_id="n-a", runner_log_dir=folder)
+        self._node = SimpleNamespace(state=State(), node_id="n-a", runner_log_dir=folder, store=ModelStore(folder))
 
     async def emit(self, event):
         self.lines.append(event["text"])

@@ -79,7 +79,7 @@ def node(tmp_path):
         make_instance("i-b2", card=make_card("org/tiny")),
         make_instance("i-cc", card=make_card("mine").model_copy(update={"path": "/data/mine"})),
     ]
-    return SimpleNamespace(node_id="a", state=make_state(["a", "b"], instances=instances), store=make_store(tmp_path))
+    return SimpleNamespace(node_id="a", state=make_state(instances=instances), store=make_store(tmp_path))
 
 
 async def find_instance_id(node, query):

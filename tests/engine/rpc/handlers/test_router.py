@@ -112,7 +112,7 @@ class FakeNode:
         self.events, self.clients = events, []
 
     async def resolve(self, name):
-        return make_card(f"org/{name}", layer_bytes=LAYER_MIB << 20)
+        return make_card(f"org/{name.removeprefix('org/')}", layer_bytes=LAYER_MIB << 20)
 
     def engine_name(self, _engine):
         return "mlx"
