@@ -26,6 +26,7 @@ COMMANDS = (
     CommandEntry("models", "Find, download and manage models", "exo_cli.commands.models:app"),
     CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
     CommandEntry("embed", "Compute text embeddings", "exo_cli.commands.embed:app"),
+    CommandEntry("image", "Generate or edit images", "exo_cli.commands.image:app"),
     CommandEntry("bench", "Measure the throughput and latency of a placed model", "exo_cli.commands.bench:app"),
     CommandEntry("events", "Print cluster events, or run a command for each", "exo_cli.commands.events:app"),
     CommandEntry("state", "Print the current or a past cluster state", "exo_cli.commands.state:app"),

@@ -27,6 +27,7 @@ KINDS_BY_COMMAND = {
     "diff": ("ChangeList",),
     "doctor": ("FindingList",),
     "doctor network": ("ReachedList",),
+    "image": ("ImageList",),
     "models": ("ModelList",),
     "models add": ("Model",),
     "models convert": ("Model",),

@@ -18,6 +18,7 @@ from exo_cli.schemas.models import (
     Failure,
     Finding,
     FoundModel,
+    Image,
     Instance,
     Invitation,
     JsonObject,
@@ -46,7 +47,7 @@ ITEM_MODELS = (
 )  # fmt: skip
 LIST_MODELS = (
     Awaited, Benchmark, Change, Finding, FoundModel, Instance, KindOfPlan, LogLine, Model, ModelFit, Node, NodeModel,
-    Link, Plugin, Reached, Reason, Runner, Setting, Task,
+    Link, Plugin, Image, Reached, Reason, Runner, Setting, Task,
 )  # fmt: skip
 # Kinds that are printed without an envelope.
 UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {

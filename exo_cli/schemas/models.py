@@ -409,6 +409,14 @@ class Awaited(BaseModel, extra="allow"):
     status: str | None = None
 
 
+class Image(BaseModel):
+    """A PNG file that `exo image` wrote, and the seed that reproduces it."""
+
+    path: str
+    seed: int
+    model: str
+
+
 class Invitation(BaseModel):
     """An invitation that admits one machine. `code` and `command` are shown only once, on creation."""
 

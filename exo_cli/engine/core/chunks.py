@@ -8,7 +8,7 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.tools import ToolCall
 
@@ -123,6 +123,15 @@ class Embeddings(FrozenModel):
     truncated: tuple[int, ...] = ()
 
 
+class ProgressChunk(FrozenModel):
+    """The progress of an image task. It is sent only on request."""
+
+    type: Literal["ProgressChunk"] = "ProgressChunk"
+    task_id: Identifier
+    sequence: int = Field(ge=0)
+    progress: ImageProgress
+
+
 FinishReason = Literal["stop", "length", "cancelled", "error"]
 
 
@@ -144,7 +153,7 @@ class Finish(FrozenModel):
     embeddings: Embeddings | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
-Chunk = TokenChunk | CallChunk | ImageChunk | PromptChunk
+Chunk = TokenChunk | CallChunk | ImageChunk | ProgressChunk | PromptChunk
 Frame = Annotated[Chunk | Finish, Field(discriminator="type")]
 
 

@@ -142,6 +142,8 @@ class RequestManager:
                 stream.put_text(output.text, output.kind, output.logprobs, output.generated)
                 if output.call is not None:
                     stream.put_tool_call(output.call)
+                if output.progress is not None:
+                    stream.put_progress(output.progress)
             else:
                 stream.put_image(output.image)
             if stream.is_over_limit:

@@ -2,7 +2,16 @@
 
 from io import StringIO
 
-from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, GeneratedToken, PromptChunk, TokenChunk, Usage
+from exo_cli.engine.core.chunks import (
+    CallChunk,
+    Chunk,
+    Finish,
+    GeneratedToken,
+    ProgressChunk,
+    PromptChunk,
+    TokenChunk,
+    Usage,
+)
 from exo_cli.engine.core.errors import BadStateError
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name
 from exo_cli.engine.core.runners import copy_with
@@ -70,6 +79,8 @@ class ResponseTracker:
             if not text and not chunk.logprobs:
                 return None
             chunk = chunk if text == chunk.text else copy_with(chunk, {"text": text})
+        elif isinstance(chunk, ProgressChunk):
+            return chunk  # Not output: the request can still start again elsewhere.
         elif isinstance(chunk, PromptChunk):
             is_first, self._prompt_usage = self._prompt_usage is None, self._prompt_usage or chunk.usage
             return chunk if is_first and isinstance(self.request, ChatParams) and self.request.report_prompt else None

@@ -19,13 +19,14 @@ from exo_cli.engine.core.chunks import (
     Frame,
     GeneratedToken,
     ImageChunk,
+    ProgressChunk,
     PromptChunk,
     SampledTokenLogprob,
     TextKind,
     TokenChunk,
     Usage,
 )
-from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.tools import ToolCall
 
@@ -186,6 +187,12 @@ class Stream:
         """Append a tool call frame."""
         if self.is_open:
             self._put(CallChunk(task_id=self.task_id, sequence=self._next_sequence, call=call))
+            self._notify_readers()
+
+    def put_progress(self, progress: ImageProgress) -> None:
+        """Append a progress frame."""
+        if self.is_open:
+            self._put(ProgressChunk(task_id=self.task_id, sequence=self._next_sequence, progress=progress))
             self._notify_readers()
 
     def put_image(self, image: Image) -> None:

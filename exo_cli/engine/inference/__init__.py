@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
-from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import GenerationParams
@@ -132,7 +132,7 @@ class GenerationResult:
     embeddings: Embeddings | None = None
 
 
-EngineOutput = TextDelta | ToolCall | Image | GenerationResult | Exception
+EngineOutput = TextDelta | ToolCall | Image | ImageProgress | GenerationResult | Exception
 """One output of a step. A result or an exception is the task's last output."""
 
 
@@ -193,12 +193,13 @@ class SupportsEncryptedRing(Protocol):
 Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
+    "diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),
     "embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),
     "llamacpp": ("exo_cli.engine.inference.llamacpp.engine", "LlamaCppEngine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
-_OPTIONAL_DEPENDENCIES = {"embedding": "mlx_vlm", "llamacpp": "xllamacpp"}
+_OPTIONAL_DEPENDENCIES = {"diffusion": "mlx_vlm", "embedding": "mlx_vlm", "llamacpp": "xllamacpp"}
 """The module each engine needs from an optional extra."""
 
 

@@ -12,7 +12,7 @@ from pydantic import Field, TypeAdapter
 
 from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import Instance
@@ -92,6 +92,7 @@ class StepText(FrozenModel):
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     call: ToolCall | None = None
+    progress: ImageProgress | None = Field(default=None, exclude_if=lambda value: value is None)
     prompt_usage: Usage | None = Field(default=None, exclude_if=lambda value: value is None)
     generated: tuple[GeneratedToken, ...] = Field(default=(), exclude_if=lambda value: not value)
 

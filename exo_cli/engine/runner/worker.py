@@ -13,7 +13,7 @@ from typing import cast
 from pydantic import TypeAdapter, ValidationError
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.images import Image
+from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
@@ -306,6 +306,8 @@ class Worker:
         for task_id, output in outputs:
             if isinstance(output, TextDelta | ToolCall):
                 texts.append(_to_step_text(task_id, output))
+            elif isinstance(output, ImageProgress):
+                texts.append(StepText(task_id=task_id, progress=output))
             elif isinstance(output, Image):
                 images.append(StepImage(task_id=task_id, image=output))
             else:

@@ -51,6 +51,16 @@ EMBEDDING_CPU_BATCH_TOKENS = 512
 """Small enough that a layer's activations stay in the CPU cache."""
 MLX_BACKENDS = ("mlx_metal", "mlx_cuda", "mlx_cpu")
 ENGINES: dict[str, EngineProfile] = {
+    "diffusion": EngineProfile(
+        backends=MLX_BACKENDS,
+        runner_bytes=256 << 20,
+        vocab_token_bytes=1280,
+        capabilities=("image", "image_edit"),
+        extra="multimodal",
+        can_shard=False,
+        is_optional=True,
+        cpu_overhead_bytes=256 << 20,
+    ),
     "embedding": EngineProfile(
         backends=MLX_BACKENDS,
         runner_bytes=160 << 20,

@@ -12,6 +12,7 @@ from operator import sub
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, runs_on_cpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.runners import SERVING
@@ -74,6 +75,8 @@ def estimate_memory(
         return _estimate_from_layout(card, runtime, tp_size, on_cpu=on_cpu, precision=precision)
     if engine == "embedding":
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
+    if engine == "diffusion" and card.supports("image"):
+        return _estimate_diffusion(card, context_tokens, on_cpu=on_cpu)
     # Other engines and older cards get equal layers with full attention. Recordings pin this formula.
     profile = engine_profile(engine)
     embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
@@ -117,6 +120,13 @@ def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -
     activations = 12 * card.hidden_size + 6 * (card.inner_size or 4 * card.hidden_size) + 4 * context_tokens
     runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + 4 * batch_tokens * activations
     return MemoryCost(runner, card.embedding_bytes + profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
+
+
+def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> MemoryCost:
+    profile = engine_profile("diffusion")
+    workspace = diffusion_workspace_bytes(card, image_tokens, on_cpu=on_cpu)
+    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + workspace
+    return MemoryCost(runner, profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
 
 
 def _estimate_from_layout(

@@ -1,0 +1,201 @@
+"""`exo image`: generate or edit images and save them as PNG files."""
+
+import base64
+import itertools
+import math
+import os
+import secrets
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from exo_cli.api import Column, EndpointOption, HeadersOption, Host, Kind, OutputOption, normalize_model_name
+from exo_cli.commands.chat.request import read_stdin_text
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.system.files import quote_path
+from exo_cli.input_files import read_input_bytes
+from exo_cli.ui.output import TABLE_FORMATS
+from exo_cli.ui.views import field_formatter
+
+app = typer.Typer(rich_markup_mode=None, add_completion=False)
+IMAGE = Kind(
+    "Image",
+    "image",
+    "path",
+    (
+        Column("PATH", field_formatter("path")),
+        Column("SEED", field_formatter("seed")),
+        Column("MODEL", field_formatter("model"), wide=True),
+    ),
+)
+_EXAMPLE = 'exo image "a lighthouse at dusk"'
+
+
+@app.command()
+def image(
+    ctx: typer.Context,
+    prompt: Annotated[
+        str | None, typer.Argument(metavar="PROMPT", help="Description of the image; read from stdin if omitted.")
+    ] = None,
+    model: Annotated[
+        str | None,
+        typer.Option("--model", "-m", metavar="MODEL", help="Image model; optional if only one is placed."),
+    ] = None,
+    edit: Annotated[
+        str | None, typer.Option(metavar="FILE", help="PNG, JPEG or WebP image to edit (- for stdin).")
+    ] = None,
+    out: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE",
+            help="PNG file to write or replace (- for stdout). Several images get the suffixes -1, -2 and so on.",
+            show_default="the first unused image-N.png",
+        ),
+    ] = None,
+    size: Annotated[
+        str, typer.Option(metavar="WxH", help="Size in multiples of 16 pixels; auto is at most one megapixel.")
+    ] = "auto",
+    count: Annotated[int, typer.Option(min=1, max=10, metavar="N", help="Number of images.")] = 1,
+    steps: Annotated[
+        int | None, typer.Option(min=1, max=200, metavar="N", help="Denoising steps.", show_default="the model's")
+    ] = None,
+    guidance: Annotated[
+        float | None,
+        typer.Option(min=0, max=30, metavar="SCALE", help="Classifier-free guidance.", show_default="the model's"),
+    ] = None,
+    seed: Annotated[
+        int | None,
+        typer.Option(min=0, max=2**32 - 1, metavar="N", help="Seed of the first image.", show_default="random"),
+    ] = None,
+    place: Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")] = True,
+    timeout: Annotated[
+        float | None,
+        typer.Option(metavar="TIME", help="Time limit, including queuing and model loading.", show_default="no limit"),
+    ] = None,
+    output: OutputOption = None,
+    headers: HeadersOption = True,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Generate or edit images.
+
+    Runs FLUX.2 klein and Z-Image models, such as black-forest-labs/FLUX.2-klein-4B, on a node that has the multimodal
+    extra. Each image is saved as soon as it is complete. Ctrl-C cancels the request.
+    """
+    host = Host.of(ctx)
+    _check_sampling(size, guidance)
+    _check_destination(host, out, count)
+    text, source = _read_prompt(host, prompt, edit), None if edit is None else _read_source(edit)
+    first_seed, paths = secrets.randbits(31) if seed is None else seed, dict[int, str]()
+
+    def on_event(event: Message) -> None:
+        if event["type"] == "image" and not event["partial"]:
+            suffix = f"-{event['number'] + 1}" if count > 1 else ""
+            paths[event["number"]] = _save(base64.b64decode(event["data"]), out, suffix)
+        elif event["type"] == "progress":
+            _show_progress(host, event, count)
+        elif event["type"] == "waiting":
+            host.console.progress(str(event.get("text", "")))
+
+    with host.connect() as client:
+        stream = client.stream(
+            "image",
+            model=model and normalize_model_name(model),
+            prompt=text,
+            image=source,
+            n=count,
+            size=size,
+            steps=steps,
+            guidance=guidance,
+            seed=first_seed,
+            place=place,
+            report_progress=True,
+            client="exo image",
+            deadline_seconds=timeout,
+        )
+        reply = host.follow(stream, on_event)
+    if out != "-":
+        items = [
+            {"path": path, "seed": (first_seed + number) % 2**32, "model": reply["item"]["model"]}
+            for number, path in paths.items()
+        ]
+        host.show_list(IMAGE, {"revision": reply.get("revision"), "items": items})
+
+
+def _check_sampling(size: str, guidance: float | None) -> None:
+    from exo_cli.engine.core.images import parse_image_size
+
+    if guidance is not None and math.isnan(guidance):
+        raise UsageError("--guidance must be a number from 0 to 30", f"{_EXAMPLE} --guidance 4")
+    try:
+        parse_image_size(size)
+    except ValueError as error:
+        raise UsageError(f"--size: {error} (got {size!a:.40})", f"{_EXAMPLE} --size 1024x768") from None
+
+
+def _check_destination(host: Host, out: str | None, count: int) -> None:
+    """Reject an unusable --out before minutes are spent on the image."""
+    hint = f"{_EXAMPLE} --out lighthouse.png"
+    if out == "-":
+        if count > 1 or host.format not in TABLE_FORMATS:
+            raise UsageError("--out - writes one PNG to stdout, so it excludes --count and --output", hint)
+        if sys.stdout.isatty():
+            raise UsageError("--out -: stdout is a terminal", hint)
+        return
+    path = Path("image.png" if out is None else out)
+    if path.suffix.lower() != ".png" or os.path.isdir(path):  # noqa: PTH112 - Path.is_dir raises on permission errors
+        raise UsageError(f"--out: expected the name of a .png file, got {out!a}", hint)
+    if not os.access(f"{path.parent}/", os.W_OK | os.X_OK):
+        raise UsageError(f"--out: {path.parent.absolute()} is not a writable directory", hint)
+
+
+def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
+    if prompt is None and edit != "-":
+        prompt = read_stdin_text(host, beside_argument=False)
+    if not prompt or not prompt.strip():
+        raise UsageError("no prompt: pass an argument or pipe text to stdin", _EXAMPLE)
+    return os.fsencode(prompt.strip()).decode(errors="replace")
+
+
+def _read_source(file: str) -> str:
+    from exo_cli.engine.core.images import MAX_IMAGE_CHARS
+
+    max_bytes = MAX_IMAGE_CHARS // 4 * 3
+    data = read_input_bytes(file, "--edit", max_bytes + 1)
+    if not data.startswith((b"\x89PNG", b"\xff\xd8\xff")) and data[8:12] != b"WEBP":
+        raise BadDataError(f"--edit: {file} is not a PNG, JPEG or WebP image", f"file {quote_path(file)}")
+    if len(data) > max_bytes:
+        raise BadDataError(f"--edit: {file} is larger than {format_bytes(max_bytes)}", f"ls -lh {quote_path(file)}")
+    return base64.b64encode(data).decode()
+
+
+def _show_progress(host: Host, event: Message, count: int) -> None:
+    label = f"image {event['number'] + 1} of {count}" if count > 1 else "image"
+    if not event["steps"]:
+        host.console.progress(f"generating {label}")
+    elif event["step"] < event["steps"]:
+        host.console.progress(f"generating {label}", completed=event["step"], total=event["steps"], unit="steps")
+    else:
+        host.console.progress(f"decoding {label}")
+
+
+def _save(png: bytes, out: str | None, suffix: str) -> str:
+    """Write an image and return its path. Only a file named by --out is ever replaced."""
+    if out == "-":
+        sys.stdout.buffer.write(png)
+        sys.stdout.buffer.flush()
+        return out
+    numbers = itertools.count(1)
+    while True:
+        path = Path(out).with_stem(Path(out).stem + suffix) if out else Path(f"image-{next(numbers)}.png")
+        try:
+            with path.open("wb" if out else "xb") as file:
+                file.write(png)
+        except FileExistsError:
+            continue
+        except OSError as error:
+            raise FailedError(f"cannot write {path}: {error.strerror}", f"df -h {quote_path(path.parent)}") from None
+        return str(path)

@@ -1,0 +1,1 @@
+"""Image generation and editing with the diffusion pipelines of mlx-vlm."""

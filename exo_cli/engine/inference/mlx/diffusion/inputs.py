@@ -1,0 +1,60 @@
+"""The source image and output size of an image request."""
+
+import base64
+import math
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from io import BytesIO
+from pathlib import Path
+
+from PIL import Image, ImageOps
+
+from exo_cli.engine.core.images import MAX_IMAGE_SIDE, PATCH_SIZE, parse_image_size
+from exo_cli.engine.inference import EngineError
+
+DEFAULT_SIDE = 1024
+MAX_SOURCE_PIXELS = 25_000_000
+
+
+def decode_source(data: str) -> Image.Image:
+    """Decode a base64 image to upright RGB. Raises EngineError."""
+    too_large = EngineError(f"image: more than {MAX_SOURCE_PIXELS // 10**6} megapixels", "bad_request")
+    try:
+        with Image.open(BytesIO(base64.b64decode(data)), formats=("PNG", "JPEG", "WEBP")) as image:
+            if image.width * image.height > MAX_SOURCE_PIXELS:
+                raise too_large
+            return ImageOps.exif_transpose(image).convert("RGB")
+    except Image.DecompressionBombError:
+        raise too_large from None
+    except (OSError, ValueError, SyntaxError):
+        raise EngineError("image: not a valid PNG, JPEG or WebP file", "bad_request") from None
+
+
+@contextmanager
+def as_file(image: Image.Image) -> Iterator[Path]:
+    """Yield a path from which the image can be read once. The file is anonymous, so a killed runner leaves nothing."""
+    with tempfile.TemporaryFile() as file:
+        image.save(file, "BMP")
+        file.seek(0)
+        yield Path(f"/dev/fd/{file.fileno()}")
+
+
+def resolve_size(size: str, source_size: tuple[int, int] | None, context_tokens: int, min_side: int) -> tuple[int, int]:
+    """Return the output's width and height. `auto` is the source's size or a square, scaled down to fit the context.
+
+    Raises:
+        EngineError: the size exceeds the context.
+    """
+    if (sides := parse_image_size(size)) is None:
+        width, height = source_size or (DEFAULT_SIDE, DEFAULT_SIDE)
+        max_pixels = min(DEFAULT_SIDE**2, context_tokens * PATCH_SIZE**2)
+        max_side = min(MAX_IMAGE_SIDE, max_pixels // min_side)
+        scale = min(1, math.sqrt(max_pixels / (width * height)), max_side / max(width, height))
+        width, height = (max(min_side, int(side * scale + 1e-6) // PATCH_SIZE * PATCH_SIZE) for side in (width, height))
+    else:
+        width, height = sides
+    if (tokens := width * height // PATCH_SIZE**2) > context_tokens:
+        message = f"a {width}x{height} image has {tokens} tokens; the context length is {context_tokens}"
+        raise EngineError(message, "context_overflow")
+    return width, height
