@@ -16,7 +16,7 @@ from starlette.types import Message, Receive, Scope, Send
 from exo_cli.api import UsageError
 
 # The node accepts RPC lines of up to 16 MiB, and ASCII-escaped JSON can triple the size of a text.
-MAX_BODY_BYTES = 4 << 20
+MAX_BODY_BYTES = 16 << 20
 BODY_TIMEOUT_SECONDS = 30.0
 Headers = Mapping[str, str]
 

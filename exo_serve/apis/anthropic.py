@@ -19,7 +19,7 @@ from exo_serve.apis.chat_types import (
     build_tool_result,
     to_json_schema,
 )
-from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, flatten_content
+from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, convert_content, flatten_content
 from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
 from exo_serve.streaming import (
     SSE_CONTENT_TYPE,
@@ -102,7 +102,7 @@ class Message(RequestModel):
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
         results = [
-            build_tool_result(block.tool_use_id, flatten_content(block.content))
+            build_tool_result(block.tool_use_id, convert_content(block.content))
             for block in _filter_blocks(self.content, ResultBlock)
         ]
         reasoning = "".join(block.thinking for block in _filter_blocks(self.content, ThinkingBlock))
@@ -111,8 +111,12 @@ class Message(RequestModel):
         ]
         parts = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
         # Agents attach the files that a tool read next to its result.
-        text = flatten_content(parts, "placeholder" if results else fallback)
-        return [*results, build_message(self.role, text, reasoning, calls)] if text or calls or not results else results
+        content = convert_content(parts, "placeholder" if results else fallback)
+        return (
+            [*results, build_message(self.role, content, reasoning, calls)]
+            if content or calls or not results
+            else results
+        )
 
 
 def _filter_blocks(blocks: Sequence[Any], block_type: type[_BlockT]) -> list[_BlockT]:

@@ -9,7 +9,15 @@ from typing import Annotated, Any, Literal, get_args
 
 from pydantic import Field
 
-from exo_serve.apis.content import Content, Fallback, choose_fallbacks, flatten_content, replace_unsupported
+from exo_serve.apis.content import (
+    Content,
+    Fallback,
+    Parts,
+    build_content_fields,
+    choose_fallbacks,
+    convert_content,
+    convert_image,
+)
 from exo_serve.generation import ChoiceDelta, JsonObject, NodeRequest
 from exo_serve.validation import (
     MAX_CHOICES,
@@ -293,10 +301,10 @@ class Message(RequestModel):
     annotations: list[Any] | None = None
     audio: Any = None
 
-    def to_text(self, fallback: Fallback) -> str:
-        """Return the content as text."""
-        images = [replace_unsupported("image", fallback) for _ in self.images or ()]
-        return "\n".join(filter(None, [*images, flatten_content(self.content, fallback), self.refusal]))
+    def to_parts(self, fallback: Fallback) -> Parts:
+        """Return the content as texts and images."""
+        images = [part for image in self.images or () for part in convert_image(image, fallback)]
+        return images + convert_content(self.content, fallback) + convert_content(self.refusal)
 
     def to_node_calls(self, message_index: int) -> list[JsonObject]:
         """Convert the tool calls, deriving missing IDs from their position."""
@@ -316,19 +324,19 @@ def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
     converted, open_calls = list[JsonObject](), dict[str, str]()
     fallbacks = choose_fallbacks([message.role for message in messages])
     for index, message in enumerate(messages):
-        text = message.to_text(fallbacks[index])
+        content = message.to_parts(fallbacks[index])
         if message.role in {"tool", "function"}:
             name = message.tool_name or message.name
             matches = (call_id for call_id, called in open_calls.items() if not name or name == called)
             result_id = str(message.tool_call_id) or next(matches, "")
             open_calls.pop(result_id, None)
-            converted.append(build_tool_result(result_id, text))
+            converted.append(build_tool_result(result_id, content))
         else:
             calls = message.to_node_calls(index)
             open_calls |= {call["id"]: call["name"] for call in calls}
             reasoning = message.reasoning_content or message.reasoning or message.thinking
             converted.append(
-                build_message(message.role, text, reasoning if isinstance(reasoning, str) else None, calls)
+                build_message(message.role, content, reasoning if isinstance(reasoning, str) else None, calls)
             )
     return converted
 
@@ -362,15 +370,19 @@ def _fit_name(name: str) -> str:
 
 
 def build_message(
-    role: str, content: str, reasoning: str | None = None, calls: Sequence[JsonObject] = ()
+    role: str, content: str | Parts, reasoning: str | None = None, calls: Sequence[JsonObject] = ()
 ) -> JsonObject:
     """Build a chat message in the node's format."""
-    return {"role": role, "content": content, **drop_none(reasoning=reasoning or None, calls=list(calls) or None)}
+    return {
+        "role": role,
+        **build_content_fields(content),
+        **drop_none(reasoning=reasoning or None, calls=list(calls) or None),
+    }
 
 
-def build_tool_result(call_id: str, content: str) -> JsonObject:
+def build_tool_result(call_id: str, content: str | Parts) -> JsonObject:
     """Build a tool result message in the node's format."""
-    return {"role": "tool", "content": content, "call_id": _fit_name(call_id)}
+    return {"role": "tool", **build_content_fields(content), "call_id": _fit_name(call_id)}
 
 
 def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[JsonObject]:

@@ -1,7 +1,9 @@
-"""Convert the content parts of a message, in any API, to the text that the model sees."""
+"""Convert the content parts of a message, in any API, to the text and images that the model sees."""
 
 import base64
+import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
 from pydantic import JsonValue
@@ -10,7 +12,7 @@ from exo_cli.api import UsageError
 from exo_serve.validation import ByType, OpaqueItem, RequestModel, warn_ignored
 
 Fallback = Literal["reject", "placeholder", "skip"]
-"""What to do with a part that has no text form."""
+"""What to do with a part that the model cannot read."""
 
 
 class TextPart(RequestModel):
@@ -28,6 +30,18 @@ class TextPart(RequestModel):
 Content = str | list[Annotated[TextPart | OpaqueItem, ByType()]]
 
 
+@dataclass(frozen=True, slots=True)
+class InlineImage:
+    """A base64 image. The node replaces an `optional` one with a note if the model cannot read it."""
+
+    data: str
+    optional: bool
+
+
+Parts = list[str | InlineImage]
+_INLINE_IMAGE = re.compile(r"(?:data:[^,]{0,256};base64,)?([A-Za-z0-9+/=\s]++)")
+
+
 def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     """Return the fallback for each message of a conversation.
 
@@ -40,35 +54,70 @@ def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     ]
 
 
-def flatten_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fallback = "placeholder") -> str:
-    """Join content parts with newlines. Raises UsageError for a rejected part."""
+def flatten_content(content: Content) -> str:
+    """Return the text of content that cannot have images, such as a system prompt."""
+    parts = convert_content(content)
+    return "\n".join(part if isinstance(part, str) else _replace_unsupported("image", "placeholder") for part in parts)
+
+
+def convert_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fallback = "placeholder") -> Parts:
+    """Return the non-empty texts and the images, in order. Raises UsageError for a rejected part."""
     if isinstance(content, str):
-        return content
-    return _join(
-        *(part.text if isinstance(part, TextPart) else _render(part.model_dump(), fallback) for part in content)
-    )
+        return _texts(content)
+    return _render([part.text if isinstance(part, TextPart) else part.model_dump() for part in content], fallback)
 
 
-def _render(part: Any, fallback: Fallback) -> str:
+def convert_image(source: object, fallback: Fallback) -> Parts:
+    """Convert base64 or a data URL. Any other source is never fetched or opened; it is handled as `fallback` says."""
+    if fallback == "skip":
+        return _texts(_replace_unsupported("image", fallback))
+    if isinstance(source, str) and (match := _INLINE_IMAGE.fullmatch(source)):
+        return [InlineImage(match[1], optional=fallback != "reject")]
+    if fallback == "reject":
+        raise UsageError(
+            "an image must be base64 or a base64 data: URL, not a link, path or file ID", code="unsupported"
+        )
+    return ["[image omitted: it was not sent inline]"]
+
+
+def build_content_fields(content: str | Parts) -> dict[str, Any]:
+    """Build the `content` and `images` of a node message. Consecutive texts are joined with newlines."""
+    texts, images, length, separator = list[str](), list[dict[str, Any]](), 0, ""
+    for part in [content] if isinstance(content, str) else content:
+        if isinstance(part, str):
+            texts.append(separator + part)
+            length, separator = length + len(texts[-1]), "\n"
+        else:
+            images.append({"data": part.data, "offset": length, "optional": part.optional})
+            separator = ""
+    return {"content": "".join(texts), **({"images": images} if images else {})}
+
+
+def _render(part: Any, fallback: Fallback) -> Parts:
     match part:
+        case {"type": "image_url" | "input_image" | "image"}:
+            source = part.get("image_url") or part.get("source") or part
+            return convert_image(
+                source.get("url") or source.get("data") if isinstance(source, dict) else source, fallback
+            )
         case {"type": "document", "source": {"type": "text", "data": body} | {"type": "content", "content": body}}:
-            return _join(part.get("title"), part.get("context"), _render(body, fallback))
+            return _texts(part.get("title"), part.get("context")) + _render(body, fallback)
         case {"type": "search_result", "content": body}:
-            return _join(part.get("title"), part.get("source"), _render(body, fallback))
+            return _texts(part.get("title"), part.get("source")) + _render(body, fallback)
         case {"file": {"file_data": str(url)}} | {"file_data": str(url)} if decoded := _decode_text_file(url):
-            return decoded
+            return [decoded]
         case str(text) | {"text": str(text)} | {"refusal": str(text)} | {"tool_name": str(text)}:
-            return text
+            return _texts(text)
         case list():
-            return _join(*(_render(child, fallback) for child in part))
+            return [rendered for child in part for rendered in _render(child, fallback)]
         case {"type": str(part_type)}:
-            return replace_unsupported(part_type, fallback)
+            return _texts(_replace_unsupported(part_type, fallback))
         case _:
-            return replace_unsupported("unknown", fallback)
+            return _texts(_replace_unsupported("unknown", fallback))
 
 
-def _join(*texts: object) -> str:
-    return "\n".join(str(text) for text in texts if text)
+def _texts(*texts: object) -> Parts:
+    return [str(text) for text in texts if text]
 
 
 def _decode_text_file(url: str) -> str | None:
@@ -81,11 +130,11 @@ def _decode_text_file(url: str) -> str | None:
         return None
 
 
-def replace_unsupported(part_type: str, fallback: Fallback) -> str:
-    """Return the text that stands in for an image or other non-text part. Raises UsageError if it is rejected."""
+def _replace_unsupported(part_type: str, fallback: Fallback) -> str:
+    """Return the text that stands in for an unsupported part. Raises UsageError if it is rejected."""
     kind = part_type.removeprefix("input_").removesuffix("_url")[:64]
     kind = f"non-text {kind}" if kind in {"document", "file"} else kind
     if fallback == "reject":
-        raise UsageError(f"{kind} input is not supported: send text only", code="unsupported")
+        raise UsageError(f"{kind} input is not supported: send text or images", code="unsupported")
     warn_ignored("content of type", part_type)
-    return f"[{kind} omitted: this model reads only text]" if fallback == "placeholder" else ""
+    return f"[{kind} omitted: not supported]" if fallback == "placeholder" else ""

@@ -26,7 +26,7 @@ from exo_serve.apis.chat_types import (
     extract_custom_input,
     to_json_schema,
 )
-from exo_serve.apis.content import Content, Fallback, choose_fallbacks, flatten_content
+from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_content
 from exo_serve.apis.openai import format_openai_error
 from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
 from exo_serve.streaming import (
@@ -147,9 +147,9 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
     """Convert an input item to a node message. Return None if it has nothing that the model can read."""
     match item:
         case Turn():
-            return build_message(item.role, flatten_content(item.content, fallback))
+            return build_message(item.role, convert_content(item.content, fallback))
         case ResultTurn():
-            return build_tool_result(item.call_id, flatten_content(item.output))
+            return build_tool_result(item.call_id, convert_content(item.output))
         case CallTurn():
             arguments = item.arguments if item.type == "function_call" else {"input": item.input}
             call = build_tool_call(item.call_id, _qualify(item.namespace, item.name), arguments)

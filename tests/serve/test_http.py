@@ -5,7 +5,7 @@ import trio
 
 from exo_cli.api import ExoError
 from exo_serve.http import BODY_TIMEOUT_SECONDS, MAX_BODY_BYTES, Endpoint, Exchange
-from exo_serve.worker import IDLE_TIMEOUT_SECONDS, MAX_HEADER_BYTES, WRITE_TIMEOUT_SECONDS, serve_app
+from exo_serve.worker import IDLE_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, serve_app
 from tests.serve.client import Connection
 
 GET = b"GET /a%20b?c HTTP/1.1\r\nHost: h\r\n\r\n"
@@ -238,8 +238,8 @@ async def test_shutdown_closes_idle_connections_and_drains_active_requests(serve
         await server.stopped.wait()
 
 
-def test_largest_http_request_fits_rpc_line_limit():
-    """JSON escaping can triple the size of the body."""
+def test_largest_image_fits_the_request_limits():
+    from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
     from exo_cli.engine.rpc.server import LINE_LIMIT_BYTES
 
-    assert 3 * MAX_BODY_BYTES + MAX_HEADER_BYTES < LINE_LIMIT_BYTES
+    assert 4 * MAX_INPUT_IMAGE_BYTES / 3 < MAX_BODY_BYTES <= LINE_LIMIT_BYTES

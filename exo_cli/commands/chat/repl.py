@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError
+from exo_cli.commands.chat.images import read_image
 from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG, SAMPLING_OPTIONS, replace_invalid_utf8
 from exo_cli.commands.chat.session import Conversation, stream_response
 from exo_cli.commands.chat.transcript import encode_transcript, load_transcript, save_transcript
@@ -90,7 +91,7 @@ def _handle_entry(repl: Repl, entry: str) -> None:
     elif text := _read_message(repl, entry):
         if len(text.encode()) > MAX_PROMPT_BYTES:
             raise UsageError(PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat")
-        repl.conversation.messages.append({"role": "user", "content": text})
+        repl.conversation.add_prompt(text)
         _run_turn(repl.host, repl.client, repl.conversation)
 
 
@@ -205,8 +206,15 @@ def _system_messages(conversation: Conversation) -> list[Message]:
 def _clear_history(repl: Repl, _argument: str) -> str:
     conversation = repl.conversation
     conversation.messages, conversation.unanswered_prompt = _system_messages(conversation), None
+    conversation.pending_images = []
     repl.own_files.clear()
     return "history cleared"
+
+
+def _attach_image(repl: Repl, argument: str) -> str:
+    path = parse_path_argument(argument, "/image photo.jpg")
+    repl.conversation.pending_images.append(read_image(str(path.absolute()), "/image"))
+    return f"attached {path} to the next prompt"
 
 
 def _show_system_prompt(repl: Repl, _argument: str) -> str:
@@ -340,6 +348,7 @@ SLASH_COMMANDS = {
     "/again": SlashCommand("", "regenerate the last response", _regenerate),
     "/clear": SlashCommand("", "clear the conversation history", _clear_history),
     "/system": SlashCommand("[TEXT]", "show or set the system prompt", _show_or_set_system_prompt),
+    "/image": SlashCommand("FILE", "attach an image to the next prompt", _attach_image),
     "/save": SlashCommand("FILE", "save the conversation", _save_conversation),
     "/load": SlashCommand("FILE", "load a conversation", _load_conversation),
     "/set": SlashCommand("...", "change a setting of this session", partial(_list_subcommands, "/set")),

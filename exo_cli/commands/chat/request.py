@@ -57,7 +57,7 @@ def read_prompt_file(file: str, option: str) -> str:
     except (BadDataError, UsageError):
         if _is_image(file):
             raise BadDataError(
-                f"--file: {file} is an image; only text is supported", f"file {quote_path(file)}"
+                f"--file: {file} is an image, not text", f"exo chat --image {quote_path(file)}"
             ) from None
         raise
 

@@ -54,5 +54,16 @@ class Image(FrozenModel):
     partial: bool = False
 
 
+class InputImage(FrozenModel):
+    """A base64-encoded image that precedes character `offset` of a chat message.
+
+    If the model cannot read an `optional` image, it gets a note instead. Any other such image fails the request.
+    """
+
+    data: str
+    offset: int = Field(default=0, ge=0)
+    optional: bool = False
+
+
 # Aliases for the names released in 0.1.0.
 IMAGE_CHARACTERS = MAX_IMAGE_CHARS

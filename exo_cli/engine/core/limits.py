@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.tasks import GenerationParams
 
 MAX_REQUEST_BYTES = 16 << 20
+MAX_INPUT_IMAGE_BYTES = 10 << 20
+MAX_INPUT_IMAGE_PIXELS = 50_000_000
+MAX_INPUT_IMAGES = 256
 MAX_DEPTH = 128
 """Nested arrays and objects. Pydantic parses 200 levels, including the envelope around a request."""
 MAX_VALUES = 500_000
@@ -90,6 +93,8 @@ def check_generation(params: "GenerationParams") -> None:
     fields = params.model_dump(exclude_defaults=True)
     check_structure(fields)
     check_size(len(params.model_dump_json(exclude_defaults=True).encode()))
+    if sum(len(message.get("images", ())) for message in fields.get("messages", ())) > MAX_INPUT_IMAGES:
+        raise limit_error(f"has more than {MAX_INPUT_IMAGES} images")
     if "json_schema" in fields:
         check_schema(fields["json_schema"])
 

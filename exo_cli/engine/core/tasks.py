@@ -12,7 +12,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.images import ImageData, ImageSize
+from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.runners import FrozenModel
@@ -234,6 +234,7 @@ class ChatMessage(FrozenModel):
     reasoning: str | None = None
     calls: tuple[ToolCall, ...] = ()
     call_id: str | None = None
+    images: tuple[InputImage, ...] = Field(default=(), exclude_if=lambda images: not images)
 
 
 MAX_SCHEMA_CHARS = 1 << 16
@@ -311,7 +312,12 @@ class ChatParams(ToolParams):
     @property
     def capability(self) -> Capability:
         """The capability that an instance needs to serve this request."""
-        return "completion"
+        return "completion" if all(image.optional for image in self.images) else "vision"
+
+    @property
+    def images(self) -> list[InputImage]:
+        """The images of all messages."""
+        return [image for message in self.messages for image in message.images]
 
 
 class ImageParams(FrozenModel):

@@ -16,10 +16,12 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
 )
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.streams import Stream
 
 POLL_SECONDS = 2.0
 UNREACHABLE_TIMEOUT_SECONDS = 6.0
+SLOW_LINK_BYTES_PER_SECOND = 500_000
 CATCH_UP_SECONDS = 5.0
 REPOLL_DELAY_SECONDS = 0.05
 MIN_POLL_INTERVAL_SECONDS = 0.016
@@ -49,8 +51,10 @@ class RemoteRequests:
             await trio.sleep(0.1)
 
     async def _request_admission(self, address: str, request: StartGeneration) -> Message:
+        images = request.params.images if isinstance(request.params, ChatParams) else []
+        upload_seconds = sum(len(image.data) for image in images) / SLOW_LINK_BYTES_PER_SECOND
         try:
-            return await self._send_request(address, request, 10.0)
+            return await self._send_request(address, request, 10.0 + upload_seconds)
         except (trio.BrokenResourceError, trio.TooSlowError):
             message = f"rank 0's node at {address} cannot be reached"
             raise UnavailableError(message, "exo node list", code="node_lost") from None

@@ -11,6 +11,7 @@ from importlib.util import find_spec, module_from_spec
 from typing import Any
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES, Architecture
+from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.inference import EngineError
 
 
@@ -30,6 +31,9 @@ def build_model(config: Mapping[str, Any]) -> Any:
         raise EngineError(f"architecture {architecture!a} does not support sharding", "unsupported_model")
     module = import_model_module(ARCHITECTURES[architecture].module)
     fields = _decode_floats(dict(config))
+    if ARCHITECTURES[architecture].text_prefixes:
+        text_fields: Any = get_text_config(fields)
+        fields = {**(text_fields.get("rope_parameters") or {}), **text_fields, "model_type": architecture}
     for key in fields.keys() & ARCHITECTURES[architecture].inherited_options:
         fields.get("text_config", fields).setdefault(key, fields[key])
     return module.Model(module.ModelArgs.from_dict(fields))

@@ -24,7 +24,7 @@ IMAGES = {
     "messages": {"content": [{"type": "image", "source": {"type": "base64", "data": "YQ=="}}]},
     "ollama": {"images": ["YQ=="]},
 }
-PLACEHOLDER = "[image omitted: this model reads only text]"
+IMAGE = {"data": "YQ==", "offset": 0, "optional": True}
 SCHEMA = {"type": "object", "properties": {"a": {"const": None}}}
 FORMAT = {"type": "json_schema", "schema": SCHEMA}
 FUNCTIONS = [{"type": "function", "function": {"name": name}} for name in ("f", "none")]
@@ -127,7 +127,7 @@ def test_constraints_are_forwarded(api, fields, name, expected):
         ("responses", {"input": [{"type": "item_reference", "id": "msg_1"}]}, "resend the full history"),
         ("responses", {"tools": [{"type": "web_search"}], "tool_choice": {"type": "web_search"}}, "hosted tools"),
         ("generate", {"context": [1]}, "resend the full history"),
-        ("generate", {"images": ["YQ=="]}, "^image input is not supported"),
+        ("generate", {"images": ["cat.png"]}, "^an image must be base64"),
     ],
 )
 def test_unsupported_constraints_are_rejected(api, fields, message):
@@ -136,20 +136,34 @@ def test_unsupported_constraints_are_rejected(api, fields, message):
 
 
 @pytest.mark.parametrize("api", IMAGES)
-def test_image_is_rejected_but_does_not_block_later_turns(api):
+def test_only_the_latest_image_is_required(api):
     message = {"role": "user", **IMAGES[api]}
-    with pytest.raises(UsageError, match="image input is not supported"):
-        convert_history(api, message)
-    assert convert_history(api, message, *MESSAGES)[0]["content"] == PLACEHOLDER
+    earlier, latest = convert_history(api, message, message)
+    assert (earlier["images"], latest["images"]) == ([IMAGE], [IMAGE | {"optional": False}])
+
+
+@pytest.mark.parametrize("api", ["chat", "responses", "messages"])
+def test_image_keeps_its_place_between_texts(api):
+    text = {"type": "text", "text": "é"}
+    [message] = convert_history(api, {"role": "user", "content": [text, text, *IMAGES[api]["content"], text]})
+    assert (message["content"], message["images"][0]["offset"]) == ("é\néé", 3)
+
+
+@pytest.mark.parametrize("part", [{"type": "input_audio"}, {"type": "image_url", "image_url": {"url": "cat.png"}}])
+def test_unreadable_part_is_rejected_but_does_not_block_later_turns(part):
+    message = {"role": "user", "content": [part]}
+    with pytest.raises(UsageError, match=r"not supported|must be base64"):
+        convert_history("chat", message)
+    assert " omitted: " in convert_history("chat", message, *MESSAGES)[0]["content"]
 
 
 @pytest.mark.parametrize("api", IMAGES)
-def test_image_in_tool_result_becomes_placeholder(api):
+def test_image_in_tool_result_is_forwarded(api):
     result = {
         "messages": {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", **IMAGES[api]}]},
         "responses": {"type": "function_call_output", "call_id": "c", "output": IMAGES[api].get("content")},
     }.get(api, {"role": "tool", "tool_call_id": "c", **IMAGES[api]})
-    assert convert_history(api, result) == [{"role": "tool", "content": PLACEHOLDER, "call_id": "c"}]
+    assert convert_history(api, result) == [{"role": "tool", "content": "", "images": [IMAGE], "call_id": "c"}]
 
 
 @pytest.mark.parametrize(

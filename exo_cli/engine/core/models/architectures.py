@@ -5,7 +5,7 @@ sharded and under plain mlx_lm. `make docs` generates the support table from the
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +24,10 @@ class Architecture:
     """Config keys, enabled by default, that make a layer depend on more than the previous layer's output."""
     inherited_options: tuple[str, ...] = ()
     """Keys that mlx-lm requires in `text_config`, but that some models have only at the top level."""
+    text_prefixes: tuple[tuple[str, str], ...] = ()
+    """For a multimodal model that mlx-lm knows only as its language model: stored and mlx-lm weight name prefixes."""
+    text_defaults: Mapping[str, object] = field(default_factory=dict, compare=False)
+    """Values that transformers leaves out of `text_config`."""
     layer_outputs: int = 1
     """The number of values that a layer returns. The hidden states come first."""
     backbone_name: str = "model"
@@ -76,6 +80,23 @@ BASELINE_ARCHITECTURES: Mapping[str, Architecture] = {
 """The architectures that 0.1.0 could split. Old logs replay against this set, so add new entries below."""
 
 _GEMMA4_OPTIONS = ("num_kv_shared_layers", "hidden_size_per_layer_input")
+_IDEFICS3 = Architecture(
+    "llama",
+    supports_tensor_parallel=True,
+    text_prefixes=(
+        ("model.text_model.", "model."),
+        ("language_model.lm_head.", "lm_head."),
+        ("language_model.", "model."),
+    ),
+    text_defaults={
+        "hidden_size": 4096,
+        "intermediate_size": 11008,
+        "num_attention_heads": 32,
+        "num_hidden_layers": 32,
+        "rms_norm_eps": 1e-6,
+        "tie_word_embeddings": False,
+    },
+)
 ARCHITECTURES: Mapping[str, Architecture] = {
     **BASELINE_ARCHITECTURES,
     "deepseek_v2": Architecture("deepseek_v2", supports_tensor_parallel=True),
@@ -86,14 +107,17 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "gemma4_text": Architecture("gemma4_text", cross_layer_options=_GEMMA4_OPTIONS, layer_outputs=3),
     "glm4_moe_lite": Architecture("glm4_moe_lite", supports_tensor_parallel=True),
     "glm_moe_dsa": Architecture("glm_moe_dsa", supports_tensor_parallel=True),
+    "idefics3": _IDEFICS3,
     "kimi_k2": Architecture("deepseek_v3", supports_tensor_parallel=True),
     "kimi_k25": Architecture("kimi_k25", supports_tensor_parallel=True),
     "minimax_m2": Architecture("minimax", supports_tensor_parallel=True),
     "mistral4": Architecture("mistral4", supports_tensor_parallel=True),
     "nemotron_h": Architecture("nemotron_h", backbone_name="backbone", embedding_name="embeddings", norm_name="norm_f"),
+    "qwen2_5_vl": Architecture("qwen2_vl", supports_tensor_parallel=True, inherited_options=("tie_word_embeddings",)),
     "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True, replicates_kv_heads=True),
     "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True, replicates_kv_heads=True),
     "qwen3_next": Architecture("qwen3_next"),
     "qwen3_vl": Architecture("qwen3_vl", supports_tensor_parallel=True, inherited_options=("tie_word_embeddings",)),
+    "smolvlm": _IDEFICS3,
     "step3p5": Architecture("step3p5", supports_tensor_parallel=True),
 }

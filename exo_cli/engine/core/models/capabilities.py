@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Literal
 
+from exo_cli.engine.core.models.vision import supports_image_input
+
 Capability = Literal["completion", "vision", "embedding", "rerank", "image", "image_edit"]
 """Named as in the Ollama API where it has a name. `vision` is image input, and `image` is image generation."""
 
@@ -56,4 +58,4 @@ def capabilities_from_config(config: Mapping[str, object], *, has_pooling: bool)
         return ("rerank",) if n_labels == 1 else None
     if str(config.get("model_type")) in ENCODER_MODULES and model_class.endswith(("Model", "ForMaskedLM")):
         return ("embedding",)
-    return None
+    return ("completion", "vision") if supports_image_input(config) else None

@@ -14,7 +14,10 @@ LayerRanges = tuple[tuple[int, int], ...]
 """Half-open layer ranges in ascending order."""
 
 LAYER_PATTERN = re.compile(r"(?:^|\.)layers\.(\d{1,6})\.")
-_UNUSED_PATTERN = re.compile(r"(?:^|\.)(?:vision_tower|vision_model|visual|audio_tower|mtp)\.")
+_UNUSED_PATTERN = re.compile(r"(?:^|\.)(?:vision_tower|vision_model|visual|connector|audio_tower|mtp)\.")
+VISION_PATTERN = re.compile(
+    r"(?:^|\.)(?:vision_tower|vision_model|visual|connector|multi_modal_projector|embed_vision)\."
+)
 _HF_QUANT_CONFIG = "hf_quant_config.json"
 
 
@@ -26,7 +29,9 @@ def is_known_architecture(config: Mapping[str, object]) -> bool:
 def get_text_config(config: Mapping[str, object]) -> Mapping[str, object]:
     """Return the language model's config, merging in the nested `text_config` of a multimodal model."""
     text_config = config.get("text_config")
-    return {**config, **text_config} if isinstance(text_config, dict) else config
+    architecture = ARCHITECTURES.get(str(config.get("model_type")))
+    defaults = architecture.text_defaults if architecture else {}
+    return {**defaults, **config, **text_config} if isinstance(text_config, dict) else config
 
 
 def has_native_weights(config: Mapping[str, object], has_file: Callable[[str], bool]) -> bool:

@@ -7,8 +7,15 @@ from typing import Any, cast
 
 import mlx.core as mx
 
-from exo_cli.engine.core.models.weight_files import LAYER_PATTERN, is_needed_by, is_unused_weight, parse_layer_index
+from exo_cli.engine.core.models.weight_files import (
+    LAYER_PATTERN,
+    VISION_PATTERN,
+    is_needed_by,
+    is_unused_weight,
+    parse_layer_index,
+)
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.store.files import INDEX, weight_files
 
@@ -29,9 +36,10 @@ class Checkpoint:
         That method expects a whole checkpoint. It may detect the layout from a layer that another rank holds, and
         would then skip stacking the experts or shifting the norms. Stand-ins take the place of those layers.
         """
-        weights = (
-            model.sanitize(self._create_stand_ins() | self.tensors) if hasattr(model, "sanitize") else self.tensors
-        )
+        weights = self._create_stand_ins() | self.tensors
+        for old, new in get_model_parts(model).architecture.text_prefixes:
+            weights = {new + name[len(old) :] if name.startswith(old) else name: weights[name] for name in weights}
+        weights = model.sanitize(weights) if hasattr(model, "sanitize") else weights
         return {name: value for name, value in weights.items() if parse_layer_index(name) in self.layers}
 
     def tensors_by_layer(self) -> dict[int, list[mx.array]]:
@@ -88,3 +96,9 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
         if LAYER_PATTERN.search(name) and not is_unused_weight(name) and parse_layer_index(name) in remote_layers
     ]
     return Checkpoint(layers, {name: stored[name] for name in stored if is_needed_by(name, layers)}, remote_names)
+
+
+def open_vision_weights(folder: Path) -> Weights:
+    """Return the tensors of the vision encoder and its projector. Rank 0 downloads the files that hold them."""
+    files = (cast("Weights", mx.load(str(file))) for file in weight_files(folder) if file.is_file())
+    return {name: value for tensors in files for name, value in tensors.items() if VISION_PATTERN.search(name)}

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from exo_cli.engine.core.models.sharding import is_splittable
+from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
     from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
     from exo_cli.engine.inference.mlx.speculation import SpeculationConfig
+    from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
     from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 _CPU_WARMUP_CHUNK_TOKENS = 2
@@ -68,6 +70,7 @@ class MlxEngine:
         self._scheduler: Scheduler | None = None
         self._profiler: RankProfiler | None = None
         self._disk_cache: DiskPrefixCache | None = None
+        self._vision: VisionEncoder | None = None
         self.seats = 1
         self.ring_key: Secret | None = None
         self.draft_path: Path | None = None
@@ -140,6 +143,10 @@ class MlxEngine:
             model_bytes += draft_bytes
             costs = estimate_verify_costs(model, fast_kernels=precision.fast_kernels)
             self._speculation = SpeculationConfig(costs, draft_model)
+        if shard.rank == 0 and supports_image_input(folder.config):
+            from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
+
+            self._vision = VisionEncoder(folder, self._prepare_vision_encoder)
         self._create_model_runner(model, folder, stage_spec, eager=eager)
         self._disk_cache = self._open_disk_cache(folder.path, compute_mode)
         self._default_sampling, self._supports_batching = folder.sampling, folder.supports_batching
@@ -226,7 +233,16 @@ class MlxEngine:
             with suppress(Exception):  # Best effort: unsaved prefixes are recomputed.
                 self._scheduler.save_prefixes(self._disk_cache)
         self._model_runner = self._follower = self._tokenizer = self._ring = self._scheduler = self._profiler = None
-        self._speculation = None
+        self._speculation = self._vision = None
+
+    def _prepare_vision_encoder(self, model: object) -> None:
+        from exo_cli.engine.inference.mlx.loader import prepare_vision_encoder
+
+        prepare_vision_encoder(model)
+        if not device.on_gpu() and device.has_cpu_kernels():
+            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+
+            install_matmul_kernels(model, self._kernel_thread_count())
 
     def _load_draft_model(self, precision: "Precision", cancelled: Cancelled) -> "tuple[DraftModel | None, int]":
         """Return the instance's draft model, if it has one, and the size of its weights."""
@@ -388,6 +404,7 @@ class MlxEngine:
             device.available_bytes if self._may_have_old_ranks else self._model_runner.available_bytes,
             supports_checkpoints=not self._may_have_old_ranks,
             speculation=self._speculation,
+            vision=self._vision,
         )
         return self._model_runner, self._tokenizer, limits
 

@@ -12,6 +12,7 @@ import mlx.core as mx
 
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state, is_recurrent, iter_leaf_caches
+from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx_lm_imports import ModelParts, get_model_parts, import_model_module
 
 LogitsFuture = Callable[[], mx.array]
@@ -45,6 +46,9 @@ class ModelRunner(Protocol):
     def available_bytes(self) -> int:
         """Return the free device memory of the rank that has least."""
 
+    def set_image_inputs(self, inputs: ImageInputs | None) -> None:
+        """Set what images add to the `prefill` or `decode` that follows immediately, on every rank."""
+
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill a chunk [B, L] into a detached cache, optionally returning the last position's logits [B, V]."""
 
@@ -75,6 +79,8 @@ class ModelAdapter(Protocol):
 
     allows_padded_prefill: bool
     """Whether the layers are known to ignore left padding in a prefill batch."""
+    image_inputs: ImageInputs | None
+    """Consumed by the next forward pass. Only a `Stage` is given any."""
 
     def new_cache(self) -> PromptCache:
         """Create an empty KV cache for one request."""
@@ -90,6 +96,7 @@ class GenericModel:
     """A `ModelAdapter` for any mlx-lm architecture, treated as a black box."""
 
     allows_padded_prefill = False
+    image_inputs: ImageInputs | None = None
 
     def __init__(self, model: Any, new_cache: Any) -> None:
         self._model, self._new_cache = model, new_cache
@@ -145,6 +152,10 @@ class LocalModelRunner:
         """Whether the next decode step is evaluated lazily."""
         return not self._eager or self.kv_caches.batch_size(0) > 1
 
+    def set_image_inputs(self, inputs: ImageInputs | None) -> None:
+        """Set what images add to the next forward pass."""
+        self._model.image_inputs = inputs
+
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill a chunk [B, L], optionally returning the last position's logits [B, V]."""
         cache = self.kv_caches.get(cache_id)
@@ -187,7 +198,8 @@ class Stage:
 
     def __init__(self, model: Any, stage_spec: StageSpec) -> None:
         """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
-        self._model = model
+        self._model, self._local_layers = model, stage_spec.layers
+        self.image_inputs: ImageInputs | None = None
         parts = get_model_parts(model)
         self._backbone = parts.backbone
         self.hidden_size = int(parts.language_model.args.hidden_size)
@@ -210,13 +222,19 @@ class Stage:
 
     def forward_tokens(self, tokens: mx.array, cache: list[Any]) -> mx.array:
         """Run tokens [B, L] through the embedding and local layers. Return [B, L, D] before the final norm."""
-        hidden: mx.array = self._backbone(tokens, cache=cache)
+        inputs, self.image_inputs = self.image_inputs, None
+        if inputs is None:
+            hidden: mx.array = self._backbone(tokens, cache=cache)
+        else:
+            embeddings = inputs.merge_embeddings(self._embedding(tokens))
+            with inputs.applied_to(self._backbone.layers, self._local_layers):
+                hidden = self._backbone(tokens, cache=cache, input_embeddings=embeddings)
         return hidden
 
     def embed(self, tokens: mx.array) -> mx.array:
         """Embed tokens [B, L] as [B, L, D] (first rank only)."""
         hidden: mx.array = self._embedding(tokens)
-        return hidden
+        return hidden if self.image_inputs is None else self.image_inputs.merge_embeddings(hidden)
 
     def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
         """Run hidden states [B, L, D] from another rank through the local layers."""

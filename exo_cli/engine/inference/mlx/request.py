@@ -23,6 +23,7 @@ from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
     from exo_cli.engine.inference.text.structured_output import Constraint, Grammar
 
 _SLICE_CHARACTERS = 1 << 14
@@ -36,7 +37,13 @@ class Request:
     """
 
     def __init__(
-        self, task_id: str, params: ChatParams, cancelled: Cancelled, tokenizer: ModelTokenizer, context_tokens: int
+        self,
+        task_id: str,
+        params: ChatParams,
+        cancelled: Cancelled,
+        tokenizer: ModelTokenizer,
+        context_tokens: int,
+        images: "PromptImages | None" = None,
     ) -> None:
         """Tokenize the prompt and set up sampling.
 
@@ -52,6 +59,8 @@ class Request:
             if isinstance(prompt.content, str)
             else list(prompt.content)
         )
+        self.images = images
+        self._keyed_prompt = self.prompt if images is None else images.locate(str(prompt.content), self.prompt)
         self._report_prompt = params.report_prompt
         if tokenizer.vocab_size is not None:
             check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
@@ -87,8 +96,13 @@ class Request:
 
     @property
     def tokens(self) -> list[int]:
-        """Prompt tokens followed by output tokens."""
-        return self.prompt + self.output_tokens
+        """Prompt tokens followed by output tokens. Each token of an image is replaced with its negative cache key."""
+        return self._keyed_prompt + self.output_tokens
+
+    @property
+    def rope_position(self) -> int:
+        """The position of the next token to decode."""
+        return self.num_computed_tokens if self.images is None else self.images.rope_position(self.num_computed_tokens)
 
     @property
     def remaining_tokens(self) -> int:

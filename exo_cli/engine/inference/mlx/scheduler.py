@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import mlx.core as mx
 
@@ -22,8 +22,13 @@ from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.prefix_cache import KVCacheManager
 from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
+from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
+from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
+
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
 SampledTokens = tuple[mx.array, mx.array]
 """Token IDs [B] and normalizers [B, 1]. A non-finite normalizer marks a row with invalid logits."""
@@ -94,13 +99,14 @@ def _extend_prefill_batch(
     chunk_tokens: int,
 ) -> list[Request]:
     """Batch other new requests with `request` when the padding costs less than separate forward passes."""
-    if not cache_manager.supports_batched_prefill:
+    if not cache_manager.supports_batched_prefill or request.images:
         return [request]
     candidates = [request]
     for other in prefill_queue:
         if (
             other is request
             or other.cache_id
+            or other.images
             or cache_manager.count_reusable_tokens(other, request) > _FORWARD_OVERHEAD_TOKENS
         ):
             continue
@@ -175,7 +181,7 @@ class DecodeBatch:
         Each position is sampled and emitted as in plain decoding, up to the first token that differs from the draft.
         """
         [request] = self.requests
-        logits = self._model_runner.decode(mx.array([[request.output_tokens[-1], *draft]]), self._batch_id)()
+        logits = self._forward(mx.array([[request.output_tokens[-1], *draft]]))()
         request.draft_tokens += len(draft)
         for index, draft_token in enumerate([*draft, None]):
             request.num_computed_tokens += 1
@@ -274,10 +280,16 @@ class DecodeBatch:
     def _start_forward(self) -> LogitsFuture:
         """Start a forward pass on the sampled tokens."""
         assert self._sampled is not None, "the batch is not empty"
-        logits_future = self._model_runner.decode(self._sampled[0][:, None], self._batch_id)
+        logits_future = self._forward(self._sampled[0][:, None])
         for request in self.requests:
             request.num_computed_tokens += 1
         return logits_future
+
+    def _forward(self, tokens: mx.array) -> LogitsFuture:
+        if any(request.rope_position != request.num_computed_tokens for request in self.requests):
+            positions = mx.array([[[request.rope_position]] for request in self.requests], mx.float32)
+            self._model_runner.set_image_inputs(ImageInputs(positions=positions))
+        return self._model_runner.decode(tokens, self._batch_id)
 
 
 def finish_request(request: Request, reason: FinishReason) -> Iterator[tuple[str, EngineOutput]]:
@@ -302,6 +314,7 @@ class SchedulerConfig:
     available_bytes: Callable[[], int]
     supports_checkpoints: bool = True
     speculation: SpeculationConfig | None = None
+    vision: "VisionEncoder | None" = None
 
 
 class Scheduler:
@@ -329,9 +342,15 @@ class Scheduler:
 
     def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request for prefill. Raises EngineError if the request is invalid."""
-        request = Request(task_id, params, cancelled, self._tokenizer, self._config.context_tokens)
+        tokenizer, images = self._tokenizer, None
+        if params.images:
+            if self._config.vision is None:
+                raise EngineError("this model does not support image input", "bad_request")
+            images = PromptImages(params, self._config.vision, tokenizer, self._config.context_tokens)
+            params, tokenizer = images.params, images.tokenizer
+        request = Request(task_id, params, cancelled, tokenizer, self._config.context_tokens, images)
         if self._uses_checkpoints and not params.count_only:
-            boundaries = find_turn_boundaries(params, self._tokenizer, len(request.prompt))
+            boundaries = find_turn_boundaries(params, tokenizer, len(request.prompt))
             self._cache_manager.checkpoint_positions[request] = boundaries
         (self._count_queue if params.count_only else self._prefill_queue).append(request)
 
@@ -374,7 +393,10 @@ class Scheduler:
         start, tokens = request.num_computed_tokens, request.tokens
         checkpoints = self._cache_manager.checkpoint_positions.get(request, ())
         end = min(position for position in (*checkpoints, len(tokens)) if position > start)
-        return tokens[start : start + self._config.budget.memory.fit_chunk(min(self._chunk_tokens, end - start), start)]
+        end = start + self._config.budget.memory.fit_chunk(min(self._chunk_tokens, end - start), start)
+        if request.images is None:
+            return tokens[start:end]
+        return [max(0, token) for token in tokens[start : request.images.align_chunk(start, end)]]
 
     def _reset_decode_batches(self) -> None:
         self._decode_batches = [
@@ -410,6 +432,9 @@ class Scheduler:
         longest = max(map(len, chunks))
         is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
         input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])
+        if first.images is not None:
+            start = first.num_computed_tokens
+            self._model_runner.set_image_inputs(first.images.prefill_inputs(start, start + longest))
         logits = self._model_runner.prefill(first.cache_id, input_ids, is_last)
         for request, chunk in zip(prefill_batch, chunks, strict=True):
             request.num_computed_tokens += len(chunk)
@@ -499,6 +524,7 @@ class Scheduler:
 
     def _fail_requests(self, error: Exception, prefill_batch: list[Request]) -> Iterator[tuple[str, EngineOutput]]:
         """Fail only the prefill batch after a prefill error; otherwise fail all running requests."""
+        self._model_runner.set_image_inputs(None)
         if prefill_batch and prefill_batch[0].cache_id and getattr(error, "code", None) != "rank_failed":
             for failed_request in prefill_batch:
                 self._prefill_queue.remove(failed_request)

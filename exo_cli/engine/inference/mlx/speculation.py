@@ -97,7 +97,7 @@ class Drafter:
 
     def __init__(self, request: Request, config: SpeculationConfig) -> None:
         self.request, self._costs, self._model = request, config.costs, config.draft_model
-        self._lookup = PromptLookup(request.tokens)
+        self._lookup = PromptLookup(request.prompt + request.output_tokens)
         self._model_rate = _MODEL_PRIOR
         self._model_draft: list[int] = []
         self._next_probe = 0

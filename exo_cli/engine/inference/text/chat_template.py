@@ -21,6 +21,7 @@ from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.conversation import normalize_conversation
+from exo_cli.engine.inference.text.image_markers import to_content_parts
 from exo_cli.engine.inference.text.tool_parser import (
     CALL_ID_LENGTH,
     derive_call_id,
@@ -140,7 +141,12 @@ def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> Ren
         return render({**variables, "tools": variables["tools"] or []})
 
     def render_with_parts(variables: dict[str, Any]) -> str:
-        turns = [{**turn, "content": [{"type": "text", "text": turn["content"]}]} for turn in variables["messages"]]
+        turns = [
+            {**turn, "content": [{"type": "text", "text": turn["content"]}]}
+            if isinstance(turn["content"], str)
+            else turn
+            for turn in variables["messages"]
+        ]
         return render({**variables, "messages": turns})
 
     def render_with_reasoning(variables: dict[str, Any]) -> str:
@@ -216,7 +222,9 @@ def to_template_messages(messages: Sequence[ChatMessage]) -> list[dict[str, Any]
 
 
 def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) -> dict[str, Any]:
-    fields: dict[str, Any] = {"role": message.role, "content": message.content}
+    # Many templates render image parts only for the user.
+    content = to_content_parts(message.content) if message.role == "user" else message.content
+    fields: dict[str, Any] = {"role": message.role, "content": content}
     if message.reasoning:
         fields["reasoning_content"] = message.reasoning
         if not (message.content and message.calls):

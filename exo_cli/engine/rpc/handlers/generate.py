@@ -8,7 +8,9 @@ import trio
 
 from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, PromptChunk, TokenLogprob
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
+from exo_cli.engine.core.image_input import describe_omission, replace_images
 from exo_cli.engine.core.limits import check_generation
+from exo_cli.engine.core.placement.capabilities import instance_capabilities
 from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.protocol.views import Item
@@ -18,6 +20,7 @@ from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationPar
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.deadline import WaitDeadline
+from exo_cli.engine.rpc.handlers.capabilities import missing_capability_error
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
@@ -161,6 +164,15 @@ class _Generation:
         message = f"{error.message}\nnot resumed: {outcome.reason}"
         raise type(error)(message, *error.hints, code=error.code, details=error.details)
 
+    def _omit_unreadable_images(self, request: GenerationParams, instance: Instance) -> GenerationParams:
+        """Replace optional images if the instance reads only text. Required ones get here only after a migration."""
+        if not isinstance(request, ChatParams) or not request.images:
+            return request
+        served = instance_capabilities(self._node.state, instance)
+        if request.capability not in served:
+            raise missing_capability_error(instance.model_card, instance.engine, served, request.capability)
+        return request if "vision" in served else replace_images(request, lambda _: describe_omission())
+
     async def stream_task(self, task_id: str, route: Route, response: ResponseTracker) -> Item:
         """Run one attempt and return its result."""
         requests, instance = self._node.requests, route.instance
@@ -170,7 +182,7 @@ class _Generation:
             "model": instance.model_card.model_id,
         }
         warning = await warning_field(self._node, instance.model_card)
-        request, is_finished = response.start_attempt(instance.engine), False
+        request, is_finished = self._omit_unreadable_images(response.start_attempt(instance.engine), instance), False
         try:
             if route.address is None:
                 await requests.admit(task_id, instance.instance_id, request, self._client, self._migration)

@@ -296,6 +296,8 @@ class RequestRouter:
 
     def _choose(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
         state, suspects = self._node.state, self._suspects()
+        if isinstance(request, ChatParams) and request.images:
+            ready = [instance for instance in ready if "vision" in instance_capabilities(state, instance)] or ready
         responsive = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)]
         return self.route_to(self.balancer.choose(prefer_not_draining(state, responsive or ready), request, state))
 

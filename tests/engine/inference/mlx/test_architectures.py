@@ -6,6 +6,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.vision import VISION_FAMILIES
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx.batching_check import decodes_batches_correctly
 from exo_cli.engine.inference.mlx.engine import MAX_CONCURRENT_REQUESTS, MlxEngine
@@ -47,7 +48,7 @@ def models(tmp_path_factory):
 
 
 def test_every_architecture_has_tiny_model():
-    assert {*CONFIGS, *ALL_CONFIGS} - {*VARIANTS} == {*ARCHITECTURES}
+    assert {*CONFIGS, *ALL_CONFIGS, *VISION_FAMILIES} - {*VARIANTS} == {*ARCHITECTURES}
 
 
 def test_tensor_parallelism_is_offered_wherever_mlx_lm_can_shard():

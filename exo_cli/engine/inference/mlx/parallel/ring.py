@@ -29,6 +29,7 @@ from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, posit
 from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
+from exo_cli.engine.inference.mlx.vision.inputs import SHARED_FIELDS, ImageInputs
 from exo_cli.engine.system.resources import usable_cpu_count
 
 _CLEAR_POOL_EVERY_STEPS = 256
@@ -62,6 +63,7 @@ class Op(IntEnum):
     TRIM = 12
     START_TIMER = 20
     STOP_TIMER = 21
+    IMAGE_INPUT = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +77,7 @@ class FrameHeader:
 
     COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
     TRIM discards the last `positions` of that cache.
+    IMAGE_INPUT is followed by field `target` of the next COMPUTE's `ImageInputs`, [`rows`, `positions`, `source`].
     """
 
     op: Op
@@ -275,6 +278,14 @@ class LeaderRank(ABC):
         """Clear the KV caches on all ranks, which also lets failed ranks resume."""
         self._broadcast_cache_op(FrameHeader(Op.CLEAR))
 
+    def set_image_inputs(self, inputs: ImageInputs | None) -> None:
+        """Set what images add to the next forward pass, on all ranks."""
+        self._stage.image_inputs = inputs
+        for index, name in enumerate(SHARED_FIELDS):
+            if (value := getattr(inputs, name, None)) is not None:
+                rows, positions, width = value.shape
+                self._ring.send(FrameHeader(Op.IMAGE_INPUT, index, width, positions, rows), value)
+
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill tokens [B, L] into an unbatched KV cache on all ranks. Return the last logits if requested."""
         header = FrameHeader(
@@ -317,7 +328,7 @@ class FollowerRank(ABC):
     def follow(self) -> tuple[int, Exception | None]:
         """Process frames until END. Return the number of finished tasks and this rank's first error, if any."""
         failure: Exception | None = None
-        while (header := self._ring.receive()).op is not Op.END:
+        while (header := self._receive_frame()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
                 self._handle_compute(header)
                 self._release_buffers(header)
@@ -339,6 +350,16 @@ class FollowerRank(ABC):
             self._ring.send(header)
         mx.clear_cache()
         return header.target, failure
+
+    def _receive_frame(self) -> FrameHeader:
+        """Receive the next header, giving the stage any image inputs that precede it."""
+        fields: dict[str, mx.array] = {}
+        while (header := self._ring.receive()).op is Op.IMAGE_INPUT:
+            value = fields[SHARED_FIELDS[header.target]] = self._ring.receive_hidden(header, header.source)
+            if not self._is_last_rank:
+                self._ring.send(header, value)
+        self._stage.image_inputs = ImageInputs(**fields) if fields else None
+        return header
 
     def _handle_timer(self, header: FrameHeader) -> None:
         if header.op is Op.START_TIMER:

@@ -1,0 +1,209 @@
+"""Run mlx-vlm's processor and vision encoder, without the weights of its language model."""
+
+import copy
+import hashlib
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from importlib.metadata import version
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_PIXELS
+from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES, has_bidirectional_images
+from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.checkpoint import open_vision_weights
+from exo_cli.engine.inference.mlx.loader import ModelDirectory, quantize_modules
+from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+
+_MAX_CACHED_LAYOUTS = 256
+_MAX_ATTENTION_SCORES = 1 << 22
+_FUSED_HEAD_DIMS = (64, 80, 128)
+
+
+@dataclass(frozen=True, slots=True)
+class ImageLayout:
+    """How an image appears in a prompt.
+
+    Attributes:
+        cache_key: A negative number, derived from the content, that stands for its tokens in the prefix cache.
+        text: The expansion of its placeholder, which contains `n_tokens` image tokens.
+        grid: With M-RoPE, the rows and columns of those tokens.
+    """
+
+    cache_key: int
+    text: str
+    n_tokens: int
+    n_tiles: int
+    grid: tuple[int, int] | None
+
+
+class VisionEncoder:
+    """Turns base64 images into embeddings. It loads on first use, so that text requests never depend on it."""
+
+    def __init__(self, folder: ModelDirectory, prepare_weights: Callable[[Any], None]) -> None:
+        """`prepare_weights` adapts the loaded encoder to this device."""
+        self._folder, self._prepare_weights = folder, prepare_weights
+        self.family = VISION_FAMILIES[folder.config["model_type"]]
+        self.is_bidirectional = has_bidirectional_images(folder.config)
+        self._layouts = OrderedDict[bytes, ImageLayout]()
+        # Pixel values take tens of megabytes per image, so waiting requests do not hold them.
+        self._preprocess = lru_cache(1)(self._run_processor)
+
+    @property
+    def image_token_id(self) -> int:
+        """The token whose embedding an image replaces."""
+        config = self._library[0].config
+        return int(getattr(config, "image_token_index", None) or config.image_token_id)
+
+    @cached_property
+    def rope_axes(self) -> mx.array:
+        """The axis (time, height or width) of each M-RoPE frequency, [1, 1, F]."""
+        config: Any = get_text_config(self._folder.config)
+        sections = (config.get("rope_parameters") or config["rope_scaling"])["mrope_section"]
+        if self.family.mrope == "chunked":
+            axes = [axis for axis, size in enumerate(sections) for _ in range(size)]
+        else:
+            axes = [index % 3 if index < 3 * sections[index % 3] else 0 for index in range(sum(sections))]
+        return mx.array([[axes]], mx.float32)
+
+    def measure(self, data: str) -> ImageLayout:
+        """Return an image's layout without encoding it. Raises EngineError if the image or encoder is unusable."""
+        model, processor = self._library
+        digest = hashlib.sha256((version("mlx-vlm") + data).encode()).digest()[:16]
+        if digest not in self._layouts:
+            inputs, grid = self._preprocess(data), None
+            tokens = inputs["input_ids"][0].tolist()
+            if self.family.mrope:
+                _, rows, columns = (
+                    inputs["image_grid_thw"][0] // model.config.vision_config.spatial_merge_size
+                ).tolist()
+                grid = rows, columns
+            text = processor.tokenizer.decode(tokens, clean_up_tokenization_spaces=False)
+            self._layouts[digest] = ImageLayout(
+                cache_key=-1 - int.from_bytes(digest),
+                text=text.removeprefix(self.family.delimiters[0]).removesuffix(self.family.delimiters[1]),
+                n_tokens=tokens.count(self.image_token_id),
+                n_tiles=inputs["pixel_values"].shape[1] if self.family.is_tiled else 1,
+                grid=grid,
+            )
+        self._layouts.move_to_end(digest)
+        if len(self._layouts) > _MAX_CACHED_LAYOUTS:
+            self._layouts.popitem(last=False)
+        return self._layouts[digest]
+
+    def encode(self, data: str, layout: ImageLayout, tile: int) -> mx.array:
+        """Return a tile's embeddings followed by N levels of DeepStack features, [1 + N, tokens, D]."""
+        model, inputs = self._library[0], dict(self._preprocess(data))
+        if self.family.is_tiled:
+            inputs = {name: value[:, tile : tile + 1] for name, value in inputs.items() if name.startswith("pixel_")}
+            inputs["input_ids"] = mx.full((1, layout.n_tokens // layout.n_tiles), self.image_token_id)
+        rows = [row for row, token in enumerate(inputs["input_ids"][0].tolist()) if token == self.image_token_id]
+        with _blocked_attention():
+            output = model.get_input_embeddings(**inputs)
+        embeddings = output.inputs_embeds[0, mx.array(rows)]
+        if self._folder.config["model_type"] == "gemma4":  # mlx-lm scales all embeddings; mlx-vlm only those of text.
+            embeddings = embeddings.astype(mx.float32) / model.language_model.model.embed_scale
+        deepstack = output.deepstack_visual_embeds
+        features = mx.stack([embeddings, *(() if deepstack is None else deepstack)])
+        mx.eval(features)
+        if tile == layout.n_tiles - 1:
+            self._preprocess.cache_clear()
+            mx.clear_cache()
+        return features
+
+    def _run_processor(self, data: str) -> dict[str, Any]:
+        from exo_cli.engine.inference.mlx.vision.decoding import decode_image
+
+        model, processor = self._library
+        max_pixels = MAX_PATCHES * model.config.vision_config.patch_size**2
+        image = decode_image(data, max_pixels if self.family.has_variable_resolution else MAX_INPUT_IMAGE_PIXELS)
+        try:
+            inputs: dict[str, Any] = import_mlx_vlm("utils").prepare_inputs(
+                processor,
+                images=[image],
+                prompts=self.family.placeholder.join(self.family.delimiters),
+                add_special_tokens=False,
+            )
+        except ValueError as error:
+            message = f"this model cannot read a {image.width}x{image.height} image: {error}"
+            raise EngineError(message, "bad_request") from error
+        return inputs
+
+    @cached_property
+    def _library(self) -> tuple[Any, Any]:
+        """The model and the processor."""
+        utils = import_mlx_vlm("utils")
+        try:
+            model = _load_encoder(self._folder, utils)
+            processor = utils.load_processor(self._folder.path, add_detokenizer=False, trust_remote_code=False)
+            if not hasattr(processor, "image_processor"):
+                raise ValueError("it has no preprocessor_config.json")
+        except (ValueError, KeyError, TypeError, OSError, ImportError) as error:
+            message = f"the vision encoder of this model cannot be loaded: {str(error)[:300]}"
+            raise EngineError(message, "bad_model") from error
+        self._prepare_weights(model)
+        return model, processor
+
+
+def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
+    """Build the model with only its vision weights. mlx-vlm's loader needs files that rank 0 may not have."""
+    if not (weights := open_vision_weights(folder.path)):
+        raise ValueError("the checkpoint has only text weights")
+    config = {"text_config": {}, **copy.deepcopy(folder.config), "audio_config": None}
+    if config["model_type"] == "qwen2_5_vl":  # mlx-vlm reads only the flat config of the original release.
+        config = config["text_config"] | config
+    module, _ = utils.get_model_and_args(config)
+    model_config = utils.update_module_configs(module.ModelConfig.from_dict(config), module, config, ["text", "vision"])
+    model = module.Model(model_config)
+    weights = utils.sanitize_weights(model, weights)
+    weights = utils.sanitize_weights(module.VisionModel, weights, model_config.vision_config)
+    language_model = model.pop("language_model")
+    if quantization := config.get("quantization"):
+        quantize_modules(model, quantization, weights)
+    model.load_weights(list(weights.items()), strict=True)
+    model.eval()
+    mx.eval(model.parameters())
+    # `get_input_embeddings` also embeds the text, which is discarded.
+    dtype = next(
+        value.dtype for value in weights.values() if value.ndim > 1 and mx.issubdtype(value.dtype, mx.floating)
+    )
+    dtype, hidden_size = dtype if device.on_gpu() else mx.float32, model_config.text_config.hidden_size
+    backbone = language_model.get("model", language_model)
+    language_model.pop("lm_head", None)
+    backbone.clear()
+    backbone.embed_tokens = lambda tokens: mx.zeros((*tokens.shape, hidden_size), dtype)
+    backbone.hidden_size_per_layer_input = 0
+    model.language_model = language_model
+    return model
+
+
+@contextmanager
+def _blocked_attention() -> Iterator[None]:
+    """Compute unfused attention in blocks of queries. All scores of one large image would take gigabytes."""
+    attention = mx.fast.scaled_dot_product_attention
+
+    def attend(queries: mx.array, keys: mx.array, values: mx.array, *, mask: Any = None, **options: Any) -> mx.array:
+        batch_size, n_heads, length, head_dim = queries.shape
+        max_scores = _MAX_ATTENTION_SCORES * (16 if device.on_gpu() else 1)
+        block = max(1, max_scores // (batch_size * n_heads * keys.shape[2]))
+        if length <= block or (device.on_gpu() and head_dim in _FUSED_HEAD_DIMS):
+            return attention(queries, keys, values, mask=mask, **options)
+        outputs = []
+        for start in range(0, length, block):
+            rows = slice(start, start + block)
+            block_mask = mask if mask is None or mask.shape[-2] == 1 else mask[..., rows, :]
+            outputs.append(attention(queries[:, :, rows], keys, values, mask=block_mask, **options))
+            mx.eval(outputs[-1])
+        return mx.concatenate(outputs, axis=2)
+
+    mx.fast.scaled_dot_product_attention = attend  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        mx.fast.scaled_dot_product_attention = attention

@@ -1,0 +1,89 @@
+"""What images add to one forward pass, and how it is applied to an mlx-lm model.
+
+Rank 0 derives the inputs anew for each pass, so KV caches need no extra state. Nothing here needs mlx-vlm.
+"""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import mlx.core as mx
+
+SHARED_FIELDS = ("positions", "rope_axes", "is_bidirectional", "deepstack")
+"""The fields that other ranks need, in wire order. Each is a 3-D float array, like hidden states."""
+
+
+@dataclass(slots=True)
+class ImageInputs:
+    """The image-dependent inputs of a forward pass over tokens [B, L].
+
+    Attributes:
+        embeddings: [1, L, D], used instead of the token embeddings where `is_image` [1, L, 1] is set.
+        positions: RoPE positions [1, L, 3] by axis, or without `rope_axes`, the first position of each row [B, 1, 1].
+        rope_axes: The axis that each RoPE frequency uses, [1, 1, F].
+        is_bidirectional: Set if all L tokens attend to each other.
+        deepstack: [N, L, D], added to the outputs of the first N layers (Qwen3-VL).
+    """
+
+    embeddings: mx.array | None = None
+    is_image: mx.array | None = None
+    positions: mx.array | None = None
+    rope_axes: mx.array | None = None
+    is_bidirectional: mx.array | None = None
+    deepstack: mx.array | None = None
+
+    def merge_embeddings(self, text_embeddings: mx.array) -> mx.array:
+        """Put the image embeddings in place of those of their placeholder tokens."""
+        if self.embeddings is None or self.is_image is None:
+            return text_embeddings
+        return mx.where(self.is_image, self.embeddings.astype(text_embeddings.dtype), text_embeddings)
+
+    @contextmanager
+    def applied_to(self, layers: list[Any], local_layers: range) -> Iterator[None]:
+        """Make this rank's decoder layers use the inputs until the context exits."""
+        with ExitStack() as stack:
+            for index in local_layers:
+                layer = layers[index]
+                if self.positions is not None and (attention := getattr(layer, "self_attn", None)) is not None:
+                    stack.callback(setattr, attention, "rope", attention.rope)
+                    attention.rope = _MultimodalRope(attention.rope, self.positions, self.rope_axes)
+                residual = self.deepstack[index] if self.deepstack is not None and index < len(self.deepstack) else None
+                if residual is not None or self.is_bidirectional is not None:
+                    stack.callback(layers.__setitem__, index, layer)
+                    layers[index] = _ImageLayer(layer, residual, is_bidirectional=self.is_bidirectional is not None)
+            yield
+
+
+class _MultimodalRope:
+    """Calls a layer's RoPE with explicit positions instead of the cache offset (M-RoPE, from Qwen2-VL)."""
+
+    def __init__(self, rope: Any, positions: mx.array, axes: mx.array | None) -> None:
+        self._rope, self._positions, self._axes = rope, positions.astype(mx.int32), axes
+
+    def __call__(self, x: mx.array, **_options: Any) -> Any:
+        if self._axes is None:
+            return self._rope(x, offset=self._positions.reshape(-1))
+        rows = x.swapaxes(0, 2)  # [L, n_heads, 1, D], because RoPE takes one offset per row.
+        time, height, width = (self._rope(rows, offset=mx.contiguous(axis)) for axis in self._positions[0].T)
+        axes = mx.pad(mx.tile(self._axes.reshape(-1), 2), (0, x.shape[-1] - 2 * self._axes.size))
+        return mx.where(axes == 1, height, mx.where(axes == 2, width, time)).swapaxes(0, 2)
+
+
+class _ImageLayer:
+    """Wraps a decoder layer to lift its causal mask or to add to its output."""
+
+    def __init__(self, layer: Any, residual: mx.array | None, *, is_bidirectional: bool) -> None:
+        self._layer, self._residual, self._is_bidirectional = layer, residual, is_bidirectional
+
+    def __call__(self, hidden: mx.array, mask: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._is_bidirectional and isinstance(mask, mx.array):
+            length, kv_len = mask.shape[-2:]
+            mask = mask | (mx.arange(kv_len) > mx.arange(kv_len - length, kv_len)[:, None])
+        elif self._is_bidirectional:
+            mask = None
+        out = self._layer(hidden, mask, *args, **kwargs)
+        return out if self._residual is None else out + self._residual.astype(out.dtype)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._layer, name)

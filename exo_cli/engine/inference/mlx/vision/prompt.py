@@ -1,0 +1,167 @@
+"""The images of one request: their tokens in the prompt, prefix cache keys and inputs to each forward pass."""
+
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.core.image_input import describe_omission, replace_images
+from exo_cli.engine.core.images import InputImage
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
+from exo_cli.engine.inference.text.image_markers import IMAGE_MARKER, format_marker
+from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
+
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.vision.encoder import ImageLayout, VisionEncoder
+
+
+@dataclass(slots=True)
+class _Tile:
+    """An image, or a separately encoded part of one. It holds its `features` only while it is being prefilled."""
+
+    data: str
+    layout: "ImageLayout"
+    index: int
+    token_indexes: list[int]
+    features: mx.array | None = None
+
+    @property
+    def start(self) -> int:
+        return self.token_indexes[0]
+
+    @property
+    def end(self) -> int:
+        return self.token_indexes[-1] + 1
+
+
+class PromptImages:
+    """A request's images. Each is encoded when prefill reaches it, so those in a cached prefix never are.
+
+    `params` is the request with markers in place of the images, and `tokenizer` expands those markers.
+    """
+
+    def __init__(
+        self, params: ChatParams, encoder: "VisionEncoder", tokenizer: ModelTokenizer, context_tokens: int
+    ) -> None:
+        """Validate the images. Raises EngineError if a required one is unusable or they exceed the context."""
+        self._encoder, self._text_tokenizer = encoder, tokenizer
+        self._context_tokens = None if params.count_only else context_tokens
+        self._images: list[tuple[str, ImageLayout]] = []
+        self._tiles: list[_Tile] = []
+        self.params = replace_images(params, self._add_image)
+
+    @property
+    def tokenizer(self) -> ModelTokenizer:
+        """The model's tokenizer, extended to image markers."""
+
+        def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
+            return self._text_tokenizer.encode(self._expand(text)[0], add_special_tokens=add_special_tokens)
+
+        return replace(self._text_tokenizer, encode=encode)
+
+    def locate(self, text: str, tokens: list[int]) -> list[int]:
+        """Find the images in the rendered prompt. Return its `tokens` with cache keys in place of the image tokens."""
+        if not self._images:
+            return tokens
+        occurrences, keys = self._expand(text)[1], list(tokens)
+        indexes = np.flatnonzero(np.equal(tokens, self._encoder.image_token_id)).tolist()
+        if len({number for number, _ in occurrences}) < len(self._images):
+            raise EngineError("the chat template dropped an image", "bad_request")
+        for number, first in occurrences:
+            data, layout = self._images[number]
+            image_indexes, size = indexes[first : first + layout.n_tokens], layout.n_tokens // layout.n_tiles
+            if not size or len(image_indexes) != layout.n_tokens:
+                raise EngineError("the model's tokenizer does not match its image processor", "bad_model")
+            for tile in range(layout.n_tiles):
+                self._tiles.append(_Tile(data, layout, tile, image_indexes[tile * size : (tile + 1) * size]))
+            for index in image_indexes:
+                keys[index] = layout.cache_key
+        return keys
+
+    def align_chunk(self, start: int, end: int) -> int:
+        """Return where a prefill chunk must end. An image with bidirectional attention is a chunk of its own."""
+        tiles = self._find_tiles(start, end)
+        if not tiles or not self._encoder.is_bidirectional:
+            return end
+        return tiles[0].start if start < tiles[0].start else tiles[0].end
+
+    def rope_position(self, index: int) -> int:
+        """Return the position of a text token. With M-RoPE, an image takes as many positions as its longer side."""
+        layouts = (tile.layout for tile in self._tiles if tile.end <= index)
+        return index - sum(layout.n_tokens - max(layout.grid) for layout in layouts if layout.grid)
+
+    def prefill_inputs(self, start: int, end: int) -> ImageInputs:
+        """Return the inputs for a chunk of tokens, encoding the tiles that it reaches."""
+        inputs, tiles = ImageInputs(), self._find_tiles(start, end)
+        if not tiles:
+            if (position := self.rope_position(start)) != start:
+                inputs.positions = mx.full((1, 1, 1), position, mx.float32)
+            return inputs
+        parts, rows = list[mx.array](), list[int]()
+        for tile in tiles:
+            features = (
+                self._encoder.encode(tile.data, tile.layout, tile.index) if tile.features is None else tile.features
+            )
+            tile.features = features if tile.end > end else None
+            within = slice(bisect_left(tile.token_indexes, start), bisect_left(tile.token_indexes, end))
+            parts.append(features[:, within])
+            rows += (index - start for index in tile.token_indexes[within])
+        if not rows:  # Only a separator between two rows of an image.
+            return inputs
+        dense = mx.zeros((len(parts[0]), end - start, parts[0].shape[2]), parts[0].dtype)
+        dense[:, mx.array(rows)] = mx.concatenate(parts, axis=1)
+        inputs.embeddings, inputs.deepstack = dense[:1], dense[1:] if len(dense) > 1 else None
+        inputs.is_image = mx.array(np.isin(np.arange(end - start), rows))[None, :, None]
+        if self._encoder.is_bidirectional:
+            inputs.is_bidirectional = mx.ones((1, 1, 1))
+        if self._encoder.family.mrope:
+            inputs.positions, inputs.rope_axes = self._mrope_positions(start, end), self._encoder.rope_axes
+        return inputs
+
+    def _mrope_positions(self, start: int, end: int) -> mx.array:
+        """Return the time, height and width positions of a chunk, [1, L, 3]."""
+        positions = [[self.rope_position(index)] * 3 for index in range(start, end)]
+        for tile in self._find_tiles(start, end):
+            assert tile.layout.grid is not None, "the family uses M-RoPE"
+            origin = self.rope_position(tile.start)
+            for index in range(max(start, tile.start), min(end, tile.end)):
+                row, column = divmod(index - tile.start, tile.layout.grid[1])
+                positions[index - start] = [origin, origin + row, origin + column]
+        return mx.array([positions], mx.float32)
+
+    def _find_tiles(self, start: int, end: int) -> list[_Tile]:
+        return [tile for tile in self._tiles if tile.start < end and start < tile.end]
+
+    def _add_image(self, image: InputImage) -> str:
+        try:
+            self._images.append((image.data, self._encoder.measure(image.data)))
+        except EngineError as error:
+            if not image.optional:
+                raise
+            return describe_omission(str(error)) if error.code == "bad_request" else describe_omission()
+        # Stop early, because preprocessing stalls every other request.
+        n_tokens = sum(layout.n_tokens for _, layout in self._images)
+        if self._context_tokens is not None and n_tokens > self._context_tokens:
+            reason = f"the images take at least {n_tokens} tokens; the context length is {self._context_tokens}"
+            raise EngineError(reason, "context_overflow")
+        return format_marker(len(self._images) - 1)
+
+    def _expand(self, text: str) -> tuple[str, list[tuple[int, int]]]:
+        """Expand the markers. Also return each one's image and how many image tokens, quoted ones too, precede it."""
+        family, expanded, start = self._encoder.family, "", 0
+        occurrences = list[tuple[int, int]]()
+        for marker in IMAGE_MARKER.finditer(text):
+            segment, start, number = text[start : marker.start()], marker.end(), int(marker["index"])
+            if marker["kind"] == "text":
+                segment += family.placeholder.join(family.delimiters)
+            before, placeholder, after = segment.rpartition(family.placeholder)
+            if not placeholder:
+                raise EngineError("the chat template does not support images", "bad_template")
+            expanded += before
+            occurrences.append((number, expanded.count(self._text_tokenizer.decode([self._encoder.image_token_id]))))
+            expanded += self._images[number][1].text + after
+        return expanded + text[start:], occurrences

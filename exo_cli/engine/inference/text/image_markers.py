@@ -1,0 +1,30 @@
+"""Markers that carry images through conversation rewrites and the chat template as text.
+
+They contain a random value, so that no message can be mistaken for one.
+"""
+
+import re
+import secrets
+
+_PREFIX = f"exoimage{secrets.token_hex(8)}"
+IMAGE_MARKER = re.compile(rf"{_PREFIX}(?P<index>\d+)(?P<kind>text|part)")
+"""A `part` marker follows an image part, for which the template has written its own placeholder."""
+
+
+def format_marker(index: int) -> str:
+    """Return the marker for an image of a request."""
+    return f"{_PREFIX}{index}text"
+
+
+def to_content_parts(content: str) -> str | list[dict[str, str]]:
+    """Split content into text and image parts, unless it has no images."""
+    parts, start = list[dict[str, str]](), 0
+    for marker in IMAGE_MARKER.finditer(content):
+        parts += _text_part(content[start : marker.start()])
+        parts += {"type": "image"}, *_text_part(f"{_PREFIX}{marker['index']}part")
+        start = marker.end()
+    return parts + _text_part(content[start:]) if parts else content
+
+
+def _text_part(text: str) -> list[dict[str, str]]:
+    return [{"type": "text", "text": text}] if text else []
