@@ -11,12 +11,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
-from exo_cli.engine.core.tasks import GenerationParams, ImageParams, Sampling
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams, Sampling
 from exo_cli.engine.inference import (
     Cancelled,
     EngineConfig,
@@ -184,8 +185,10 @@ class MlxEngine:
         """Add a request to the scheduler, or to the grammar queue if it has a JSON schema or tools."""
         self._tasks_received += 1
         try:
-            if isinstance(params, ImageParams):
-                raise EngineError("the mlx engine does not support image generation", "unsupported")
+            if not isinstance(params, ChatParams):
+                raise EngineError(
+                    f"the mlx engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
+                )
             resolved_params = params.model_copy(
                 update={"sampling": params.sampling.with_defaults(self._default_sampling)}
             )
@@ -328,8 +331,7 @@ class MlxEngine:
         """Return the matmul thread count, sharing cores with ranks that other nodes run on this machine."""
         if self._ring is not None:
             return max(1, min(self._config.threads, (usable_cpu_count() - 1) // self._ring.local_ranks))
-        # Use both cores of a two-core machine: one would usually idle, though concurrent runners will contend.
-        return 2 if usable_cpu_count() == 2 else self._config.threads
+        return device.kernel_thread_count(self._config.threads)
 
     def _create_model_runner(
         self, model: object, folder: "ModelDirectory", stage_spec: "StageSpec", *, eager: bool

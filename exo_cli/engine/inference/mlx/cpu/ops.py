@@ -134,7 +134,7 @@ def attention(
     (batch_size, n_heads, length, head_dim), (n_kv_heads, kv_len) = queries.shape, keys.shape[1:3]
     scores = (queries * scale).reshape(batch_size, n_kv_heads, -1, head_dim) @ keys.swapaxes(-1, -2)
     if mask is not None:
-        scores = scores.reshape(batch_size, n_heads, length, kv_len) + _to_additive_mask(mask, length, kv_len)
+        scores = scores.reshape(batch_size, n_heads, length, kv_len) + to_additive_mask(mask, length, kv_len)
         scores = scores.reshape(batch_size, n_kv_heads, -1, kv_len)
     scores_array = np.asarray(scores)
     probs = scores_array - scores_array.max(axis=-1, keepdims=True)
@@ -143,7 +143,7 @@ def attention(
     return out.reshape(batch_size, n_heads, length, -1)
 
 
-def _to_additive_mask(mask: Any, length: int, kv_len: int) -> mx.array:
+def to_additive_mask(mask: Any, length: int, kv_len: int) -> mx.array:
     """Convert a "causal", boolean or additive mask to values to add to the attention scores."""
     if isinstance(mask, str):
         mask = mx.arange(kv_len - length, kv_len)[:, None] >= mx.arange(kv_len)
