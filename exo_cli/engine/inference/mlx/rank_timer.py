@@ -29,6 +29,10 @@ class RankTimer:
         """Count a block as wait time."""
         return self._time_wait() if self._is_running else _DISABLED
 
+    def add_wait(self, seconds: float) -> None:
+        """Count a wait that native code has timed."""
+        self._wait_seconds += seconds
+
     def collective_pass(self) -> AbstractContextManager[None]:
         """Mark a block that mixes compute and all-reduces, which cannot be told apart inside an MLX graph.
 
@@ -37,7 +41,7 @@ class RankTimer:
         return self._check_collectives() if self._is_running else _DISABLED
 
     def mark_collectives_timed(self) -> None:
-        """Declare that every all-reduce of the current pass ran under `waiting`."""
+        """Declare that every all-reduce of the current pass was counted as wait time."""
         self._collectives_timed = True
 
     @contextmanager

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 
-from exo_cli.engine.core.models.diffusion import FAMILY_BY_PIPELINE
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import InfeasibleError, UsageError
 from exo_cli.engine.core.models.capabilities import (
@@ -12,6 +11,7 @@ from exo_cli.engine.core.models.capabilities import (
     TEXT_ONLY,
     Capability,
 )
+from exo_cli.engine.core.models.diffusion import FAMILY_BY_PIPELINE
 from exo_cli.engine.core.placement.capabilities import format_capabilities, served_capabilities
 from exo_cli.engine.core.placement.explain import format_place_command
 from exo_cli.engine.core.protocol.commands import PlaceInstance

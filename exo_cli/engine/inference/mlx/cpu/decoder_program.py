@@ -1,7 +1,7 @@
 """The thread pool program for a forward pass through consecutive Llama-style decoder layers.
 
 A program is planned once per input shape. Only the KV cache addresses and lengths change between steps. It returns to
-Python for an all-reduce or an MoE block, and otherwise runs as one native call.
+Python for MLX's all-reduce or an MoE block, and otherwise runs as one native call.
 
 Shapes: N = layers, B = batch size, L = new positions per row, P = B * L.
 """
@@ -14,6 +14,7 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
 from exo_cli.engine.inference.mlx.cpu.attention import compile_attention
 from exo_cli.engine.inference.mlx.cpu.decoder_kernels import AttentionShape, compile_add, compile_rope_and_store
 from exo_cli.engine.inference.mlx.cpu.jit import Array, aligned_zeros, buffer_address
@@ -21,7 +22,6 @@ from exo_cli.engine.inference.mlx.cpu.kernels import compile_rms_norm, compile_s
 from exo_cli.engine.inference.mlx.cpu.matmul import input_floats, padded_positions, plan_matmul
 from exo_cli.engine.inference.mlx.cpu.prefill_attention import compile_prefill_attention, query_tile_size
 from exo_cli.engine.inference.mlx.cpu.thread_pool import Program, build_tasks, pool
-from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 
 _MAX_DECODE_POSITIONS = 8
@@ -111,6 +111,8 @@ class DecoderProgram:
         self._attention_tasks[..., _KV_LENGTH_SLOT] = np.maximum(index + 1, 1) if self._is_decode else index
         for call in self._calls:
             call()
+            if self._all_reduce is not None:
+                rank_timer.add_wait(self._all_reduce.finish())
         if self._is_dense:  # An MoE block runs its own all-reduce.
             rank_timer.mark_collectives_timed()
 
@@ -133,7 +135,7 @@ class DecoderProgram:
         matrices = [module.cpu_matmul.matrix for module in modules]
         steps: list[Any] = plan_matmul(matrices, len(self._positions), buffer_address(x), buffer_address(out))
         if group is not None:
-            steps.append(self._plan_all_reduce(group))
+            steps += self._plan_all_reduce(group)
         rows = self._rows(out, sum(matrix.rows for matrix in matrices))
         for module, matrix in zip(modules, matrices, strict=True):
             if "bias" in module:
@@ -141,16 +143,11 @@ class DecoderProgram:
             rows += 4 * matrix.rows
         return steps
 
-    def _plan_all_reduce(self, group: Any) -> Callable[[], None]:
+    def _plan_all_reduce(self, group: Any) -> list[Any]:
         all_reduce, out = self._all_reduce, self._workspace.matmul_output[: len(self._positions) * self._width]
         if all_reduce is None or not all_reduce.is_efficient(out.nbytes):
-            return self._plan_callback(partial(_all_sum, group=group), out)
-
-        def call() -> None:
-            with rank_timer.waiting():
-                all_reduce(out)
-
-        return call
+            return [self._plan_callback(partial(_all_sum, group=group), out)]
+        return all_reduce.plan(out)
 
     def _plan_output(self, module: Any) -> list[Any]:
         return [*self._plan_linear(module, group=getattr(module, "group", None)), self._plan_residual()]

@@ -17,7 +17,7 @@ from exo_cli.engine.inference.mlx.cpu.jit import LANES, Array, buffer_address, h
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
+    from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
 
 _LAYER_TYPES = {
     "mlx_lm.models.llama.TransformerBlock",

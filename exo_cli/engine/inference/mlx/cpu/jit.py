@@ -21,13 +21,14 @@ _engines: list[Any] = []
 """Keeps compiled code alive for the life of the process, because callers hold raw function addresses."""
 
 
-class CompiledKernel(Protocol):
-    """A kernel returned by `compile_kernel`.
-
-    `trampoline_address` is its entry point for native callers, which pass an argument array and a scratch buffer.
-    """
+class TaskFunction(Protocol):
+    """Native code for the thread pool, which calls `trampoline_address` with an argument array and a scratch buffer."""
 
     trampoline_address: int
+
+
+class CompiledKernel(TaskFunction, Protocol):
+    """A kernel returned by `compile_kernel`."""
 
     def __call__(self, *args: int | None) -> None:
         """Run the kernel on addresses and integers, releasing the GIL."""
@@ -53,6 +54,13 @@ def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], 
     kernel: Any = partial(native_kernel, None)
     kernel.trampoline_address = ctypes.cast(native_trampoline, ctypes.c_void_p).value
     return kernel  # type: ignore[no-any-return]
+
+
+def compile_task(source: str) -> TaskFunction:
+    """Compile LLVM IR that defines `task(arguments, scratch)`."""
+    [task] = compile_functions(source, task=2)
+    task.trampoline_address = ctypes.cast(task, ctypes.c_void_p).value
+    return task  # type: ignore[no-any-return]  # ctypes functions are untyped
 
 
 def compile_functions(source: str, **arg_counts: int) -> list[Any]:

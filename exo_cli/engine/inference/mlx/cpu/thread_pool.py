@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, aligned_zeros, buffer_address, compile_functions
+from exo_cli.engine.inference.mlx.cpu.jit import Array, TaskFunction, aligned_zeros, buffer_address, compile_functions
 
 MAX_TASK_ARGS = 9
 """A task is a kernel address followed by up to this many arguments."""
@@ -158,10 +158,10 @@ class ThreadPool:
             self._run_tasks(self._addresses[0], buffer_address(scratch), _MAX_SPINS)
 
 
-def build_tasks(kernel: CompiledKernel, *args: int | Array) -> Array:
+def build_tasks(kernel: TaskFunction, *args: int | Array) -> Array:
     """Build a task array [T, 1 + MAX_TASK_ARGS] whose rows hold the kernel's address and arguments.
 
-    An integer argument is shared by all tasks; an array has one value per task. At least one must be an array.
+    An integer argument is shared by all tasks; an array has one value per task.
     """
     tasks = np.zeros((max(map(np.size, args)), 1 + MAX_TASK_ARGS), np.int64)
     for column, values in enumerate((kernel.trampoline_address, *args)):

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import mlx.core as mx
 
@@ -26,11 +26,13 @@ from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, positions_to_rows, release_prefill_buffers
-from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.vision.inputs import SHARED_FIELDS, ImageInputs
 from exo_cli.engine.system.resources import usable_cpu_count
+
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
 
 _CLEAR_POOL_EVERY_STEPS = 256
 _DTYPES = (mx.float32, mx.float16, mx.bfloat16)
@@ -164,10 +166,12 @@ class Ring:
         with self.guard_communication():
             return self._channel.all_agree(vote)
 
-    def open_all_reduce(self, is_usable: bool) -> SocketAllReduce | None:
+    def open_all_reduce(self, is_usable: bool) -> "SocketAllReduce | None":
         """Connect a direct all-reduce, if the ring uses TCP and every rank can use one. All ranks must call this."""
         if self._tcp_addresses is None or not self.all_agree(is_usable):
             return None
+        from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
+
         with self.guard_communication():
             return SocketAllReduce.connect(self._tcp_addresses, self.rank, self._channel.all_agree)
 

@@ -11,7 +11,6 @@ import pynng
 import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.inference.mlx.parallel.all_reduce import SocketAllReduce
 from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
 from exo_cli.engine.net.nng import RingLink, count_rejections
 from tests.e2e.cluster import free_port, wait_until
@@ -41,7 +40,17 @@ def connect_tls(size, own):
     return channels, [own(channel._link) for channel in channels]
 
 
+def prepare_sum(all_reduce, buffer):
+    from exo_cli.engine.inference.mlx.cpu.thread_pool import ThreadPool
+
+    pool, rounds = ThreadPool(), all_reduce.plan(buffer)
+    return lambda: pool.run(*rounds) or all_reduce.finish()
+
+
 def connect_all_reduce(addresses):
+    pytest.importorskip("llvmlite")
+    from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
+
     barrier, votes = threading.Barrier(len(addresses)), []
 
     def all_agree(vote):
@@ -100,20 +109,22 @@ def test_reconnection_fails_both_ranks(own):
             link.receive()
 
 
-@pytest.mark.parametrize(("size", "floats"), [(2, 5), (2, 4 << 20), (3, 2048), (4, 2048)])
+@pytest.mark.parametrize(("size", "floats"), [(2, 8), (2, 4 << 20), (3, 2048), (4, 2048)])
 def test_all_reduce_gives_every_rank_the_bits_of_numpy(size, floats, own):
     ranks = [own(each) for each in connect_all_reduce(make_addresses(size))]
     buffers = np.random.default_rng(0).standard_normal((size, floats), np.float32)
     expected = buffers.sum(axis=0)
-    on_all_ranks(size, lambda rank: ranks[rank](buffers[rank]))
+    sums = list(map(prepare_sum, ranks, buffers))
+    on_all_ranks(size, lambda rank: sums[rank]())
     assert (buffers == expected).all()
 
 
 def test_all_reduce_fails_when_a_rank_exits(own):
     first, last = map(own, connect_all_reduce(make_addresses(2)))
     last.close()
+    buffer = np.zeros(8, np.float32)
     with pytest.raises(ConnectionError):
-        first(np.zeros(4, np.float32))
+        prepare_sum(first, buffer)()
 
 
 def test_all_ranks_do_without_the_all_reduce_if_one_port_is_taken(own):
