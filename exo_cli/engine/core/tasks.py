@@ -331,6 +331,9 @@ class ImageParams(FrozenModel):
     size: ImageSize = "auto"
     image: ImageData | None = None
     seed: int | None = Field(default=None, ge=0, lt=2**32)
+    steps: int | None = Field(default=None, ge=1, le=200, exclude_if=_is_none)
+    guidance: float | None = Field(default=None, ge=0, le=30, allow_inf_nan=False, exclude_if=_is_none)
+    report_progress: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     sampling: ClassVar[None] = None  # image requests have no sampling parameters to log
 
     @property

@@ -6,6 +6,7 @@ from contextlib import aclosing
 
 import trio
 
+from exo_cli.engine.core.chunks import ProgressChunk
 from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, PromptChunk, TokenLogprob
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.image_input import describe_omission, replace_images
@@ -52,6 +53,7 @@ class GenerationHandlers:
         """Generate images from `model` and the fields of `ImageParams`; `image` is a base64 input to edit.
 
         Emits `waiting`, `started` and `image` (`number`, `data`, `partial`). The timeout and result are as for `chat`.
+        With `report_progress`, it also emits `progress` (`number`, `step`, `steps`).
         """
         fields = {name: value for name in ImageParams.model_fields if (value := params.get(name)) is not None}
         request = ImageParams.model_validate(fields | {"image": base64_param(params, "image")})
@@ -221,6 +223,8 @@ def _client_name(params: Params) -> str:
 def _chunk_event(frame: Chunk, sequence: int) -> Item:
     if isinstance(frame, ImageChunk):
         return {"type": "image", "sequence": sequence, **frame.image.model_dump()}
+    if isinstance(frame, ProgressChunk):
+        return {"type": "progress", "sequence": sequence, **frame.progress.model_dump()}
     if isinstance(frame, PromptChunk):
         return {"type": "prompt", **frame.usage.model_dump(include={"prompt_tokens", "cached_tokens"})}
     if isinstance(frame, CallChunk):
