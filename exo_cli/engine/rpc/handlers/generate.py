@@ -6,8 +6,7 @@ from contextlib import aclosing
 
 import trio
 
-from exo_cli.engine.core.chunks import ProgressChunk
-from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, PromptChunk, TokenLogprob
+from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, ProgressChunk, PromptChunk, TokenLogprob
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.image_input import describe_omission, replace_images
 from exo_cli.engine.core.limits import check_generation
