@@ -271,7 +271,7 @@ def _show_plans(host: Host, reply: Message) -> None:
         host.show_item(views.INSTANCE, reply)
     else:
         host.show_list(views.NODE_FIT, {"items": item.get("memory")})
-        host.console.info(views.format_dry_run(item, reply.get("revision")))
+        host.console.info(views.format_dry_run(host.with_names(item), reply.get("revision")))
 
 
 def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float | None, *, wait: bool) -> None:
@@ -281,7 +281,7 @@ def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float 
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, item)
     if item.get("context_tokens"):
-        host.console.info(views.format_placement(item))
+        host.console.info(views.format_placement(host.with_names(item)))
     if item.get("pending_reason"):
         host.console.info(f"to place it with other options, first run: exo delete {item['instance_id']}")
     if wait and item.get("status") != "ready":

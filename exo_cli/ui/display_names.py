@@ -1,12 +1,9 @@
 """The host names and short model names that replace node IDs and repositories on a terminal."""
 
-import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
-from pathlib import Path
 from typing import Any
 
 from exo_cli.ui.table import Role, Table
@@ -14,23 +11,14 @@ from exo_cli.ui.table import Role, Table
 _NODE_ID = re.compile(r"(?<![\w/-])n-[a-z0-9]{12}(?![\w/-])")  # not as part of a path
 
 
-@cache
-def _load_catalog_names() -> dict[str, str]:
-    """Map repositories to short names. `store.catalogue` is not used, because it imports pydantic."""
-    rows = json.loads((Path(__file__).parents[1] / "engine/store/catalogue.json").read_bytes())
-    return {row["repository"]: row["name"] for row in reversed(rows)}
-
-
 def shorten_model_name(model: str) -> str:
-    """Return a model's catalog name, or else its name without the organization, unless the catalog uses that."""
-    catalog = _load_catalog_names()
-    repository, at, revision = model.partition("@")
-    if repository in catalog:
-        return catalog[repository] + at + revision
-    organization, _, name = repository.partition("/")
-    if not organization or not name or "/" in name or name.lower() in catalog.values():
-        return model
-    return name + at + revision
+    """Return a model's catalog name, or else its name without the owner, unless the catalog uses that."""
+    from exo_cli.engine.store import catalogue
+
+    short_name = catalogue.shorten_model_name(model)
+    owner, _, name = short_name.partition("/")
+    is_taken = name.lower().partition("@")[0].removesuffix(":latest") in catalogue.load_catalog()
+    return name if owner and name and "/" not in name and not is_taken else short_name
 
 
 def _drop_ambiguous(names: Mapping[str, str]) -> dict[str, str]:

@@ -178,6 +178,7 @@ Stdin = Annotated[bool, typer.Option("--stdin/--no-stdin", help="Append piped st
 History = Annotated[bool, typer.Option("--history/--no-history", help="Save interactive input for later sessions.")]
 Start = Annotated[bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")]
 Place = Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")]
+Raw = Annotated[bool, typer.Option("--raw/--no-raw", help="Do not render Markdown on a terminal.")]
 Stats = Annotated[bool, typer.Option("--stats", help="Print token counts and timing to stderr.")]
 Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Output format.")]
 
@@ -216,6 +217,7 @@ def chat(
     start: Start = True,
     place: Place = True,
     stats: Stats = False,
+    raw: Raw = False,
     output: Output = AnswerFormat.TEXT,
     endpoint: EndpointOption = None,
     history: History = True,
@@ -239,6 +241,7 @@ def chat(
         timeout_seconds=timeout,
         format=_resolve_output_format(host, ctx, output),
         stats=stats,
+        raw=raw,
         messages=[{"role": "system", "content": replace_invalid_utf8(system)}] if system else [],
         request_options=build_request_options(ctx.params, host.console.info),
     )

@@ -45,6 +45,7 @@ class Conversation:
     requested_model: str | None = None
     request_options: Message = field(default_factory=dict[str, object])
     served_model: str | None = None
+    raw: bool = False
     _deadline: float | None = None
 
     def start_turn(self) -> None:
@@ -97,7 +98,7 @@ def _place_and_wait(host: Host, client: Client, conversation: Conversation, mode
     for instance_id in instance.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
     if instance.get("context_tokens"):
-        host.console.info(views.format_placement(instance))
+        host.console.info(views.format_placement(host.with_names(instance)))
     _wait_ready(host, client, conversation, instance)
 
 
@@ -184,7 +185,8 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
         client=PRODUCT,
         **conversation.request_options,
     )
-    writer = AnswerWriter(host.console, conversation.format)
+    is_markdown = not conversation.raw and "json_schema" not in conversation.request_options
+    writer = AnswerWriter(host.console, conversation.format, markdown=is_markdown)
     try:
         result = _consume_stream(host, stream, writer, conversation)
     except ExoError as error:

@@ -80,19 +80,22 @@ def run_stepper(args: ReplayArgs) -> int:
         raise NotFoundError(
             f"the log has no record {index}; the last record is {last}", "exo replay LOG --step --at -1"
         )
-    args.host.console.end_progress()
+    console = args.host.console
+    console.end_progress()
     with Screen() as screen:
-        _run_stepper_loop(screen, cursor, position, names)
+        _run_stepper_loop(
+            screen, cursor, position, names, color=should_use_color(console.out, console.color, os.environ)
+        )
     return 0
 
 
-def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: Names) -> None:
+def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: Names, *, color: bool) -> None:
     search_text, prompt, note = "", None, ""
     while True:
         columns, lines = screen.measure()
         view = cursor.view_at(position, min(CONTEXT_ROWS, max(1, lines // 6)))
         status_line = f"record {view.rows[view.selected_row]['index']} ({position + 1} of {len(cursor)}){note}"
-        screen.draw(render_stepper(view, status_line, columns, lines, prompt, names.substitute))
+        screen.draw(render_stepper(view, status_line, columns, lines, prompt, names.substitute, color=color))
         key, note, direction = screen.read_key(), "", None
         if key == "gone" or (key == "q" and prompt is None):
             return

@@ -1,6 +1,6 @@
 """One-shot jobs of the runner program (probe, measure, inspect, check, convert, quantize), and process diagnostics.
 
-The jobs need inference libraries, which only the runner program may import. Each prints at most one line.
+The jobs need inference libraries, which only the runner program may import. Each prints at most one result line.
 """
 
 import json
@@ -88,7 +88,11 @@ def run_quantize(source: str, target: str, bits: str) -> int:
         return ExitCode.UNAVAILABLE
     from exo_cli.engine.inference.mlx.quantize import quantize_model
 
-    return _run_model_job(lambda: quantize_model(Path(source), Path(target), int(bits)))
+    def report(done_bytes: int, total_bytes: int) -> None:
+        sys.stdout.write(f"progress {done_bytes} {total_bytes}\n")
+        sys.stdout.flush()
+
+    return _run_model_job(lambda: quantize_model(Path(source), Path(target), int(bits), report))
 
 
 def _run_model_job(job: Callable[[], object]) -> int:

@@ -13,6 +13,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import termios
 from collections import deque
 from contextlib import suppress
@@ -438,19 +439,34 @@ def _describe_invalid_report(error: ValidationError | OverlongLineError) -> str:
     return error.errors(include_url=False, include_context=False, include_input=False)[0]["msg"][:200]
 
 
-async def run_oneshot(*arguments: str | Path) -> None:
+async def run_oneshot(*arguments: str | Path, on_progress: "Callable[[int, int], Awaitable[None]]") -> None:
     """Run a one-shot job of the runner program and wait for it. Cancellation terminates the process.
+
+    `on_progress` receives the numbers of each `progress DONE TOTAL` line that the job prints.
 
     Raises:
         BadDataError: the model is unsupported or MLX is unavailable.
         FailedError: the process died without an error message, usually from running out of memory.
     """
     command = [*RUNNER_ARGV, *map(str, arguments)]
-    process = await trio.run_process(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, capture_stderr=True, check=False,
-        start_new_session=True,
-    )  # fmt: skip
-    stderr_lines = process.stderr.decode(errors="replace").strip().splitlines()
+    with tempfile.TemporaryFile() as stderr:
+        process = await trio.lowlevel.open_process(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True
+        )
+        assert process.stdout is not None
+        try:
+            async with process.stdout:
+                async for data in process.stdout:
+                    # Each line is one atomic write, and only the latest matters.
+                    if counts := re.findall(rb"progress (\d+) (\d+)\n", data):
+                        await on_progress(*map(int, counts[-1]))
+            await process.wait()
+        finally:
+            process.kill()
+            with trio.CancelScope(shield=True):
+                await process.wait()
+        stderr.seek(0)
+        stderr_lines = stderr.read().decode(errors="replace").strip().splitlines()
     if process.returncode == ExitCode.UNAVAILABLE and stderr_lines:
         raise BadDataError(stderr_lines[-1][:500], backend_install_command())
     if process.returncode == 1 and stderr_lines:

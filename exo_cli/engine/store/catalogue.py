@@ -12,10 +12,13 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import cached_property, lru_cache
 from importlib.resources import files
+from typing import TYPE_CHECKING
 
-from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.models.weight_files import get_text_config
+
+if TYPE_CHECKING:
+    from exo_cli.engine.core.cards import ModelCard
 
 
 @dataclass(frozen=True)
@@ -28,8 +31,10 @@ class CatalogEntry:
     config: Mapping[str, object]
 
     @cached_property
-    def card(self) -> ModelCard:
+    def card(self) -> "ModelCard":
         """The model card, built on first use because resolving a name needs none."""
+        from exo_cli.engine.core.cards import card_from_config  # imports pydantic, which would slow down the CLI
+
         return card_from_config(self.repository, self.config, self.storage_bytes)
 
     @property

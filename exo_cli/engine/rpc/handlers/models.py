@@ -4,7 +4,7 @@ They need only a `ModelHost`, so they also work without a running node. Disk acc
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -189,7 +189,7 @@ def make_progress_callback(emit: Emit, name: str, status: str) -> Callable[[int,
         trio.from_thread.check_cancelled()
         if (percent := 100 * done_bytes // max(1, total_bytes)) > last_percent:
             last_percent = percent
-            trio.from_thread.run(emit, progress_event(name, status, f"{percent} %"))
+            trio.from_thread.run(emit, progress_event(name, status, f"{percent} %", done_bytes, total_bytes))
 
     return on_progress
 
@@ -208,27 +208,34 @@ class _DownloadMeter:
         self._name = name
         self._first_sample: tuple[float, int] | None = None
         self._downloaded, self._total, self._last_permille = 0, 0, -1
+        self._last_downloaded, self._detail = -1, ""
 
     def update(self, downloaded_bytes: int, total_bytes: int) -> None:
         self._downloaded, self._total = downloaded_bytes, total_bytes
 
     def poll_event(self, now: float) -> Item | None:
-        """Return a progress event, or None if the displayed percentage has not changed."""
-        permille = 1000 * self._downloaded // max(1, self._total)
-        if self._total == 0 or permille == self._last_permille:
+        """Return a progress event, or None if no bytes arrived. Its text changes only with the percentage."""
+        if self._total == 0 or self._downloaded == self._last_downloaded:
             return None
+        self._last_downloaded = self._downloaded
+        if (permille := 1000 * self._downloaded // self._total) != self._last_permille:
+            self._update_detail(now, permille)
+        return progress_event(self._name, "fetching", self._detail, self._downloaded, self._total)
+
+    def _update_detail(self, now: float, permille: int) -> None:
         self._last_permille, self._first_sample = permille, self._first_sample or (now, self._downloaded)
         detail = f"{permille / 10:.1f} % of {format_bytes(self._total)}"
         seconds, received_bytes = now - self._first_sample[0], self._downloaded - self._first_sample[1]
         if seconds > 0 and received_bytes > 0:
             eta_seconds = (self._total - self._downloaded) * seconds / received_bytes
             detail += f", {format_bytes(received_bytes / seconds)}/s, {_format_eta(eta_seconds)} left"
-        return progress_event(self._name, "fetching", detail)
+        self._detail = detail
 
 
-def progress_event(name: str, status: str, detail: str) -> Item:
-    """Build a `progress` event for a model."""
-    return {"type": "progress", "item": {"model": name, "status": status, "progress": detail}}
+def progress_event(name: str, status: str, detail: str, done_bytes: int = 0, total_bytes: int = 0) -> Item:
+    """Build a `progress` event for a model, with byte counts for a progress bar if the total is known."""
+    counts: Item = {"completed": done_bytes, "total": total_bytes, "unit": "bytes"} if total_bytes else {}
+    return {"type": "progress", "item": {"model": name, "status": status, "progress": detail}, **counts}
 
 
 def _format_eta(seconds: float) -> str:
@@ -284,8 +291,12 @@ class ModelImportHandlers:
         if is_hub_model(card):
             await self._local_models.pull_model({"model": source_name}, emit)
         source = await trio.to_thread.run_sync(self._node.store.model_path, card)
-        await emit(progress_event(name, "packing", f"to {bits} bits"))
-        await _run_conversion(target, "--pack", source, target, str(bits))
+
+        async def report(done_bytes: int, total_bytes: int) -> None:
+            await emit(progress_event(name, "packing", f"to {bits} bits", done_bytes, total_bytes))
+
+        await report(0, 0)
+        await _run_conversion(target, "--pack", source, target, str(bits), on_progress=report)
         return await self._local_models.complete_model_response(name)
 
 
@@ -294,10 +305,12 @@ def _default_name(model_id: str) -> str:
     return re.sub(r"[:@].*|-00001-of-[0-9]{5}$", "", model_id)
 
 
-async def _run_conversion(target: Path, *arguments: str | Path) -> None:
+async def _run_conversion(
+    target: Path, *arguments: str | Path, on_progress: Callable[[int, int], Awaitable[None]]
+) -> None:
     """Run the subprocess that creates `target`, and clean up partial output even if cancelled."""
     try:
-        await supervisor.run_oneshot(*arguments)
+        await supervisor.run_oneshot(*arguments, on_progress=on_progress)
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(clean_up_partial, target)

@@ -43,6 +43,7 @@ from exo_cli.engine.rpc.handlers.router import instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
 from exo_cli.engine.rpc.params import str_param, timeout_param
+from exo_cli.engine.rpc.progress import node_progress_items
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.rpc.views import node_items
 
@@ -333,6 +334,12 @@ class WaitTarget:
         """Return the instance that an unsatisfied target is or belongs to."""
         return None if self.is_done else state.instances.get(str(self.item.get("instance_id")))
 
+    def node_progress(self, state: State) -> list[Item]:
+        """Return the progress on each node, if the target is an instance that is starting."""
+        instance = state.instances.get(self._id or "")
+        is_starting = self.condition != "deleted" and self.item.get("status") not in {"ready", "failed"}
+        return node_progress_items(state, instance) if instance and is_starting and not self.is_done else []
+
     @property
     def progress_item(self) -> Item:
         """The latest item, with the `target` reference that resumes the wait."""
@@ -419,6 +426,7 @@ class WatchHandlers:
             instance_id: a previously placed instance, instead of `targets`.
             for: the condition (see `WaitTarget`).
             any: return when one target meets it, instead of all.
+            per_node: add the target's `position` and an instance's progress on its `nodes` to each `progress`.
             must_exist: fail if a target does not exist.
             timeout_seconds: the total time limit; 0 checks once.
             idle_seconds: the time limit without progress, which applies if there is no total.
@@ -427,7 +435,7 @@ class WatchHandlers:
         targets = await self._parse_targets(params)
         cursor = await self._open_cursor(params)
         await emit({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
-        last_items: list[Item | None] = [None] * len(targets)
+        last_events: list[Item | None] = [None] * len(targets)
         while True:
             for target in targets:
                 target.evaluate(cursor.state, must_exist=bool(params.get("must_exist")))
@@ -435,9 +443,12 @@ class WatchHandlers:
                 items = [target.progress_item for target in satisfied]
                 return {"revision": cursor.state.index, "item": satisfied[0].item, "items": items}
             for position, target in enumerate(targets):
-                if target.progress_item != last_items[position]:
-                    last_items[position] = target.progress_item
-                    await emit({"type": "progress", "item": target.progress_item})
+                event: Item = {"type": "progress", "item": target.progress_item}
+                if params.get("per_node"):
+                    event |= {"position": position, "nodes": target.node_progress(cursor.state)}
+                if event != last_events[position]:
+                    last_events[position] = event
+                    await emit(event)
             if not await cursor.advance():
                 deadline.observe(
                     cursor.state, filter(None, (target.awaited_instance(cursor.state) for target in targets))
