@@ -117,6 +117,17 @@ class Console(AliasOverrides):
         self._clear_progress()
         print(line, file=self.out, flush=True)
 
+    def prose(self, line: str) -> None:
+        """Like `data`, but on a terminal wrap the line between words, unless it suggests a command to copy."""
+        prefix = match[0] if (match := re.match(r" +(\w+: +)?", line)) else ""
+        width = (self.columns or 0) - len(prefix)
+        if 0 < width < len(line) - len(prefix) and not re.search(r"(^ *|: +)exo ", line):
+            from textwrap import wrap
+
+            parts = wrap(line.removeprefix(prefix), width, break_long_words=False, break_on_hyphens=False)
+            line = prefix + ("\n" + " " * len(prefix)).join(parts)
+        self.data(line)
+
     def text(self, piece: str) -> None:
         """Write streamed text to stdout and flush. The text is sanitized only on a terminal."""
         self._clear_progress()

@@ -117,10 +117,10 @@ def _print_text_report(args: ReplayArgs, item: Message) -> None:
     if (reasons := item.get("why")) is not None:
         lines = list(replay_incidents.format_causes(item["causes"]))
         for line in lines if reasons else lines[:-1]:
-            console.data(line)
+            console.prose(line)
         reasons = [reason | {"node_id": names.format_host(reason["node_id"])} for reason in reasons]
         for line in ui_replay.format_planner_reasons(reasons):
-            console.data(line)
+            console.prose(line)
     if (statistics := item.get("statistics")) is not None:
         entity_ids = (*statistics["nodes"], *(entry["id"] for entry in statistics["busiest"]))
         labels = {entity_id: sanitize(names.substitute(entity_id)) for entity_id in entity_ids}
@@ -135,10 +135,10 @@ def _print_text_report(args: ReplayArgs, item: Message) -> None:
     if has_query_output and statistics is None:
         console.data("")
     for line in replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]):
-        console.data(line)
+        console.prose(line)
     console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)
     for line in (
         *ui_replay.format_findings(item["findings"], args.logs),
         *ui_replay.format_suggestions(item, args.logs),
     ):
-        console.data(line)
+        console.prose(line)

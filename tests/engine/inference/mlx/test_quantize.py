@@ -18,7 +18,10 @@ SIZES = {"hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 6
 def test_quantized_weights_are_close_to_original(tmp_path, architecture, bits, tolerance):
     source = write_model(tmp_path / "m", architecture, dtype="bfloat16", **SIZES)
     (source / "modeling_evil.py").write_text("raise SystemExit")
-    target = quantize_model(source, tmp_path / "quantized", bits)
+    progress = []
+    target = quantize_model(source, tmp_path / "quantized", bits, lambda *counts: progress.append(counts))
+    sizes = [weight.nbytes for weight in mx.load(str(target / "model.safetensors")).values()]
+    assert (len(set(progress)), progress[-1]) == (len(sizes), (sum(sizes), sum(sizes)))
     assert json.loads((target / "config.json").read_text())["quantization"]["bits"] == bits
     assert (target / "tokenizer.json").read_bytes() == (source / "tokenizer.json").read_bytes()
     assert list(target.glob("*.py")) == []

@@ -1,0 +1,193 @@
+"""The main commands on an emulated terminal, at 80 and 120 columns and with NO_COLOR."""
+
+import re
+import threading
+
+import pytest
+
+from tests.support.emulator import EmulatedProcess
+from tests.support.fake_rpc_server import (
+    CHAT_RESULT,
+    STARTED,
+    make_chunk_events,
+    reply_with,
+    reply_with_chat,
+    reply_with_events,
+)
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+STUDIO, LAPTOP = "n-jyfpkkt35fh7", "n-bbbbbbbbbbbb"
+NODES = [
+    {"node_id": STUDIO, "name": "studio", "state": "alive"},
+    {"node_id": LAPTOP, "name": "Annas-MacBook-Pro", "state": "alive"},
+]
+ERROR = "out of memory [red]while[/red] loading layer 17 :smile: of 30; close other programs or add a node \x1b[2J"
+SHOWN_ERROR = ERROR.replace("\x1b", "\\x1b")
+RUNNER = {"runner_id": "i-oz3x7ixqh5d6-0", "status": "RunnerFailed", "model": MODEL, "node_id": LAPTOP, "rank": 0,
+          "world_size": 2, "layers": [0, 15], "engine": "mlx", "error": ERROR}  # fmt: skip
+INSTANCE = {"instance_id": "i-oz3x7ixqh5d6", "model": MODEL, "status": "downloading", "nodes": [STUDIO, LAPTOP],
+            "context_tokens": 8192}  # fmt: skip
+READY = {"item": INSTANCE | {"status": "ready"}}
+ANSWER = "Use **this**:\n\n```python\ndef f():\n    return 1\n```"
+LOG = "tests/data/recordings/node-lost.bin.zst"
+
+on_each_terminal = pytest.mark.parametrize(("columns", "color"), [(80, True), (120, True), (80, False)])
+
+
+@pytest.fixture
+def columns():
+    return 80
+
+
+@pytest.fixture
+def color():
+    return True
+
+
+@pytest.fixture
+def run(program_path, columns, color):
+    terminals = []
+
+    def start(*argv, **environment):
+        environment |= {} if color else {"NO_COLOR": "1"}
+        terminals.append(EmulatedProcess(program_path, *argv, columns=columns, **environment))
+        return terminals[-1]
+
+    yield start
+    for terminal in terminals:
+        terminal.child.close(force=True)
+
+
+def make_progress_event(downloaded_mib):
+    nodes = [
+        {
+            "node_id": LAPTOP,
+            "phase": "downloading",
+            "completed": downloaded_mib << 20,
+            "total": 1 << 28,
+            "unit": "bytes",
+        },
+        {"node_id": STUDIO, "phase": "loading", "completed": 3, "total": 15, "unit": "layers"},
+    ]
+    return {"type": "progress", "item": INSTANCE, "nodes": nodes}
+
+
+@pytest.fixture
+def cluster(node):
+    return node(
+        nodes=reply_with({"items": NODES}),
+        runners=reply_with({"revision": 1, "items": [RUNNER]}),
+        tasks=reply_with({"items": []}),
+        status=reply_with({"item": {"health": "failed", "master": STUDIO, "faults": [{"id": LAPTOP, "what": ERROR}]}}),
+        place=reply_with({"item": INSTANCE}),
+        wait=reply_with_events(make_progress_event(1), outcome=READY),
+        chat=reply_with_chat(*ANSWER),
+    )
+
+
+@on_each_terminal
+def test_place_shows_a_bar_per_node_and_then_the_outcome(cluster, run, color):
+    proceed = threading.Semaphore(0)
+
+    def wait(params):
+        assert params["per_node"]
+        for downloaded_mib in (16, 128):
+            yield make_progress_event(downloaded_mib)
+            proceed.acquire()
+        return READY
+
+    cluster.methods["wait"] = wait
+    terminal = run("place", "smollm2")
+    terminal.wait_for("16.0/256.0 MiB")
+    proceed.release()
+    terminal.wait_for("ETA", "3/15 layers")
+    assert re.search(r"Annas-MacB\S+ +downloading ━.* 128.0/256.0 MiB +[\d.]+ .iB/s +ETA \d+:\d\d\n", terminal.text)
+    assert re.search(r"studio +loading +━.* 3/15 layers", terminal.text)
+    assert (terminal.has_color, terminal.screen.cursor.hidden) == (color, False)
+    proceed.release()
+    assert terminal.wait_for_exit() == 0
+    assert terminal.text.rpartition(" (")[0].splitlines() == [
+        "i-oz3x7ixqh5d6",
+        "smollm2: on studio, Annas-MacBook-Pro, 8192 tokens of context",
+        "✓ smollm2 is ready on studio, Annas-MacBook-Pro",
+    ]
+
+
+def test_progress_of_a_released_node_is_named_and_erased_by_ctrl_c(cluster, run):
+    item = INSTANCE | {"progress": f"downloading 9 % on {STUDIO}"}
+    cluster.methods["wait"] = reply_with_events({"type": "progress", "item": item}, outcome=None)
+    terminal = run("place", "smollm2")
+    terminal.wait_for("smollm2: downloading 9 % on studio")
+    terminal.child.sendintr()
+    terminal.wait_for("interrupted")
+    assert "downloading" not in terminal.text
+
+
+@on_each_terminal
+@pytest.mark.parametrize(
+    ("command", "names"),
+    [
+        ("runners", "i-oz3x7ixqh5d6-0 RunnerFailed smollm2 Annas-MacBook-Pro"),
+        ("top", "i-oz3x7ixqh5d6-0 RunnerFailed smollm2 Annas-MacBook-Pro"),
+        ("status", "master studio,"),
+    ],
+)
+def test_tables_show_names_and_the_whole_error(cluster, run, color, command, names):
+    terminal = run(command)
+    terminal.wait_for(names, SHOWN_ERROR)
+    assert terminal.has_color == color
+
+
+@on_each_terminal
+def test_chat_renders_markdown_if_it_can_be_styled(cluster, run, color):
+    terminal = run("chat", "hi")
+    assert terminal.wait_for_exit() == 0
+    assert terminal.text == ("Use this:\n\ndef f():\n    return 1" if color else ANSWER)
+    assert terminal.has_color == color
+
+
+def test_raw_chat_prints_the_source(cluster, run):
+    terminal = run("chat", "--raw", "hi")
+    assert (terminal.wait_for_exit(), terminal.text) == (0, ANSWER)
+
+
+def test_migrated_response_resumes_inside_its_code_block(cluster, run):
+    before, after = make_chunk_events("```\n# a *b", "* c\x1b[2J\n```")
+    waiting = {"type": "waiting", "text": "resuming"}
+    cluster.methods["chat"] = reply_with_events(STARTED, before, waiting, STARTED, after, outcome={"item": CHAT_RESULT})
+    terminal = run("chat", "hi")
+    assert (terminal.wait_for_exit(), terminal.text) == (0, "# a *b* c\\x1b[2J")
+
+
+@pytest.mark.long
+@on_each_terminal
+def test_doctor_shows_remedies(run, color):
+    terminal = run("doctor")
+    terminal.wait_for_exit()
+    assert "remedy: exo node start" in terminal.prose or "REMEDY" in terminal.text
+    assert "exo node start" in terminal.prose
+    assert not re.search(r"…|\bwell\b", terminal.text)
+    assert terminal.has_color == color
+
+
+@pytest.mark.long
+@on_each_terminal
+def test_replay_shows_every_word_of_the_piped_report(exo, run):
+    terminal = run("replay", LOG)
+    piped = exo("replay", LOG)
+    assert terminal.wait_for_exit() == piped.code
+    assert "".join(terminal.text.split()) == "".join(piped.out.split())
+    assert "1 request interrupted; host-b has not rejoined" in terminal.prose
+    assert re.search(r"exo replay .*", piped.out)[0] in terminal.output
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["--version", "__complete bash exo", "runners -o json", "place smollm2 -o json", "chat hi -o json", "runners"],
+)
+def test_only_formatted_output_imports_rich(cluster, run, command):
+    terminal = run(*command.split(), PYTHONPROFILEIMPORTTIME="1")
+    modules = re.findall(r"\| +(\S+)", terminal.child.read())
+    assert terminal.wait_for_exit() == 0
+    assert ("rich" in modules) == (command == "runners")
+    assert "pydantic" not in modules
