@@ -75,6 +75,9 @@ def _summary_rows(item: Message) -> Iterator[tuple[str, str]]:
         yield "dropped", ", ".join(f"{count} {views.format_cell(reason)}" for reason, count in dropped.items())
     for line in _format_problems(item):
         yield "fault", line
+    for link in item.get("broken_links") or ():
+        if link.get("fallback"):
+            yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"
 
 
 def _format_state_counts(item: Message, total: str, states: str) -> str:

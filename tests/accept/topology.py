@@ -72,7 +72,7 @@ def lan(tmp_path_factory):
         desk, mini, laptop = machines
         for machine in machines:
             limit_rate(machine, 10)
-            run_ip("-n", machine.namespace, "route", "add", "default", "dev", "eth0")
+            run_ip("-n", machine.namespace, "route", "add", "default", "via", "10.77.0.254")
         cable = Cable(desk, mini)
         del mini.environment["EXO_MODELS_READ_ONLY_DIRS"]
         form_cluster(machines)

@@ -138,16 +138,14 @@ class SimExecutor:
 
     def _resolve_group(self, process: SimRunner) -> list[SimRunner | None]:
         """Return the live, reachable runner at each group endpoint, or None where there is none."""
-        members: list[SimRunner | None] = []
-        for endpoint in process.group:
-            name = (endpoint or ":").partition(":")[0].removesuffix(".cable")
-            node = self.world.nodes.get(name)
-            reachable = node is not None and node.is_alive and not self.world.is_partitioned(name, self.node.name)
-            candidates = node.executor.processes.values() if node is not None and reachable else ()
-            members.append(
-                next((member for member in candidates if member.endpoint == endpoint and not member.has_exited), None)
-            )
-        return members
+        reachable = {
+            member.endpoint: member
+            for name, node in self.world.nodes.items()
+            if node.is_alive and not self.world.is_partitioned(name, self.node.name)
+            for member in reversed(node.executor.processes.values())
+            if not member.has_exited
+        }
+        return [reachable.get(endpoint) for endpoint in process.group]
 
     def _is_group_in_status(self, process: SimRunner, statuses: set[str]) -> bool:
         members = self._resolve_group(process)

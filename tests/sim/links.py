@@ -70,9 +70,11 @@ class Links:
         state = self.world.nodes["n0"].replica.state
         hops = [(edge.source, edge.sink, best_address(state, edge.source, edge.sink)) for edge in state.edges.values()]
         assert len(set(hops)) == len(state.nodes) * (len(state.nodes) - 1)
-        for instance in state.instances.values():
-            for shard in instance.shards:
-                if (runner := state.runners.get(shard.runner_id)) and runner.status.type == "RunnerReady":
-                    hops.append((instance.shards[shard.rank - 1].node_id, shard.node_id, runner.ring_endpoint))
+        hops += [
+            (instance.shards[shard.rank - 1].node_id, shard.node_id, runner.ring_endpoint)
+            for instance in state.instances.values()
+            for shard in instance.shards
+            if (runner := state.runners.get(shard.runner_id)) and runner.status.type == "RunnerReady"
+        ]
         for source, sink, address in hops:
             assert (".cable" in address) == ({source, sink} == CABLED and self.cable == "up"), (source, sink, address)

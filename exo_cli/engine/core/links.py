@@ -10,6 +10,7 @@ from exo_cli.engine.core.topology import Edge, Endpoint, address_host, edge_key
 
 _REFERENCE_BYTES = 256 << 10  # between the activations of a decode step and those of a prefill chunk
 _RESTART_SPEEDUP = 3.0  # moving a ring reloads the model, so the gain must be far above measurement noise
+_RESTART_GAIN_SECONDS = 0.001
 
 
 def _transfer_seconds(edge: Edge) -> float:
@@ -73,5 +74,5 @@ def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint:
         return bool(endpoints)
     if (current := state.edges.get(edge_key(best.source, best.sink, address))) is None:
         return False
-    is_much_faster = _transfer_seconds(current) > _RESTART_SPEEDUP * _transfer_seconds(best)
+    is_much_faster = _transfer_seconds(current) > _RESTART_SPEEDUP * _transfer_seconds(best) + _RESTART_GAIN_SECONDS
     return current.is_broken or (is_idle and (is_much_faster or best.is_preferred > current.is_preferred))

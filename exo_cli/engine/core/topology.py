@@ -88,7 +88,7 @@ class Edge(FrozenModel):
     Attributes:
         interface: The interface of `source` that the link uses.
         rtt_seconds: The shortest round-trip time.
-        bytes_per_second: The throughput from `source` to `sink` over the cluster transport.
+        bytes_per_second: The plain TCP throughput from `source` to `sink`. Null if the ring ports are blocked.
         is_broken: Whether `source` cannot connect, although `sink` is alive.
         is_preferred: Whether either node named its end with `--prefer-link`.
     """
