@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.placement.explain import KindOfPlan as BasePlanKind
 from exo_cli.engine.core.placement.explain import Nearest, NodeFit
+from exo_cli.engine.core.topology import Edge
 from exo_cli.engine.runner.protocol import Memory
 
 
@@ -216,6 +217,9 @@ class Instance(BaseModel):
     shards: list[Shard] | None = None
     wish: JsonObject | None = None
     fitting: list[str] | None = None
+    tokens_per_second: float | None = None
+    links: list[Edge] | None = None
+    unmeasured_nodes: list[str] | None = None
 
 
 class Change(BaseModel):

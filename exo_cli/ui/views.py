@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes
 from exo_cli.ui.table import Role, Table
 
 Item = Mapping[str, Any]
@@ -90,6 +90,23 @@ def size_formatter(key: str) -> Callable[[Item], str]:
 
 def _format_node_state(item: Item) -> str:
     return format_cell([state for state in (item.get("state"), item.get("cordon")) if state])
+
+
+def _format_prediction(item: Item) -> str:
+    rate = item.get("tokens_per_second")
+    return (f"{rate:g}" if rate else format_cell(None)) + (" (auto)" if item.get("is_auto") else "")
+
+
+def _format_links(item: Item) -> str:
+    """Summarize a ring by its interfaces, lowest bandwidth and longest round trip: `en0,en5 940 Mbit/s 0.4 ms`."""
+    links: Sequence[Item] = item.get("links") or ()
+    names, rates, rtts = (
+        [link[key] for link in links if link.get(key)] for key in ("interface", "bytes_per_second", "rtt_seconds")
+    )
+    parts = [",".join(dict.fromkeys(names))] if names else []
+    parts += [format_bit_rate(min(rates))] if rates else []
+    parts += [f"{1000 * max(rtts):.3g} ms"] if rtts else []
+    return format_cell(" ".join(parts) or None)
 
 
 def _format_layers(item: Item) -> str:
@@ -222,6 +239,8 @@ PLACEMENT_OPTION = Kind(
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
         Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER", role=Role.MESSAGE),
+        Column("TOKENS/S", _format_prediction),
+        Column("LINKS", _format_links, elastic=True),
     ),
 )
 
@@ -300,9 +319,13 @@ def format_placement(item: Item) -> str:
 def format_dry_run(item: Item, revision: object) -> str:
     """Summarize a placement dry run in one line."""
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
-    return (
-        f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory; {status} (revision {revision})"
-    )
+    summary = f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory"
+    if item.get("tokens_per_second"):
+        strategy = f" ({format_cell(item.get('strategy'))})" if len(item.get("nodes") or ()) > 1 else ""
+        summary += f", about {_format_prediction(item)} tokens/s{strategy}"
+    if item.get("links"):
+        summary += f", over {_format_links(item)}"
+    return f"{summary}; {status} (revision {revision})"
 
 
 def format_model_warning(item: Item) -> str:

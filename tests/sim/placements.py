@@ -50,5 +50,7 @@ def check_options_are_kept(world: World, events: list[Event]) -> None:
     first_options: dict[str, object] = {}
     for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
         options = instance.model_dump(exclude={"instance_id", "shards", "replaces", "placement"})
+        if instance.placement and instance.placement.is_auto:
+            del options["strategy"]
         if first_options.setdefault(instance.placement_id, options) != options:
             world.fail(f"instance {instance.instance_id} changed the options of its placement")

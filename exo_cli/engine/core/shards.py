@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
 from exo_cli.engine.core.runners import FrozenModel
-from exo_cli.engine.core.strategies import STRATEGIES
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 
 def validate_strategy(strategy: str) -> str:
@@ -22,6 +22,9 @@ def validate_strategy(strategy: str) -> str:
 
 
 StrategyName = Annotated[str, AfterValidator(validate_strategy)]
+RequestedStrategy = Annotated[
+    str, AfterValidator(lambda strategy: strategy if strategy == AUTO_STRATEGY else validate_strategy(strategy))
+]
 Precision = Literal["stored", "float32"]
 Draft = ModelCard | Literal["lookup", "none"]
 """The source of draft tokens for speculative decoding: a draft model, prompt lookup, or none."""
@@ -72,6 +75,7 @@ class Placement(FrozenModel):
     Attributes:
         placement_id: The ID of the first instance.
         reschedule: Whether the placement survives the loss of a node.
+        is_auto: Whether replacements may use another strategy (`--strategy auto`).
         original_shards: The layout before the first node loss. Those nodes are expected to still have their files.
     """
 
@@ -81,6 +85,7 @@ class Placement(FrozenModel):
     layers: tuple[int, ...] | None = None
     force: bool = False
     reschedule: bool = True
+    is_auto: bool = Field(default=False, exclude_if=lambda value: not value)
     original_shards: tuple[Shard, ...] | None = None
 
 

@@ -58,6 +58,7 @@ from exo_cli.engine.node.link_prober import LinkProber, request_over_best_link
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
 from exo_cli.engine.node.recorder import Recorder
+from exo_cli.engine.node.speed_probe import SpeedProbe
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.ports import EventLog, Transport
 from exo_cli.engine.probe import probe_node, threads_per_runner
@@ -128,6 +129,7 @@ class Node:
             if options.share
             else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         )
+        self._speed_probe = SpeedProbe(paths, options.cpu_dtype)
         self._stopping = trio.Event()
         self.fatal_error: ExoError | None = None
 
@@ -172,7 +174,9 @@ class Node:
         base_probe = partial(probe_node, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
         probe = partial(base_probe, runner_pids=runner_pids, options=self.options)
         facts = await trio.to_thread.run_sync(probe)
-        return facts.model_copy(update={"endpoints": await self._list_endpoints(address)})
+        return facts.model_copy(
+            update={"endpoints": await self._list_endpoints(address), "speed": self._speed_probe.speed}
+        )
 
     async def _list_endpoints(self, address: str) -> tuple[Endpoint, ...]:
         if self.options.solo:
@@ -292,10 +296,13 @@ class Node:
         while True:
             with trio.move_on_after(FACTS_REFRESH_SECONDS):
                 await self._wait_for_endpoint_change()
-            with suppress(OSError):  # e.g. too many open files; keep the previous facts
-                await self.event_loop.enqueue(
-                    FactsChanged(await self._probe_facts(self.address, *self.executor.pids.values()))
-                )
+            await self._report_facts()
+
+    async def _report_facts(self) -> None:
+        with suppress(OSError):  # e.g. too many open files; keep the previous facts
+            await self.event_loop.enqueue(
+                FactsChanged(await self._probe_facts(self.address, *self.executor.pids.values()))
+            )
 
     async def _wait_for_endpoint_change(self) -> None:
         if not has_dynamic_address(self.options, self.secret):
@@ -431,6 +438,10 @@ class Node:
         self.secret = secret
         self.discovery.rekey(secret)
         self.transport.rekey(secret)
+
+    def start_speed_probe(self) -> bool:
+        """Measure this node's speed in the background, unless it is known. Return False if that has failed."""
+        return self._speed_probe.start(self._nursery, self._report_facts)
 
     def engine_name(self, requested: str | None) -> str:
         """Return the requested engine, else the node's default, else `AUTO`."""

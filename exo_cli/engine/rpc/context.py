@@ -94,7 +94,7 @@ class PeerClient(ClusterView, Protocol):
         ...
 
 
-class CommandSubmitter(ClusterView, ModelHost, Protocol):
+class CommandSubmitter(PeerClient, ModelHost, Protocol):
     """Command submission, with the local defaults that commands are built from."""
 
     async def lost_peers(self) -> dict[str, str]:
@@ -110,12 +110,16 @@ class CommandSubmitter(ClusterView, ModelHost, Protocol):
         """Submit a command to the master and wait for its result."""
         ...
 
+    def start_speed_probe(self) -> bool:
+        """Measure this node's speed in the background, unless it is known. Return False if that has failed."""
+        ...
+
     def engine_name(self, requested: str | None) -> str:
         """Return the requested engine, else the node's default, else `AUTO`."""
         ...
 
 
-class RequestHost(PeerClient, CommandSubmitter, Protocol):
+class RequestHost(CommandSubmitter, Protocol):
     """Access to generation requests."""
 
     @property

@@ -12,6 +12,7 @@ from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.model_info import ModelInfoHandlers
 from exo_cli.engine.rpc.handlers.models import model_methods
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
+from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
 from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.handlers.topology import TopologyHandlers
@@ -45,6 +46,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **DrainHandlers(node, instances).methods(),
         **LeadershipHandlers(node, instances).methods(),
         "model_info": ModelInfoHandlers(node).show,
+        "measure_speed": SpeedHandlers(node).measure_speed,
         "place": instances.place,
         "delete": instances.delete,
         "forget": instances.forget_runner,

@@ -1,7 +1,7 @@
 """Placement: choose a model's nodes and layer split, deterministically and in polynomial time.
 
 Reading order: `memory` (costs and reservations), `feasibility` (candidate nodes), `plan`, `selection` (the best plan
-and evictions), `explain` (reports and suggestions).
+and evictions), `throughput` and `fastest` (`--strategy auto`), `explain` (reports and suggestions).
 """
 
 from dataclasses import replace

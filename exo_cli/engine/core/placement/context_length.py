@@ -4,13 +4,17 @@ The node that accepts a placement writes the default into the command. The maste
 one (at most `CONTEXT_DEFAULT`) is unchanged, so recordings rerun and masters of every version decide alike.
 """
 
+import math
 from bisect import bisect_left
 from dataclasses import replace
 
+from exo_cli.engine.core.placement.fastest import TOLERANCE
 from exo_cli.engine.core.placement.feasibility import CONTEXT_DEFAULT
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
+from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 
 AGENT_CONTEXT_TOKENS = 32_768
 """The first request of a coding agent has 10,000 to 20,000 tokens."""
@@ -21,7 +25,8 @@ def extend_context(plan: Plan) -> Plan:
     """Replan with the longest comfortable context, without adding nodes, leaving a GPU or changing precision.
 
     Up to `AGENT_CONTEXT_TOKENS`, the context only has to fit. Beyond that, the instance must leave half of each
-    node's usable memory to other models and concurrent requests. An explicit context length is kept.
+    node's usable memory to other models and concurrent requests. An explicit context length is kept, and so is the
+    speed of an automatic strategy.
     """
     problem, limit = plan.problem, plan.problem.card.context_length
     if problem.command.context_tokens or plan.missing_bytes or not CONTEXT_DEFAULT == plan.context_tokens < limit:
@@ -29,8 +34,14 @@ def extend_context(plan: Plan) -> Plan:
 
     def replan(context_tokens: int) -> Plan | None:
         command = with_context(problem.command, context_tokens)
-        longer = choose_plan(problem.state, command) if command.layers else best_plan(replace(problem, command=command))
+        is_auto = command.strategy == AUTO_STRATEGY
+        if command.layers or is_auto:
+            longer = choose_plan(problem.state, command)
+        else:
+            longer = best_plan(replace(problem, command=command))
         if not isinstance(longer, Plan) or longer.missing_bytes or _layout(longer) != _layout(plan):
+            return None
+        if is_auto and _is_slower(longer, plan):
             return None
         leaves_room = all(
             2 * shard.memory_bytes <= problem.memory[shard.node_id].usable_bytes for shard in longer.shards
@@ -45,6 +56,17 @@ def extend_context(plan: Plan) -> Plan:
 def with_context(command: PlaceInstance, context_tokens: int) -> PlaceInstance:
     """Return the command with an explicit context length."""
     return command.model_copy(update={"context_tokens": context_tokens})
+
+
+def _is_slower(plan: Plan, baseline: Plan) -> bool:
+    model = DecodeModel(plan.problem.state, plan.problem.command)
+    seconds, baseline_seconds = (
+        model.token_seconds(each.problem.strategy, each.node_ids, [shard.layers for shard in each.shards])
+        if model.rates.keys() >= {*each.node_ids}
+        else math.inf
+        for each in (plan, baseline)
+    )
+    return seconds > TOLERANCE * baseline_seconds
 
 
 def _layout(plan: Plan) -> list[tuple[bool, str]]:

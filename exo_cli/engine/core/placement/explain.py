@@ -1,7 +1,7 @@
 """Placement explanations: memory reports, the options per strategy and node count, and suggested alternatives."""
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from pydantic import Field
@@ -16,11 +16,13 @@ from exo_cli.engine.core.placement.feasibility import build_problem, reject_infe
 from exo_cli.engine.core.placement.memory import NodeMemory, has_failed_permanently, node_memory, shard_bytes
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
+from exo_cli.engine.core.placement.throughput import DecodeModel, ring_hops
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.shards import Draft, Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import STRATEGIES
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+from exo_cli.engine.core.topology import Edge
 
 _MAX_NODE_LINES = 8
 
@@ -187,7 +189,8 @@ def check_restart_memory(state: State, instance: Instance) -> Rejection | None:
 class KindOfPlan(FrozenModel):
     """The best plan for one strategy and node count, or the reason (`why_not`) that none is feasible.
 
-    `n_nodes` is null if the reason applies to every node count.
+    `n_nodes` is null if the reason applies to every node count. `tokens_per_second` is the predicted decode rate of
+    one request, and `links` lists the measured hops of the ring. `is_auto` marks the choice of `--strategy auto`.
     """
 
     strategy: str
@@ -198,10 +201,39 @@ class KindOfPlan(FrozenModel):
     needed_bytes: int | None = None
     missing_bytes: int | None = None
     why_not: str | None = None
+    tokens_per_second: float | None = None
+    links: tuple[Edge, ...] = ()
+    is_auto: bool = False
+
+
+def explain_speed(state: State, command: PlaceInstance, instance: Instance) -> dict[str, object]:
+    """Return the predicted decode rate and the links of a planned or placed instance, as JSON values."""
+    model, layers = DecodeModel(state, command), [shard.layers for shard in instance.shards]
+    return {
+        "tokens_per_second": model.tokens_per_second(instance.strategy, instance.node_ids, layers),
+        "links": [edge.model_dump(mode="json") for edge in _ring_links(model, instance.node_ids)],
+    }
+
+
+def _ring_links(model: DecodeModel, node_ids: Sequence[str]) -> tuple[Edge, ...]:
+    return tuple(model.links[hop] for hop in ring_hops(node_ids) if hop in model.links)
 
 
 def list_plan_options(state: State, command: PlaceInstance) -> Iterator[KindOfPlan]:
-    """Yield the best plan for each strategy and node count, within the command's nodes and context length."""
+    """Yield the best plan for each strategy and node count, within the command's nodes and context length.
+
+    If `--strategy auto` finds faster nodes or a faster split, its plan comes last.
+    """
+    model, fastest = DecodeModel(state, command), None
+    plan = choose_plan(state, command.model_copy(update={"strategy": AUTO_STRATEGY, "layers": None}))
+    if isinstance(plan, Plan) and not plan.missing_bytes and model.rates:
+        fastest = _summarize_option(model, plan.problem.strategy, len(plan.shards), plan)
+    options = list(_list_default_options(state, command, model))
+    for option in options if fastest is None or fastest in options else [*options, fastest]:
+        yield option.model_copy(update={"is_auto": option == fastest})
+
+
+def _list_default_options(state: State, command: PlaceInstance, model: DecodeModel) -> Iterator[KindOfPlan]:
     for strategy in STRATEGIES:
         min_nodes = next(
             (size for size in range(1, len(state.nodes) + 1) if not validate_sharding(command, strategy, size)), 1
@@ -214,7 +246,7 @@ def list_plan_options(state: State, command: PlaceInstance) -> Iterator[KindOfPl
         for size in range(1, len(problem.node_ids) + 1):
             error = validate_sharding(command, strategy, size)
             plan = reject_infeasible(error, "") if error else best_plan(replace(problem, node_counts=(size,)))
-            yield _summarize_option(strategy, size, plan)
+            yield _summarize_option(model, strategy, size, plan)
         cordoned_ids, max_nodes = cordoned_nodes(state, command.nodes), len(problem.node_ids)
         for size in range(max_nodes + 1, max_nodes + len(cordoned_ids) + 1):
             reason = (
@@ -224,20 +256,22 @@ def list_plan_options(state: State, command: PlaceInstance) -> Iterator[KindOfPl
             yield KindOfPlan(strategy=strategy, n_nodes=size, why_not=reason)
 
 
-def _summarize_option(strategy: str, n_nodes: int, plan: Plan | Rejection) -> KindOfPlan:
+def _summarize_option(model: DecodeModel, strategy: str, n_nodes: int, plan: Plan | Rejection) -> KindOfPlan:
     if isinstance(plan, Rejection):
         return KindOfPlan(strategy=strategy, n_nodes=n_nodes, why_not=plan.reason)
     plan = extend_context(plan)
-    fit = explain_plan(plan)
+    fit, layers = explain_plan(plan), [shard.layers for shard in plan.shards]
     return KindOfPlan(
         strategy=strategy,
         n_nodes=n_nodes,
-        nodes=tuple(shard.node_id for shard in plan.shards),
+        nodes=plan.node_ids,
         layers=tuple((shard.layers.start, shard.layers.stop) for shard in plan.shards),
         context_tokens=fit.context_tokens,
         needed_bytes=fit.needed_bytes,
         missing_bytes=fit.missing_bytes,
         why_not=f"{format_bytes(fit.missing_bytes)} more than available" if fit.missing_bytes else None,
+        tokens_per_second=None if fit.missing_bytes else model.tokens_per_second(strategy, plan.node_ids, layers),
+        links=_ring_links(model, plan.node_ids),
     )
 
 
@@ -307,7 +341,7 @@ def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInsta
         yield "on {nodes}", _amend_command(command, min_nodes=1)
     if command.nodes:
         yield "on {nodes}", _amend_command(command, nodes=(), layers=None)
-    if command.strategy not in (None, "pipeline"):
+    if command.strategy not in (None, "pipeline", AUTO_STRATEGY):
         yield "with the pipeline strategy", _amend_command(command, strategy="pipeline", min_nodes=1)
 
 

@@ -21,6 +21,7 @@ from exo_cli.engine.core.placement.memory import (
     estimate_draft_bytes,
     estimate_memory,
     node_memory,
+    weights_per_second,
 )
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.shards import Precision, StrategyName
@@ -201,12 +202,12 @@ def _find_rings(adjacency: Adjacency, mutual: Adjacency) -> Iterator[tuple[str, 
 
 
 # Weight the layer split by speed only if nodes differ by more than the measurement error.
-_MIN_SPEED_RATIO = 4.0
+_MIN_SPEED_RATIO, _MIN_BANDWIDTH_RATIO = 1.25, 4.0
 
 
 @dataclass(frozen=True, slots=True)
 class NodeCapacity:
-    """How many layers a candidate node can hold. `bandwidth` is in bytes per second, or 0 if unmeasured.
+    """How many layers a candidate node can hold. `bandwidth` (bytes/s) and `speed` (weights/s) are 0 if unmeasured.
 
     `spare_bytes` is available for layers, minus `embedding_bytes` on rank 0. A layer costs the same on every node, so
     more spare memory never means fewer layers at the same rank.
@@ -218,6 +219,7 @@ class NodeCapacity:
     max_layers: int
     max_layers_as_rank0: int
     bandwidth: float = 0.0
+    speed: float = 0.0
 
 
 def can_hold_model(capacities: Sequence[NodeCapacity], n_layers: int, rules: Strategy) -> bool:
@@ -263,10 +265,8 @@ def assign_ranks(
 ) -> list[NodeCapacity]:
     """Order nodes by rank, starting with the first that can be rank 0. A ring is only rotated."""
     for index, first in enumerate(capacities):
-        layer_limits = [
-            capacity.max_layers_as_rank0 if capacity is first else capacity.max_layers for capacity in capacities
-        ]
-        if first.max_layers_as_rank0 > 0 and rules.total_layer_capacity(layer_limits) >= n_layers:
+        limits = [capacity.max_layers_as_rank0 if capacity is first else capacity.max_layers for capacity in capacities]
+        if first.max_layers_as_rank0 > 0 and rules.total_layer_capacity(limits) >= n_layers:
             return (
                 [*capacities[index:], *capacities[:index]]
                 if is_ring
@@ -276,18 +276,36 @@ def assign_ranks(
 
 
 def split_layers(ranks: Sequence[NodeCapacity], n_layers: int, rules: Strategy) -> list[range] | None:
-    """Assign layers to ranks in proportion to spare memory and, if it differs widely, bandwidth."""
+    """Assign layers to ranks in proportion to their speed, within memory, so that all stages take equally long.
+
+    Ranks of similar speed split by spare memory. So do unmeasured ones, weighted by bandwidth if it differs widely.
+    """
     weights = [
         float(max(1, capacity.spare_bytes - (0 if rank else capacity.embedding_bytes)))
         for rank, capacity in enumerate(ranks)
     ]
-    speeds = [capacity.bandwidth for capacity in ranks]
-    if min(speeds) > 0 and max(speeds) >= _MIN_SPEED_RATIO * min(speeds):
-        weights = [weight * speed for weight, speed in zip(weights, speeds, strict=True)]
-    layer_limits = [
-        capacity.max_layers if rank else capacity.max_layers_as_rank0 for rank, capacity in enumerate(ranks)
-    ]
-    return rules.split(n_layers, weights, layer_limits)
+    speeds, bandwidths = [capacity.speed for capacity in ranks], [capacity.bandwidth for capacity in ranks]
+    limits = layer_limits(ranks)
+    if min(speeds) > 0:
+        if max(speeds) >= _MIN_SPEED_RATIO * min(speeds):
+            weights = _water_fill(n_layers, speeds, limits)
+    elif min(bandwidths) > 0 and max(bandwidths) >= _MIN_BANDWIDTH_RATIO * min(bandwidths):
+        weights = [weight * bandwidth for weight, bandwidth in zip(weights, bandwidths, strict=True)]
+    return rules.split(n_layers, weights, limits)
+
+
+def layer_limits(ranks: Sequence[NodeCapacity]) -> list[int]:
+    """Return how many layers each rank can hold."""
+    return [capacity.max_layers if rank else capacity.max_layers_as_rank0 for rank, capacity in enumerate(ranks)]
+
+
+def _water_fill(total: float, weights: Sequence[float], limits: Sequence[int]) -> list[float]:
+    """Divide `total` in proportion to `weights`, passing what exceeds a limit on to the others in proportion."""
+    shares, remaining_weight = [0.0] * len(weights), sum(weights)
+    for index in sorted(range(len(weights)), key=lambda index: limits[index] / weights[index]):
+        shares[index] = min(limits[index], total * weights[index] / max(remaining_weight, weights[index]))
+        total, remaining_weight = total - shares[index], remaining_weight - weights[index]
+    return shares
 
 
 CONTEXT_DEFAULT, CONTEXT_STEP = 8192, 512
@@ -361,11 +379,17 @@ class PlacementProblem:
             max_layers, max_layers_as_rank0 = (
                 min(self.card.n_layers, cost.max_layers(usable, is_first=flag)) for flag in (False, True)
             )
-            speed = self.state.nodes[node_id].facts.bytes_per_second or 0.0
+            facts = self.state.nodes[node_id].facts
             yield (
                 node_id,
                 NodeCapacity(
-                    node_id, usable - cost.runner_bytes, cost.embedding_bytes, max_layers, max_layers_as_rank0, speed
+                    node_id,
+                    usable - cost.runner_bytes,
+                    cost.embedding_bytes,
+                    max_layers,
+                    max_layers_as_rank0,
+                    facts.bytes_per_second or 0.0,
+                    weights_per_second(facts, self.card),
                 ),
             )
 

@@ -13,7 +13,7 @@ from operator import sub
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
-from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, runs_on_cpu
+from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu, runs_on_cpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.shards import Instance, Precision, Shard
@@ -82,7 +82,7 @@ def estimate_memory(
     embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
     element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
     if precision == "float32":
-        embedding, layers = 4 * _embedding_elements(card), 4 * int(layers * 8 / _bits_per_weight(card))
+        embedding, layers = 4 * _embedding_elements(card), 4 * int(layers * 8 / bits_per_weight(card))
         dequantize_bytes = layers // card.n_layers if _is_quantized(card) else 0
     if engine == "llamacpp" and _embedding_elements(card) == card.vocab_size * card.hidden_size:
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
@@ -139,7 +139,7 @@ def _estimate_from_layout(
     load_bytes = max(spec.weight_bytes for spec in specs) if tp_size > 1 else 0
     if precision == "float32":
         embedding = 4 * _embedding_elements(card)
-        weights = [int(size * 32 / _bits_per_weight(card)) for size in weights]
+        weights = [int(size * 32 / bits_per_weight(card)) for size in weights]
         load_bytes += max(weights)
     runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + RUNNER_MARGIN_BYTES
     costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weights, specs, strict=True)]
@@ -156,21 +156,34 @@ def weight_bytes_per_token(card: ModelCard, precision: Precision | None, *, on_c
 
     On a CPU, a quantized weight takes as long to process as reading a 16-bit one.
     """
-    element_bytes = 4 if precision == "float32" else max(_bits_per_weight(card) / 8, 2 * on_cpu)
-    n_weights = (card.storage_bytes - card.embedding_bytes) * 8 / _bits_per_weight(card)
+    element_bytes = 4 if precision == "float32" else max(bits_per_weight(card) / 8, 2 * on_cpu)
+    n_weights = (card.storage_bytes - card.embedding_bytes) * 8 / bits_per_weight(card)
     return element_bytes * card.vocab_size * card.hidden_size, element_bytes * n_weights / card.n_layers
+
+
+def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
+    """Return how fast a node multiplies weights in the model's format, or 0 if the node is unmeasured."""
+    if (speed := facts.speed) is None:
+        return 0.0
+    bits = 32 if facts.widens and not has_gpu(facts) else max(1, card.bits or 16)
+    if bits >= 16:
+        return speed.float16 * 16 / bits
+    if bits == 4:
+        return speed.int4
+    # A GPU is limited by the bytes it reads. A CPU unpacks all other widths as it does 8 bits.
+    return min(speed.int4, speed.int8 * 8 / bits) if has_gpu(facts) else speed.int8
 
 
 def estimate_parameter_count(card: ModelCard) -> int:
     """Estimate the number of weights from their stored size."""
-    return _embedding_elements(card) + int((card.storage_bytes - card.embedding_bytes) * 8 / _bits_per_weight(card))
+    return _embedding_elements(card) + int((card.storage_bytes - card.embedding_bytes) * 8 / bits_per_weight(card))
 
 
 def _is_quantized(card: ModelCard) -> bool:
     return card.bits is not None and card.bits < 16
 
 
-def _bits_per_weight(card: ModelCard) -> float:
+def bits_per_weight(card: ModelCard) -> float:
     """Return the bits per layer weight. A scale and bias per group of 64 add half a bit."""
     return (card.bits or 16) + 0.5 * _is_quantized(card)
 

@@ -33,6 +33,11 @@ class Plan:
         """The total memory shortfall; 0 if the plan fits."""
         return sum(shard.missing_bytes for shard in self.shards)
 
+    @property
+    def node_ids(self) -> tuple[str, ...]:
+        """The nodes in rank order."""
+        return tuple(shard.node_id for shard in self.shards)
+
     def to_instance(self, command_id: str) -> Instance:
         """Create the instance for this plan, deriving its IDs from `command_id`."""
         instance_id, card = derive_instance_id(command_id), self.problem.card
@@ -95,7 +100,7 @@ def _plan_shard(
 
 
 def estimate_tokens_per_second(plan: Plan, active_fraction: float = 1.0) -> float | None:
-    """Estimate the decode speed of one request, or return None if a node's memory bandwidth is unknown.
+    """Roughly estimate the decode speed on nodes that `DecodeModel` has no speed for. None if bandwidth is unknown.
 
         tokens per second = 1 / sum over nodes (weight bytes read per token / bandwidth)
 

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.placement.fastest import fastest_plan
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,
     NodeGroup,
@@ -29,14 +30,29 @@ from exo_cli.engine.core.placement.plan import Plan, build_plan
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 
 def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help."""
+    if command.strategy == AUTO_STRATEGY:
+        return _choose_fastest(state, command)
     problem = build_problem(state, command)
     if isinstance(problem, Rejection):
         return problem
     return _plan_explicit_layers(problem, command.layers) if command.layers is not None else best_plan(problem)
+
+
+def _choose_fastest(state: State, command: PlaceInstance) -> Plan | Rejection:
+    """Compare the strategies that reach the longest context. If nothing fits, return the pipeline's outcome."""
+    strategies = ["pipeline"] if command.layers or command.transport == "tls" else STRATEGIES
+    outcomes = [choose_plan(state, command.model_copy(update={"strategy": strategy})) for strategy in strategies]
+    fitting = [plan for plan in outcomes if isinstance(plan, Plan) and not plan.missing_bytes]
+    if not fitting or command.layers:
+        return outcomes[0]
+    context_tokens = max(plan.context_tokens for plan in fitting)
+    plan = fastest_plan([plan for plan in fitting if plan.context_tokens == context_tokens])
+    return replace(plan, problem=replace(plan.problem, command=command))
 
 
 def best_plan(problem: PlacementProblem) -> Plan | Rejection:
@@ -128,7 +144,8 @@ def _best_overcommitted_plan(problem: PlacementProblem, context_tokens: int) -> 
     return _plan_from_ranks(
         problem,
         context_tokens,
-        [replace(capacity, max_layers=n_layers, max_layers_as_rank0=n_layers) for capacity in ranks],
+        # Split by memory, since a split by speed would add to the shortfall.
+        [replace(capacity, max_layers=n_layers, max_layers_as_rank0=n_layers, speed=0.0) for capacity in ranks],
     )
 
 

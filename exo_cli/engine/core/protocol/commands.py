@@ -13,7 +13,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Draft, Instance, StrategyName, Transport
+from exo_cli.engine.core.shards import Draft, Instance, RequestedStrategy, Transport
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
@@ -33,7 +33,7 @@ class PlaceInstance(FrozenModel):
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
     model_card: ModelCard
-    strategy: StrategyName | None = None
+    strategy: RequestedStrategy | None = None
     engine: str = Field(default="mlx", max_length=4096)
     min_nodes: int = Field(default=1, ge=1, le=1024)
     nodes: tuple[Identifier, ...] = ()

@@ -39,6 +39,7 @@ from exo_cli.engine.core.protocol.commands import (
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown, copy_with
 from exo_cli.engine.core.shards import Instance, Placement, draft_name
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 
 Decision = tuple[Event, ...] | Rejection
@@ -70,7 +71,7 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
         and command.kv_bits in (None, instance.kv_bits)
         and (command.draft is None or draft_name(command.draft) == draft_name(instance.effective_draft))
         and len(instance.shards) >= command.min_nodes
-        and (command.strategy is None or command.strategy == instance.strategy)
+        and command.strategy in (None, AUTO_STRATEGY, instance.strategy)
         and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
         and (
             command.layers is None or _layer_counts(instance) == dict(zip(command.nodes, command.layers, strict=False))
@@ -90,7 +91,10 @@ def select_engine(state: State, command: PlaceInstance, *, mlx_supported: bool =
         if find_existing_instance(state, candidate):
             return candidate
     is_unsharded_gguf = (
-        command.model_card.source == "gguf" and command.min_nodes == 1 and not (command.strategy or command.layers)
+        command.model_card.source == "gguf"
+        and command.min_nodes == 1
+        and command.strategy in (None, AUTO_STRATEGY)
+        and not command.layers
     )
     pool = [node.facts for node_id, node in state.nodes.items() if not command.nodes or node_id in command.nodes]
     if not is_unsharded_gguf or not any(runs_on("llamacpp", candidate) for candidate in pool):
@@ -140,6 +144,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
             layers=command.layers,
             force=command.force,
             reschedule=command.reschedule,
+            is_auto=command.strategy == AUTO_STRATEGY,
         )
         instance = copy_with(instance, {"placement": placement})
     return (*evictions, *creation_events(state, instance))
@@ -161,12 +166,13 @@ def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
 
 
 def replacement_command(instance: Instance) -> PlaceInstance:
-    """Build the command that places an instance again with the same options, on as many nodes."""
+    """Build the command that places an instance again with the same options, on as many nodes unless automatic."""
+    auto = instance.placement if instance.placement and instance.placement.is_auto else None
     return PlaceInstance(
         model_card=instance.model_card,
-        strategy=instance.strategy,
+        strategy=AUTO_STRATEGY if auto else instance.strategy,
         engine=instance.engine,
-        min_nodes=len(instance.shards),
+        min_nodes=auto.min_nodes if auto else len(instance.shards),
         context_tokens=instance.context_tokens,
         keep_alive_seconds=instance.keep_alive_seconds,
         kv_bits=instance.kv_bits,

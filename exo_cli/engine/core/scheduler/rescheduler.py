@@ -125,9 +125,12 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
 
 def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard], node_ids: Sequence[str]) -> Plan | Rejection:
     """Plan the same split as `shards` on `node_ids`."""
-    splits_by_layer = load_strategy(lost.strategy).tensor_parallel_size(len(shards)) == 1
+    strategy = lost.strategy
+    if _placement(lost).is_auto:  # The original instance may have had another strategy.
+        strategy = "tensor" if len(shards) > 1 and shards[0].partial_layers is None else "pipeline"
+    splits_by_layer = load_strategy(strategy).tensor_parallel_size(len(shards)) == 1
     layers = tuple(len(shard.layers) for shard in shards) if splits_by_layer else None
-    pins = {"nodes": tuple(node_ids), "min_nodes": len(shards), "layers": layers}
+    pins = {"strategy": strategy, "nodes": tuple(node_ids), "min_nodes": len(shards), "layers": layers}
     return choose_plan(state, copy_with(replacement_command(lost), pins))
 
 

@@ -27,7 +27,7 @@ from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, e
 from exo_cli.engine.core.placement.capabilities import dedicated_engine
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
-from exo_cli.engine.core.placement.explain import format_model_argument, format_place_command
+from exo_cli.engine.core.placement.explain import explain_speed, format_model_argument, format_place_command
 from exo_cli.engine.core.protocol.commands import (
     Command,
     DeleteInstance,
@@ -59,6 +59,7 @@ from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.handlers.capabilities import check_capabilities
 from exo_cli.engine.rpc.handlers.presets import check_kv_quantization, warning_field
+from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, unmeasured_nodes
 from exo_cli.engine.rpc.names import (
     expand_alias,
     find_preset,
@@ -185,7 +186,7 @@ def require_tls_support(command: PlaceInstance, *, has_secret: bool) -> PlaceIns
         raise InfeasibleError("--transport tls requires the mlx engine and the pipeline strategy", hint)
     if not has_secret:
         raise InfeasibleError("--transport tls requires a cluster secret", "exo cluster init")
-    return command.model_copy(update={"strategy": "pipeline"})
+    return command.model_copy(update={"strategy": command.strategy or "pipeline"})
 
 
 def _encryption_field(instance: Instance, *, has_secret: bool) -> Item:
@@ -246,6 +247,7 @@ def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bo
             for shard in instance.shards
         ],
         **fit.json_fields,
+        **explain_speed(state, command, instance),
         **_encryption_field(instance, has_secret=has_secret),
         "wish": _pinned_params(instance, command, name),
         **({"evicted": [other.instance_id for other in evicted]} if evicted else {}),
@@ -358,10 +360,12 @@ class InstanceHandlers:
         _check_kv_bits(requested)
         has_secret = self._node.secret is not None
         requested = require_tls_support(requested, has_secret=has_secret)
-        command = select_context(state, requested)
+        unmeasured = await self._measure_nodes(requested, params)
+        warning = warning | unmeasured
+        command = select_context(state := self._node.state, requested)
         if params.get("dry_run"):
             if params.get("all"):
-                return {"revision": state.index, "items": plan_alternative_items(state, requested)}
+                return {"revision": state.index, "items": plan_alternative_items(state, requested), **unmeasured}
             return self._item_response(plan_item(state, command, name, has_secret=has_secret) | warning)
         if _unpinned_cards(command) and self._may_have_peers() and not find_existing_instance(state, command):
             requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
@@ -389,6 +393,14 @@ class InstanceHandlers:
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return self._item_response(item | warning)
+
+    async def _measure_nodes(self, command: PlaceInstance, params: Params) -> Item:
+        """Measure the nodes whose speed matters. Return an `unmeasured_nodes` field if any remain unmeasured."""
+        node_ids = unmeasured_nodes(self._node.state, command, lists_all=bool(params.get("all")))
+        # Clients written for 0.1.0 may wait only 15 seconds for the response.
+        timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
+        names = await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds) if node_ids else []
+        return {"unmeasured_nodes": names} if names else {}
 
     async def _resolve_draft(self, name: str | None, engine: str) -> Draft | None:
         if name is None or name in DRAFT_KEYWORDS:

@@ -14,6 +14,7 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, choose_plan, estimate_tokens_per_second
 from exo_cli.engine.core.placement.context_length import extend_context
+from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.state import State
@@ -92,7 +93,9 @@ def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> Item:
         empty_fields = dict.fromkeys(("needed_bytes", "usable_bytes", "n_nodes", "context_tokens", "tokens_per_second"))
         return {**model_info, **empty_fields, "why_not": plan.reason}
     plan = extend_context(plan)
-    shortfall, speed = plan.missing_bytes, estimate_tokens_per_second(plan, entry.active_fraction)
+    problem, layers = plan.problem, [shard.layers for shard in plan.shards]
+    predicted = DecodeModel(problem.state, problem.command).tokens_per_second(problem.strategy, plan.node_ids, layers)
+    shortfall, speed = plan.missing_bytes, predicted or estimate_tokens_per_second(plan, entry.active_fraction)
     return {
         **model_info,
         "needed_bytes": sum(part.memory_bytes for part in plan.shards),

@@ -1,0 +1,127 @@
+"""Predicted against measured decode rates, and `--strategy auto` against the best plan, on four two-node set-ups.
+
+The nodes run in network namespaces with one core each, so this needs Linux and root. The model is SmolLM2-1.7B at
+4 bits, kept in MODEL_CACHE as for `make test-models`.
+"""
+
+import os
+import statistics
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.measure import Measurement, pin_to_core
+from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.inference.mlx.quantize import quantize_model
+from tests.e2e.cluster import wait_until
+from tests.e2e.namespaces import Machine, create_lan
+from tests.e2e.shaping import add_latency, limit_rate
+from tests.models.model_cache import ModelCache
+
+MAX_ERROR_PERCENT, MIN_SHARE_OF_BEST = 30.0, 0.9
+ROUNDS, DECODE_SECONDS = 3, 1.2
+OPTIONS = {"context_tokens": 512, "draft": "none", "engine": "mlx", "new": True}
+
+
+@dataclass(frozen=True)
+class Setup:
+    """`first_node_flags` apply to the node that placement prefers by default."""
+
+    name: str
+    first_node_flags: tuple[str, ...] = ()
+    megabits: float | None = None
+    one_way_seconds: float | None = None
+
+
+SETUPS = (
+    Setup("equal nodes"),
+    Setup("slow link", megabits=10),
+    Setup("high latency", one_way_seconds=0.01),
+    Setup("slow node", first_node_flags=("--cpu-dtype", "stored")),  # Without the int8 kernels.
+)
+
+
+@contextmanager
+def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
+    """Boot two machines on a shaped network, and yield the first."""
+    with ExitStack() as stack:
+        first, second = machines = stack.enter_context(create_lan(root, "a", "b"))
+        if setup.one_way_seconds:
+            stack.enter_context(add_latency(second, setup.one_way_seconds))
+        first.exo("cluster", "init", seconds=60).ok()
+        first.exo("node", "stop").ok()
+        second.paths.secret.parent.mkdir(parents=True, exist_ok=True)
+        second.paths.secret.touch(mode=0o600)
+        second.paths.secret.write_bytes(first.paths.secret.read_bytes())
+        for core, machine in enumerate(machines):
+            if setup.megabits:
+                limit_rate(machine, setup.megabits)
+            flags = setup.first_node_flags if machine is first else ()
+            with pin_to_core(core):
+                machine.node = machine.spawn("node", "start", "--name", machine.name, *flags)
+        wait_until(first.show, "the first node", 60)
+        first.exo("wait", "node/b", seconds=60).ok()
+        yield first
+
+
+def place(machine: Machine, model: Path, **params: object) -> Item:
+    with machine.client() as client:
+        return call_place(client, model=str(model), **OPTIONS, **params)
+
+
+def place_option(machine: Machine, model: Path, plan: Item) -> str:
+    """Place one row of `--dry-run --all` and return its instance ID."""
+    if plan["is_auto"]:
+        item = place(machine, model, strategy="auto")["item"]
+    else:
+        layers = [end - start for start, end in plan["layers"]] if plan["strategy"] == "pipeline" else None
+        item = place(machine, model, strategy=plan["strategy"], nodes=plan["nodes"], layers=layers)["item"]
+    assert (item["strategy"], set(item["nodes"])) == (plan["strategy"], set(plan["nodes"]))
+    return item["instance_id"]
+
+
+def measure_decode(machine: Machine, instance_id: str, tokens: int) -> float:
+    """Return the rate after the first token, by the engine's clock."""
+    request = {"messages": [{"role": "user", "content": "Once upon"}], "raw": True}
+    sampling = {"temperature": 0, "max_tokens": 1 + tokens}
+    usage = machine.call("chat", model=instance_id, sampling=sampling, deadline_seconds=120, **request)["item"]["usage"]
+    return (usage["tokens"] - 1) / (usage["seconds"] - usage["first_token_seconds"])
+
+
+def compare_plans(machine: Machine, model: Path, label: str) -> Iterator[Measurement]:
+    def has_links() -> bool:
+        links = place(machine, model, dry_run=True, strategy="tensor")["item"]["links"]
+        return sum("bytes_per_second" in link for link in links) == 2
+
+    wait_until(has_links, "measured links", 60)
+    plans = [plan for plan in place(machine, model, dry_run=True, all=True)["items"] if not plan["why_not"]]
+    plans.sort(key=lambda plan: not plan["is_auto"])  # Auto goes first, because it avoids other replicas.
+    placed = {place_option(machine, model, plan): plan for plan in plans}
+    for instance_id in placed:
+        machine.exo("wait", instance_id, seconds=180).ok()
+    lengths = {key: max(2, round(plan["tokens_per_second"] * DECODE_SECONDS)) for key, plan in placed.items()}
+    rounds = [[measure_decode(machine, key, tokens) for key, tokens in lengths.items()] for _ in range(ROUNDS)]
+    rates = [statistics.median(samples) for samples in zip(*rounds, strict=True)]
+    for plan, rate in zip(plans, rates, strict=True):
+        predicted = plan["tokens_per_second"]
+        name = f"{label}, {plan['strategy']} {plan['n_nodes']}: {predicted:.3g} for {rate:.3g} tok/s"
+        yield Measurement(name, 100 * abs(predicted / rate - 1), MAX_ERROR_PERCENT, at_least=False, unit="% off")
+    yield Measurement(f"{label}, auto / best plan", rates[0] / max(rates), MIN_SHARE_OF_BEST)
+
+
+def run(setups: tuple[Setup, ...] = SETUPS) -> list[Measurement]:
+    if sys.platform != "linux" or os.geteuid():
+        print("speed: not run, because network namespaces need Linux and root")
+        return []
+    cache = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve())
+    if not (model := cache.root / "SmolLM2-1.7B-Instruct-4bit").exists():
+        quantize_model(cache.checkpoint("1.7b"), model, 4)
+    rows: list[Measurement] = []
+    for setup in setups:
+        with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
+            rows += compare_plans(machine, model, setup.name)
+    return rows

@@ -1,0 +1,90 @@
+"""Predict the decode rate of one request from measured node speeds and links.
+
+A token reads every active weight once (Pope et al., "Efficiently Scaling Transformer Inference", 2022), and a message
+costs latency plus size over bandwidth. Pipeline stages and hops add up. Tensor-parallel ranks wait for the slowest rank
+and link. Attention over a long context, speculation and other load are ignored.
+"""
+
+from collections.abc import Sequence
+from itertools import accumulate
+
+from exo_cli.engine.core.links import best_links
+from exo_cli.engine.core.placement.engines import has_gpu
+from exo_cli.engine.core.placement.memory import bits_per_weight, weights_per_second
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import load_strategy
+
+# Fixed costs. The CPU figures were fitted with `python -m bench speed`; the GPU figures are assumptions.
+_CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 4e-3, 1e-3
+_CPU_LAYER_SECONDS, _GPU_LAYER_SECONDS = 1.5e-4, 5e-5
+_STAGE_SECONDS = 1e-3
+_DIRECT_STEP_SECONDS, _MLX_RING_STEP_SECONDS = 5e-5, 3e-4
+_DIRECT_ALL_REDUCE_FAMILIES = frozenset({"llama", "mistral", "qwen2", "qwen3"})
+
+_SAME_HOST_LINK, _UNMEASURED_LINK = (4e-5, 2e9), (4e-3, 12.5e6)
+"""Round-trip seconds and bytes per second. A link counts as Wi-Fi until it is measured."""
+
+
+def ring_hops(node_ids: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the (source, sink) pairs that carry activations, in rank order."""
+    return list(zip(node_ids, (*node_ids[1:], node_ids[0]), strict=True)) if len(node_ids) > 1 else []
+
+
+class DecodeModel:
+    """The cost of one token of a model on a cluster. `rates` has the weights per second of each measured node."""
+
+    def __init__(self, state: State, command: PlaceInstance) -> None:
+        """Count the weights that a token reads."""
+        self.links, self._command = best_links(state), command
+        self._card = card = command.model_card
+        facts = {node_id: node.facts for node_id, node in state.nodes.items()}
+        self.rates = {node_id: rate for node_id, each in facts.items() if (rate := weights_per_second(each, card))}
+        self._gpus = {node_id for node_id, each in facts.items() if has_gpu(each)}
+        self._hosts = {node_id: "".join(each.addresses[:1]).rpartition(":")[0] for node_id, each in facts.items()}
+        specs, weights_per_byte = card.layout.layers if card.layout else [], 8 / bits_per_weight(card)
+        sizes = [max(0, spec.weight_bytes - spec.inactive_bytes) for spec in specs] or [
+            card.layer_bytes
+        ] * card.n_layers
+        self._cumulative_weights = [size * weights_per_byte for size in accumulate(sizes, initial=0)]
+        self._replicated_weights = sum(spec.replicated_bytes for spec in specs) * weights_per_byte
+
+    def tokens_per_second(self, strategy: str, node_ids: Sequence[str], layers: Sequence[range]) -> float | None:
+        """Return the rate to show to users, or None if a node is unmeasured or the engine is not the one measured."""
+        if self._command.engine != "mlx" or not all(node_id in self.rates for node_id in node_ids):
+            return None
+        return float(f"{1 / self.token_seconds(strategy, node_ids, layers):.3g}")
+
+    def token_seconds(self, strategy: str, node_ids: Sequence[str], layers: Sequence[range]) -> float:
+        """Return the time per token if `node_ids[rank]` holds `layers[rank]`. All nodes must be measured."""
+        card, first, tp_size = self._card, node_ids[0], load_strategy(strategy).tensor_parallel_size(len(node_ids))
+        seconds = card.vocab_size * card.hidden_size / self.rates[first]
+        seconds += _GPU_TOKEN_SECONDS if first in self._gpus else _CPU_TOKEN_SECONDS
+        compute = [self.compute_seconds(*shard, tp_size) for shard in zip(node_ids, layers, strict=True)]
+        hops = [_STAGE_SECONDS + self.transfer_seconds(*hop) for hop in ring_hops(node_ids)]
+        if tp_size == 1:
+            return seconds + sum(compute) + sum(hops)
+        return seconds + max(compute) + sum(hops[:-1]) + 2 * card.n_layers * self._all_reduce_seconds(node_ids)
+
+    def compute_seconds(self, node_id: str, layers: range, tp_size: int = 1) -> float:
+        """Return the time that a node takes for its slice of `layers`."""
+        n_weights = self._cumulative_weights[layers.stop] - self._cumulative_weights[layers.start]
+        n_weights = (n_weights + (tp_size - 1) * self._replicated_weights) / tp_size
+        overhead = _GPU_LAYER_SECONDS if node_id in self._gpus else _CPU_LAYER_SECONDS
+        return n_weights / self.rates[node_id] + len(layers) * overhead
+
+    def transfer_seconds(self, source: str, sink: str, n_parts: int = 1) -> float:
+        """Return the time to send one of `n_parts` of a token's hidden state, which is float32 from a CPU."""
+        edge = self.links.get((source, sink))
+        if edge is not None and edge.rtt_seconds is not None:
+            rtt_seconds, bandwidth = edge.rtt_seconds, edge.bytes_per_second or _UNMEASURED_LINK[1]
+        else:
+            rtt_seconds, bandwidth = _SAME_HOST_LINK if self._hosts[source] == self._hosts[sink] else _UNMEASURED_LINK
+        return rtt_seconds / 2 + self._card.hidden_size * (2 if source in self._gpus else 4) / n_parts / bandwidth
+
+    def _all_reduce_seconds(self, node_ids: Sequence[str]) -> float:
+        """Fused CPU decoders pass whole vectors in N - 1 steps. MLX's ring passes 1/N of one in twice as many."""
+        n, hops = len(node_ids), ring_hops(node_ids)
+        if self._card.family in _DIRECT_ALL_REDUCE_FAMILIES and self._gpus.isdisjoint(node_ids):
+            return (n - 1) * (_DIRECT_STEP_SECONDS + max(self.transfer_seconds(*hop) for hop in hops))
+        return 2 * (n - 1) * (_MLX_RING_STEP_SECONDS + max(self.transfer_seconds(*hop, n) for hop in hops))

@@ -1,0 +1,91 @@
+"""On-demand speed measurement: the `measure_speed` RPC, and the placements that call it."""
+
+from contextlib import suppress
+
+import trio
+
+from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.placement import Plan
+from exo_cli.engine.core.placement.eligibility import is_in_use
+from exo_cli.engine.core.placement.engines import runs_on
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
+from exo_cli.engine.rpc.context import CommandSubmitter
+from exo_cli.engine.rpc.peers import call_peer, peer_address
+from exo_cli.engine.rpc.server import Emit, Params
+
+MIN_MODEL_BYTES = 1 << 30
+"""A smaller model loads in about the time that a measurement takes, so its default split does not wait for one."""
+_POLL_SECONDS = 0.25
+
+
+def unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
+    """Return the nodes whose speed is unknown and matters to a placement, or to the list of its alternatives."""
+    is_auto = command.strategy == AUTO_STRATEGY
+    if command.engine != "mlx" and not (is_auto and command.engine == "llamacpp"):
+        return []
+    unmeasured = [
+        node_id
+        for node_id, node in state.nodes.items()
+        if node.facts.speed is None
+        and runs_on("mlx", node.facts)
+        and node_id not in state.cordons
+        and (not command.nodes or node_id in command.nodes)
+    ]
+    if lists_all or not unmeasured:
+        return unmeasured
+    if command.layers or find_existing_instance(state, command):
+        return []
+    if is_auto:
+        return unmeasured
+    if command.model_card.storage_bytes < MIN_MODEL_BYTES:
+        return []
+    plan = plan_with_evictions(state, command)[1]
+    if not isinstance(plan, Plan) or len(plan.shards[0].layers) == command.model_card.n_layers:
+        return []
+    return [shard.node_id for shard in plan.shards if shard.node_id in unmeasured]
+
+
+class SpeedHandlers:
+    """Starts speed measurements on this node and its peers."""
+
+    def __init__(self, node: CommandSubmitter) -> None:
+        self._node = node
+
+    async def measure_speed(self, _params: Params, _emit: Emit) -> Item:
+        """Start measuring this node, once. If `accepted`, the result will appear in the node's facts."""
+        return {"accepted": self._start_local()}
+
+    async def measure_nodes(self, node_ids: list[str], timeout_seconds: float) -> list[str]:
+        """Measure nodes concurrently and return the names of those that were busy, failed or took too long."""
+        with trio.move_on_after(timeout_seconds):
+            async with trio.open_nursery() as nursery:
+                for node_id in node_ids:
+                    nursery.start_soon(self._measure_node, node_id)
+        return [self._node.state.nodes[node_id].facts.name for node_id in node_ids if self._is_unmeasured(node_id)]
+
+    async def _measure_node(self, node_id: str) -> None:
+        with suppress(ExoError):
+            while self._is_unmeasured(node_id):
+                if not await self._start(node_id):
+                    return
+                await trio.sleep(_POLL_SECONDS)
+
+    async def _start(self, node_id: str) -> bool:
+        if node_id == self._node.node_id:
+            return self._start_local()
+        reply = await call_peer(self._node, peer_address(self._node, node_id), "measure_speed", {})
+        return reply.get("accepted") is True
+
+    def _start_local(self) -> bool:
+        # A running request would halve the result, which is then cached.
+        state = self._node.state
+        local = (instance for instance in state.instances.values() if self._node.node_id in instance.node_ids)
+        return not any(is_in_use(state, instance, ()) for instance in local) and self._node.start_speed_probe()
+
+    def _is_unmeasured(self, node_id: str) -> bool:
+        node = self._node.state.nodes.get(node_id)
+        return node is not None and node.facts.speed is None

@@ -1,0 +1,22 @@
+"""A placement has a peer measure its speed with the real kernels."""
+
+import pytest
+
+from tests.e2e.cluster import wait_until
+from tests.support.tiny_architectures import write_tiny_model
+
+pytestmark = pytest.mark.long
+
+
+def test_auto_measures_a_peer_and_predicts_its_rate(new_home, tmp_path):
+    model = write_tiny_model(tmp_path / "llama", "llama")
+    # A measurement in the shared cache would change the placements of other tests.
+    first, second = new_home(), new_home(cache=None)
+    first.start()
+    second.start(peer=first, name="b")
+    first.exo("wait", "node/b").ok()
+    dry_run = ("place", model, "--nodes", "b", "--dry-run")
+    assert first.exo(*dry_run, "-o", "json").ok().item["tokens_per_second"] is None
+    wait_until(lambda: "tokens/s" in first.exo(*dry_run, "--strategy", "auto", seconds=90).ok().err, "a speed", 150)
+    assert "(auto)" in first.exo(*dry_run, "--all").ok().out
+    assert [(home.paths.cache / "speed.json").exists() for home in (first, second)] == [False, True]

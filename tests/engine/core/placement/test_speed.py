@@ -1,0 +1,167 @@
+"""Decode predictions, layer splits by speed, `--strategy auto` and broken links."""
+
+from itertools import combinations, pairwise, permutations
+from random import Random
+
+import pytest
+
+from exo_cli.engine.core.cards import card_from_config
+from exo_cli.engine.core.placement import Plan, choose_plan, list_plan_options, plan_placement
+from exo_cli.engine.core.placement.context_length import extend_context
+from exo_cli.engine.core.placement.fastest import TOLERANCE
+from exo_cli.engine.core.placement.throughput import DecodeModel
+from exo_cli.engine.core.scheduler.instances import find_existing_instance
+from exo_cli.engine.core.topology import Edge, NodeSpeed
+from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
+from tests.support.published_configs import PUBLISHED_CONFIGS
+
+CARD = make_card(layer_bytes=1000 * MIB, hidden_size=4096)
+WEIGHTS = CARD.storage_bytes // 2
+LARGE = 32_000
+
+
+def connect(state, source, sink, address="lan:1", **fields):
+    fields = {"rtt_seconds": 1e-4, "bytes_per_second": 10**9, **fields}
+    state.edges[f"{source} {sink} {address}"] = Edge(source=source, sink=sink, address=address, **fields)
+
+
+def make_cluster(*rates, memory_mib=(), **link):
+    """Build a mesh of nodes a, b, ... that read the weights of `CARD` `rates` times per second."""
+    nodes = {}
+    for name, rate, size in zip("abcdefghij", rates, memory_mib or [LARGE] * 10, strict=False):
+        speed = rate and NodeSpeed(float16=rate * WEIGHTS, int8=rate * WEIGHTS, int4=3 * rate * WEIGHTS)
+        nodes[name] = make_node_facts(name, memory_bytes=size * MIB, speed=speed, protocol=3)
+    state = make_state(nodes=nodes)
+    for pair in permutations(nodes, 2):
+        connect(state, *pair, **link)
+    return state
+
+
+def plan(state, card=CARD, **options):
+    return plan_placement(state, make_place_command(card, **options))
+
+
+def layout(result):
+    return result.problem.strategy, {shard.node_id: len(shard.layers) for shard in result.shards}
+
+
+def seconds(result):
+    model = DecodeModel(result.problem.state, result.problem.command)
+    return model.token_seconds(result.problem.strategy, result.node_ids, [shard.layers for shard in result.shards])
+
+
+def test_pipeline_stages_add_up_and_tensor_waits_for_the_slowest_rank():
+    state = make_cluster(1, 2)
+    assert seconds(plan(state, nodes=("a", "b"), layers=(6, 6))) == pytest.approx(0.75, rel=0.05)
+    assert seconds(plan(state, strategy="tensor")) == pytest.approx(0.5, rel=0.05)
+
+
+@pytest.mark.parametrize(("strategy", "messages"), [("pipeline", 2), ("tensor", 25)])
+@pytest.mark.parametrize("link", [{"rtt_seconds": 0.2}, {"bytes_per_second": 163_840}])
+def test_each_message_pays_latency_and_bandwidth(strategy, messages, link):
+    fast, slow = (seconds(plan(make_cluster(1, 1, **each), strategy=strategy, min_nodes=2)) for each in ({}, link))
+    assert slow - fast == pytest.approx(0.1 * messages, rel=0.01)
+
+
+def test_mixture_of_experts_reads_only_its_active_weights():
+    card = card_from_config("moe", PUBLISHED_CONFIGS["Qwen/Qwen3-Next-80B-A3B-Thinking"], 160 * 10**9)
+    assert seconds(plan(make_cluster(1, memory_mib=[256_000]), card)) * WEIGHTS == pytest.approx(3e9, rel=0.25)
+
+
+@pytest.mark.parametrize(
+    ("rates", "memory_mib", "counts"),
+    [
+        ((1, 3), (), [3, 9]),
+        ((10, 11), (), [6, 6]),
+        ((1, None), (), [6, 6]),
+        ((1, 3, 50), (LARGE, LARGE, 4800), [2, 6, 4]),
+    ],
+)
+def test_pipeline_splits_by_speed_within_memory(rates, memory_mib, counts):
+    result = plan(make_cluster(*rates, memory_mib=memory_mib), min_nodes=len(rates))
+    assert [len(shard.layers) for shard in result.shards] == counts
+
+
+def test_speed_does_not_inflate_a_shortfall():
+    clusters = (make_cluster(1, rate, memory_mib=(6000, 6000)) for rate in (1, 9))
+    equal, unequal = (plan(state, force=True).missing_bytes for state in clusters)
+    assert equal == unequal > 0
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        (make_cluster(5, 5), ("tensor", {"a": 12, "b": 12})),
+        (make_cluster(1, 5), ("pipeline", {"b": 12})),
+        (make_cluster(5, 5, bytes_per_second=1_250_000), ("pipeline", {"a": 12})),
+        (make_cluster(50, 51, rtt_seconds=0.02), ("pipeline", {"a": 12})),
+        (make_cluster(1, 3, memory_mib=(LARGE, 12_000)), ("pipeline", {"a": 1, "b": 11})),
+        (make_cluster(None, 1), ("pipeline", {"b": 12})),
+        (make_cluster(None, None), ("pipeline", {"a": 12})),
+        (make_cluster(1, 1, 1, 1, 9, 1, 1, 9), ("tensor", {"e": 12, "h": 12})),
+        (make_cluster(*[1] * 6, 8, 9, memory_mib=[6900] * 8, rtt_seconds=0.02), ("pipeline", {"g": 6, "h": 6})),
+    ],
+)
+def test_auto_picks_the_fastest_plan(state, expected):
+    assert layout(plan(state, strategy="auto")) == expected
+
+
+def test_auto_respects_other_options():
+    state = make_cluster(5, 5, 50)
+    assert layout(plan(state, strategy="auto", nodes=("a", "b")))[0] == "tensor"
+    assert layout(plan(state, strategy="auto", nodes=("a", "b"), transport="tls"))[0] == "pipeline"
+    assert layout(plan(state, strategy="auto", nodes=("a", "c"), layers=(9, 3))) == ("pipeline", {"a": 9, "c": 3})
+    assert len(plan(state, strategy="auto", min_nodes=3).shards) == 3
+
+
+def test_auto_reuses_an_instance_and_spreads_replicas():
+    state = make_cluster(6, 5, rtt_seconds=0.1)
+    instance = plan(state, strategy="auto").to_instance("x")
+    state.instances[instance.instance_id] = instance
+    assert find_existing_instance(state, make_place_command(CARD, strategy="auto")) == instance
+    assert plan(state, strategy="auto", new=True).node_ids == ("b",)
+
+
+def test_default_context_does_not_move_auto_to_a_slower_node():
+    card = CARD.model_copy(update={"context_length": 131_072, "head_dim": 256})
+    extended = extend_context(plan(make_cluster(1, 9, memory_mib=(99_000, 14_500)), card, strategy="auto"))
+    assert extended.node_ids == ("b",)
+    assert 8192 < extended.context_tokens < 32_768
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_no_explicit_plan_beats_auto(seed):
+    rng = Random(seed)
+    state = make_cluster(*rng.choices(range(1, 9), k=3), memory_mib=rng.choices(range(5000, 15_000), k=3))
+    for pair in permutations("abc", 2):
+        connect(state, *pair, rtt_seconds=rng.choice([1e-4, 1e-4, 0.05]))
+    plans = [plan(state, strategy="tensor", nodes=pair) for pair in permutations("abc", 2)]
+    for order in (order for size in (1, 2, 3) for order in permutations("abc", size)):
+        for cuts in combinations(range(1, 12), len(order) - 1):
+            layers = [end - start for start, end in pairwise((0, *cuts, 12))]
+            plans.append(choose_plan(state, make_place_command(CARD, nodes=order, layers=layers)))
+    best = min(seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
+    assert best <= seconds(plan(state, strategy="auto")) <= TOLERANCE * best
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_no_plan_spans_a_broken_link(seed):
+    rng = Random(seed)
+    state = make_cluster(*rng.choices(range(4, 9), k=rng.randint(4, 9)), memory_mib=[7000] * 9)
+    broken = rng.sample(list(permutations(state.nodes, 2)), len(state.nodes))
+    for pair in broken:
+        connect(state, *pair, is_broken=True)
+    options = list(list_plan_options(state, make_place_command(CARD)))
+    assert sum(option.is_auto for option in options) == 1
+    assert not [option for option in options for pair in broken if {*pair} <= {*option.nodes}]
+
+
+def test_link_is_broken_only_if_every_address_is():
+    state = make_cluster(1, 1, memory_mib=(7000, 7000))
+    state.edges.clear()
+    connect(state, "b", "a", is_broken=True)
+    for options in ({}, {"strategy": "auto"}, {"min_nodes": 2, "force": True}, {"nodes": ("a", "b"), "layers": (6, 6)}):
+        assert "node b cannot reach a" in plan(state, **options).reason
+    connect(state, "b", "a", "cable:1")
+    [option] = [each for each in list_plan_options(state, make_place_command(CARD)) if each.is_auto]
+    assert [link.address for link in option.links] == ["cable:1"]

@@ -1,0 +1,51 @@
+"""Placement by speed in the simulator, over probed links."""
+
+import pytest
+
+from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.topology import NodeSpeed
+from tests.sim.links import Links
+from tests.sim.test_placements import Cluster
+
+
+def start(*speeds):
+    cluster = Cluster(len(speeds))
+    Links(cluster.world)
+    for node, speed in zip(cluster.nodes, speeds, strict=True):
+        node.facts = node.facts.model_copy(update={"speed": NodeSpeed(float16=speed * 10**8, int8=1, int4=1)})
+        node.deliver(FactsChanged(node.facts))
+    cluster.run(15)
+    return cluster
+
+
+def layouts(node):
+    return [(instance.strategy, set(instance.node_ids)) for instance in node.replica.state.instances.values()]
+
+
+@pytest.mark.parametrize("laptop", [0, 1])
+def test_auto_placement_changes_strategy_after_a_node_loss(laptop):
+    cluster = start(1, 1)
+    placement_id, desktop = cluster.place(strategy="auto"), cluster.nodes[1 - laptop]
+    assert layouts(desktop) == [("tensor", {"n0", "n1"})]
+    cluster.nodes[laptop].freeze(30)
+    cluster.run(29)
+    assert layouts(desktop) == [("pipeline", {desktop.name})]
+    assert [instance.placement_id for instance in cluster.settle()] == [placement_id]
+
+
+@pytest.mark.parametrize(("blocked", "expected"), [(set(), {"n1", "n2"}), ({("n2", "n1")}, {"n0", "n2"})])
+def test_auto_avoids_a_one_way_link(blocked, expected):
+    cluster = start(1, 3, 5)
+    cluster.world.partitions |= blocked
+    cluster.run(40)
+    cluster.place(strategy="auto", min_nodes=2)
+    assert [set(instance.node_ids) for instance in cluster.settle()] == [expected]
+
+
+def test_split_by_speed_survives_a_link_outage():
+    cluster = start(1, 1, 3)
+    cluster.place(nodes=("n1", "n2"), min_nodes=2)
+    cluster.world.partitions.add(("n2", "n1"))
+    cluster.run(40)
+    [instance] = cluster.settle()
+    assert [len(shard.layers) for shard in instance.shards] == [3, 9]
