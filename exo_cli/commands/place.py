@@ -20,7 +20,7 @@ from exo_cli.api import (
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
-from exo_cli.engine.core.strategies import STRATEGIES
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 from exo_cli.engine_options import DraftOption, KvBitsOption, TransportOption, normalize_draft, require_option_support
 from exo_cli.input_files import load_json
 from exo_cli.settings import implicit_options
@@ -120,7 +120,8 @@ def load_plan(file: str) -> Message:
             raise BadDataError(f"--plan: {file} is not a placement plan", hint)
 
 
-Strategy = StrEnum("Strategy", [(name.upper(), name) for name in STRATEGIES])  # type: ignore[misc]  # dynamic enum
+_STRATEGY_NAMES = (*STRATEGIES, AUTO_STRATEGY)
+Strategy = StrEnum("Strategy", [(name.upper(), name) for name in _STRATEGY_NAMES])  # type: ignore[misc]  # dynamic enum
 
 
 ModelArgument = Annotated[
@@ -133,7 +134,8 @@ ModelArgument = Annotated[
 ]
 MinNodesOption = Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Minimum number of nodes to use.")]
 StrategyOption = Annotated[
-    Strategy | None, typer.Option("--strategy", help="Sharding strategy.", show_default="pipeline")
+    Strategy | None,
+    typer.Option("--strategy", help="Sharding strategy; auto picks the fastest plan.", show_default="pipeline"),
 ]
 EngineOption = Annotated[
     str | None,
@@ -172,7 +174,7 @@ RescheduleOption = Annotated[
 ]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the placement plan without applying it.")]
 AllPlansOption = Annotated[
-    bool, typer.Option("--all", help="With --dry-run, list all plans, including infeasible ones.")
+    bool, typer.Option("--all", help="With --dry-run, list all plans with their speed or blocker.")
 ]
 PlanFileOption = Annotated[
     str | None,
@@ -261,6 +263,7 @@ def place(
 def _show_plans(host: Host, reply: Message) -> None:
     """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
     if (items := reply.get("items")) is not None:
+        _print_warnings(host, reply)
         host.show_list(views.PLACEMENT_OPTION, reply)
         if not any(entry.get("why_not") is None for entry in items):
             raise typer.Exit(ExitCode.INFEASIBLE)
@@ -297,5 +300,7 @@ def _print_warnings(host: Host, item: Message) -> None:
         host.console.info(f"activations between nodes are {'encrypted (TLS)' if is_encrypted else 'unencrypted'}")
     if item.get("missing_bytes"):
         host.console.info(views.format_force_warning(item))
+    if names := item.get("unmeasured_nodes"):
+        host.console.info(f"warning: cannot measure the speed of {views.format_cell(names)} (busy, or see its log)")
     if item.get("warning"):
         host.console.info(views.format_model_warning(item))
