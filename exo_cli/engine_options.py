@@ -21,6 +21,7 @@ class Transport(StrEnum):
 
     TLS = "tls"
     TCP = "tcp"
+    RDMA = "rdma"
 
 
 TransportOption = Annotated[

@@ -547,6 +547,30 @@ def doctor(
         raise FailedError(f"checks failed: {names}", *hints, code="unwell")
 
 
+def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
+    """Check this machine's Thunderbolt ports and the RDMA mesh, if the node was started with --rdma."""
+    from exo_cli.engine.core.rdma import JACCL_BACKEND, explain_incomplete_mesh
+    from exo_cli.engine.core.topology import NodeFacts
+    from exo_cli.engine.probe import probe_backends
+    from exo_cli.engine.system.thunderbolt import detect_rdma
+
+    if "rdma_devices" not in (local := client.call("node")["item"]):
+        return
+    status = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.config.cache).names)
+    yield from (CheckResult("rdma", NOTE if status.ports else UNHEALTHY, *problem) for problem in status.problems)
+    if not status.ports:
+        return
+    members = client.call("state")["item"]["nodes"]
+    nodes = {key: NodeFacts.model_validate(node["facts"]) for key, node in members.items() if "rdma" in node["facts"]}
+    if nodes.keys() <= {local["node_id"]}:
+        yield CheckResult("rdma", NOTE, "no other node offers RDMA", "exo node start --rdma  # on the other Macs")
+    elif reason := explain_incomplete_mesh(nodes):
+        yield CheckResult("rdma", NOTE, reason, "exo doctor  # on the other Macs")
+    else:
+        devices = ", ".join(port.device for port in status.ports)
+        yield CheckResult("rdma", HEALTHY, f"full mesh of {len(nodes)} nodes through {devices}")
+
+
 def _run_all_checks(host: Host) -> Iterator[CheckResult]:
     yield from run_check("program", partial(check_executables, os.environ))
     yield from run_check("engine", partial(check_engines, host))
@@ -563,6 +587,7 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
         with client:
             yield from run_check("node", partial(check_node, client))
             yield from run_check("network", partial(check_local_network, client))
+            yield from run_check("rdma", partial(check_rdma, host, client))
             yield from run_check("versions", partial(check_versions, client))
             yield from run_check("faults", partial(check_cluster_health, client))
         yield from run_check("socket", partial(check_locks, host, node_responds=True))

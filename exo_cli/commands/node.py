@@ -250,6 +250,10 @@ BeaconOption = Annotated[
     bool,
     typer.Option("--beacon/--no-beacon", help="Discover cluster peers on the local network (UDP 7100)."),
 ]
+RdmaOption = Annotated[
+    bool,
+    typer.Option("--rdma", help="Offer this Mac's Thunderbolt 5 ports to exo place --transport rdma (experimental)."),
+]
 PreferLinkOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -284,6 +288,7 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         strict=params["strict"],
         beacon=params["beacon"],
         interfaces=tuple(params["interface"] or ()),
+        rdma=params["rdma"],
         preferred_links=tuple(params["prefer_link"] or ()),
         chaos=params.get("chaos"),
     )
@@ -464,6 +469,7 @@ def start(
     beacon: BeaconOption = True,
     interface: InterfaceOption = None,
     prefer_link: PreferLinkOption = None,
+    rdma: RdmaOption = False,
     record: RecordOption = None,
     chaos: ChaosOption = None,
     keep_alive: KeepAliveOption = None,

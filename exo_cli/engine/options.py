@@ -27,6 +27,7 @@ class NodeOptions:
         beacon: whether to discover nodes with the same secret by multicast.
         interfaces: names or addresses of the interfaces used for discovery (empty: all).
         preferred_links: names or addresses of the interfaces that carry data whenever they reach a peer.
+        rdma: whether to detect and publish Thunderbolt RDMA ports.
         chaos: faults to inject into received messages and outgoing requests; see `net/faults.py`.
     """
 
@@ -49,6 +50,7 @@ class NodeOptions:
     interfaces: tuple[str, ...] = ()
     chaos: str | None = None
     preferred_links: tuple[str, ...] = ()
+    rdma: bool = False
 
     @property
     def argv(self) -> list[str]:
@@ -70,6 +72,7 @@ class NodeOptions:
             "--no-share": not self.share,
             "--no-beacon": not self.beacon,
             "--no-vote": not self.votes,
+            "--rdma": self.rdma,
             "--strict": self.strict,
             TRUST_REMOTE_CODE_FLAG: self.trust_remote_code,
         }

@@ -22,12 +22,14 @@ import psutil
 
 from exo_cli import __version__
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
+from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
+from exo_cli.engine.system.thunderbolt import detect_rdma
 
 PROBE_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
 PROBE_TIMEOUT_SECONDS = 20.0
@@ -89,6 +91,9 @@ def probe_node(
     if capabilities.names[:1] == ("mlx_cuda",):
         gpu_bytes = gpu_memory_bytes(pids)
         model_bytes = model_bytes if gpu_bytes is None else gpu_bytes
+    rdma = None
+    if options.rdma:
+        rdma = detect_rdma(has_jaccl=JACCL_BACKEND in capabilities.names, address=next(iter(addresses), "")).facts
     return NodeFacts(
         name=name,
         version=__version__,
@@ -105,6 +110,7 @@ def probe_node(
         engines=capabilities.engines,
         plugin_capabilities=discover_plugin_capabilities(capabilities.engines),
         log_dir=log_dir,
+        rdma=rdma,
         trusts_code=options.trust_remote_code or None,
         votes=None if options.votes else False,
         founds_strict=options.strict or None,
@@ -217,6 +223,8 @@ def install_fingerprint() -> str:
     parts = [platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
     if (limit := wired_limit_mb()) is not None:
         parts.append(f"iogpu.wired_limit_mb={limit}")
+    if os_version := platform.mac_ver()[0]:
+        parts.append(f"macos={os_version}")
     for name in _DISTRIBUTIONS:
         with suppress(PackageNotFoundError):
             parts.append(f"{name}={version(name)}")

@@ -93,6 +93,7 @@ class Node(BaseModel):
     memory_bytes: int | None = None
     memory_available_bytes: int | None = None
     backends: list[str] | None = None
+    rdma_devices: list[str] | None = None
     cores: int | None = None
     platform: str | None = None
     version: str | None = None

@@ -29,7 +29,7 @@ Precision = Literal["stored", "float32"]
 Draft = ModelCard | Literal["lookup", "none"]
 """The source of draft tokens for speculative decoding: a draft model, prompt lookup, or none."""
 DRAFT_KEYWORDS = ("lookup", "none")
-Transport = Literal["tls", "tcp"]
+Transport = Literal["tls", "tcp", "rdma"]
 """How ranks exchange activations. Without a choice, they use TLS where they can."""
 
 

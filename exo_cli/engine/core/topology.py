@@ -40,6 +40,22 @@ class NodeSpeed(FrozenModel):
     int4: int = Field(ge=1, lt=1 << 60)
 
 
+class RdmaPort(FrozenModel):
+    """A cabled Thunderbolt port that is ready for RDMA, with the Thunderbolt domain UUID at each end."""
+
+    device: str = Field(max_length=64)
+    uuid: str = Field(max_length=64)
+    peer_uuid: str = Field(max_length=64)
+
+
+class RdmaFacts(FrozenModel):
+    """The RDMA ports of a node started with `--rdma`. `problem` says why some or all of its cables are not listed."""
+
+    os_version: str = Field(max_length=64)
+    ports: tuple[RdmaPort, ...] = Field(default=(), max_length=32)
+    problem: str | None = Field(default=None, max_length=256)
+
+
 class NodeFacts(FrozenModel):
     """A node's resources and capabilities, reported when it joins and after significant changes.
 
@@ -79,6 +95,7 @@ class NodeFacts(FrozenModel):
     widens: bool | None = None
     protocol: int | None = None
     speed: NodeSpeed | None = Field(default=None, exclude_if=lambda value: value is None)
+    rdma: RdmaFacts | None = Field(default=None, exclude_if=lambda value: value is None)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 

@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple, Protocol, runtime_checkable
 from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
@@ -188,6 +189,13 @@ class SupportsEncryptedRing(Protocol):
     """An engine that can encrypt the traffic between ranks. The runner sets `ring_key` before it calls `connect`."""
 
     ring_key: Secret | None
+
+
+@runtime_checkable
+class SupportsRdma(Protocol):
+    """An engine that can connect its ranks by RDMA. The runner sets `rdma_devices` before it calls `connect`."""
+
+    rdma_devices: DeviceMatrix | None
 
 
 Factory = Callable[[EngineConfig, str], Engine]

@@ -1,8 +1,9 @@
 """Probe the backends, engines and memory available on this machine."""
 
 from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU, engine_profile
+from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.inference import EngineError, available_engines
-from exo_cli.engine.inference.mlx.device import detect_backends, measure_memory_bandwidth, working_set_bytes
+from exo_cli.engine.inference.mlx.device import detect_backends, has_jaccl, measure_memory_bandwidth, working_set_bytes
 from exo_cli.engine.system.resources import memory_bytes
 
 
@@ -24,6 +25,7 @@ def probe_capabilities() -> dict[str, object]:
     memory: dict[str, int] = {"total_bytes": total, "available_bytes": available}
     if "mlx_metal" in backend_names:
         memory["working_set_bytes"] = working_set_bytes()
+        backend_names += [JACCL_BACKEND] if has_jaccl() else []
     if backend_names:
         memory["bytes_per_second"] = measure_memory_bandwidth()
     if "llamacpp" in engines:

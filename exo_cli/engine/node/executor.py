@@ -11,6 +11,7 @@ import trio
 from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.shards import Instance
@@ -247,11 +248,19 @@ class ActionExecutor:
             process.error = "some ranks have no ring endpoint"
             self._nursery.start_soon(self.shut_down, runner_id)
             return
+        try:
+            devices = device_matrix(self._state(), instance.node_ids) if instance.transport == "rdma" else None
+        except ValueError as error:
+            process.error = f"cannot use RDMA: {error}"
+            self._nursery.start_soon(self.shut_down, runner_id)
+            return
         # Peers dial the advertised host, but this rank must bind to a local one.
         rank = process.local.shard.rank
         ring[rank] = f"{process.bind_host}:{ring[rank].rpartition(':')[2]}"
         secret = self._secret() if instance.prefers_tls else None
-        process.enqueue(Connect(ring=tuple(ring), key=secret and secret.derive_ring_key(instance_id).text))
+        process.enqueue(
+            Connect(ring=tuple(ring), rdma_devices=devices, key=secret and secret.derive_ring_key(instance_id).text)
+        )
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
         # Look up the process first: a restart may reuse the runner ID during the download.

@@ -85,6 +85,7 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> I
         "cores": facts.cores,
         "platform": facts.platform,
         "version": facts.version,
+        **({"rdma_devices": [port.device for port in facts.rdma.ports]} if facts.rdma else {}),
     }
 
 

@@ -44,6 +44,7 @@ from exo_cli.engine.inference import (
     RunnerOptions,
     SupportsDraftModel,
     SupportsEncryptedRing,
+    SupportsRdma,
     create_engine,
 )
 from exo_cli.engine.options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
@@ -134,6 +135,8 @@ class RunnerLoop:
                     if not isinstance(self._engine, SupportsEncryptedRing):
                         raise RunnerCommandError("the engine cannot encrypt its ring")
                     self._engine.ring_key = parse_secret(key)
+                if isinstance(self._engine, SupportsRdma):
+                    self._engine.rdma_devices = entry.rdma_devices
                 self._engine.connect(ring, self._assigned_setting.shard.rank)
                 self._report_status(RunnerConnected())
             case Load(model_path=model_path, draft_path=draft_path):

@@ -14,6 +14,7 @@ from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken,
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
+from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import GenerationParams
@@ -31,10 +32,14 @@ class Assign(FrozenModel):
 
 
 class Connect(FrozenModel):
-    """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order. `key` enables TLS."""
+    """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order. `key` enables TLS.
+
+    `rdma_devices` enables RDMA, for which the address of rank 0 is the coordinator.
+    """
 
     type: Literal["Connect"] = "Connect"
     ring: tuple[str, ...]
+    rdma_devices: DeviceMatrix | None = Field(default=None, exclude_if=lambda value: value is None)
     key: str | None = Field(default=None, repr=False, exclude_if=lambda value: value is None)
 
 

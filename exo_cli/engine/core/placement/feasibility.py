@@ -24,6 +24,7 @@ from exo_cli.engine.core.placement.memory import (
     weights_per_second,
 )
 from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.rdma import MAX_RDMA_RANKS, explain_incomplete_mesh, rdma_links
 from exo_cli.engine.core.shards import Precision, StrategyName
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import Strategy, load_strategy
@@ -416,7 +417,20 @@ def build_problem(state: State, command: PlaceInstance) -> PlacementProblem | Re
         return reject_infeasible(error, "exo node list")
     memory = node_memory(state, command.engine)
     node_ids = tuple(eligible if command.nodes else sorted(eligible, key=_NodePreference(state, card, memory).sort_key))
-    return PlacementProblem(command, strategy, node_ids, tuple(find_groups(state, node_ids)), memory, sizes, state)
+    groups = find_groups(state, node_ids)
+    if command.transport == "rdma":
+        nodes = {node_id: state.nodes[node_id].facts for node_id in node_ids}
+        groups = list(_find_rdma_meshes(groups, rdma_links(nodes)))
+        if not any(group.allows_size(sizes[0]) for group in groups) and (reason := explain_incomplete_mesh(nodes)):
+            return reject_infeasible(f"cannot use RDMA: {reason}", "exo doctor  # on each Mac")
+    return PlacementProblem(command, strategy, node_ids, tuple(groups), memory, sizes, state)
+
+
+def _find_rdma_meshes(groups: Sequence[NodeGroup], links: Mapping[str, Collection[str]]) -> Iterator[NodeGroup]:
+    """Narrow the cliques among `groups` to the sets of nodes that have a cable between every pair."""
+    for members in (group.node_ids for group in groups if not group.is_ring):
+        for mesh in _find_cliques({node_id: {*links[node_id]} & {*members} for node_id in members}):
+            yield NodeGroup(tuple(node_id for node_id in members if node_id in mesh))
 
 
 def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
@@ -424,6 +438,8 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
     profile, rules, card = engine_profile(command.engine), load_strategy(strategy), command.model_card
     if n_nodes > 1 and not profile.can_shard:
         return f"the {command.engine} engine cannot split a model"
+    if n_nodes > 1 and command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
+        return f"RDMA requires the tensor strategy and at most {MAX_RDMA_RANKS} nodes"
     if n_nodes > 1 and profile.shards_known_architectures_only:
         is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
         if not is_known or card.family not in rules.architectures:

@@ -204,6 +204,8 @@ def _explain_no_connect(context: _RunnerContext) -> str:
         return f"runner is {context.status_name}, not RunnerIdle"
     if blocker := context.describe_blocker(frozenset({"RunnerIdle", "RunnerConnecting"})):
         return blocker
+    if context.instance.transport == "rdma":
+        return "rank 0 connects first, because it coordinates the RDMA group"
     return f"the last rank connects last: {context.describe_blocker(frozenset({'RunnerConnecting'}))}"
 
 

@@ -315,9 +315,12 @@ def _connect_group(view: PlannerView) -> Iterator[Action]:
         statuses = view.statuses(runner.instance)
         if _has_sibling_in_stale_group(view, runner) or not all(status in _FORMING_STATUSES for status in statuses):
             continue
-        sibling_statuses = [status for rank, status in enumerate(statuses) if rank != runner.shard.rank]
-        is_last = runner.shard.rank == runner.shard.world_size - 1
-        if not is_last or all(status == "RunnerConnecting" for status in sibling_statuses):
+        if runner.instance.transport == "rdma":
+            # Rank 0 is the coordinator, which the others dial only a few times.
+            awaited = statuses[:1] if runner.shard.rank else []
+        else:
+            awaited = statuses[:-1] if runner.shard.rank == runner.shard.world_size - 1 else []
+        if all(status == "RunnerConnecting" for status in awaited):
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 

@@ -47,6 +47,13 @@ def measure_memory_bandwidth() -> int:
     return int(x.nbytes / max(min(durations), 1e-6))
 
 
+def has_jaccl() -> bool:
+    """Whether MLX was built with its RDMA backend and can load the system's RDMA library."""
+    import mlx.core as mx
+
+    return mx.distributed.is_available("jaccl")
+
+
 def on_gpu() -> bool:
     """Whether arrays live on a GPU by default."""
     import mlx.core as mx

@@ -34,6 +34,7 @@ from exo_cli.engine.system.resources import usable_cpu_count
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.protocol.secret import Secret
+    from exo_cli.engine.core.rdma import DeviceMatrix
     from exo_cli.engine.inference.mlx.draft_model import DraftModel
     from exo_cli.engine.inference.mlx.loader import ModelDirectory, Precision
     from exo_cli.engine.inference.mlx.model_runner import ModelRunner, StageSpec
@@ -73,6 +74,7 @@ class MlxEngine:
         self._disk_cache: DiskPrefixCache | None = None
         self._vision: VisionEncoder | None = None
         self.seats = 1
+        self.rdma_devices: DeviceMatrix | None = None
         self.ring_key: Secret | None = None
         self.draft_path: Path | None = None
         self._speculation: SpeculationConfig | None = None
@@ -88,10 +90,15 @@ class MlxEngine:
         if len(ring) != self._config.shard.world_size:
             raise EngineError(f"got {len(ring)} ring addresses for {self._config.shard.world_size} ranks", "no_ring")
         if len(ring) > 1:
-            from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
+            from exo_cli.engine.inference.mlx.parallel.channels import Channel, TlsChannel
+            from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
             from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
-            channel = self.ring_key and TlsChannel(ring, rank, self.ring_key)
+            channel: Channel | None = None
+            if self.ring_key:
+                channel = TlsChannel(ring, rank, self.ring_key)
+            elif self.rdma_devices:
+                channel = JacclChannel(ring[0], self.rdma_devices, rank)
             # An instance that 0.1.0 placed may still have 0.1.0 ranks.
             float32_wire = self._config.instance.model_card.splittable is None
             self._ring = Ring(ring, rank, float32_wire=float32_wire, channel=channel)

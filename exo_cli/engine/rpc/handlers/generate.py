@@ -97,7 +97,7 @@ class _Generation:
     ) -> None:
         self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
         self._model, self._client = str_param(params, "model"), _client_name(params)
-        self._auto_place_client = self._client if params.get("place") and not isinstance(request, ImageParams) else None
+        self._auto_place_client = self._client if params.get("place") else None
         self._deadline = WaitDeadline(params)
         self._min_context = preset.context_tokens if preset else None
         self._migration: Migration | None = None
@@ -277,7 +277,8 @@ def _result_or_raise(frame: Finish, task_info: Item, instance: Instance) -> Item
         raise UsageError(f"{task_info['model']}: {frame.error}", hint, code=frame.code, details=item)
     if frame.code in {"busy", "bad_request"}:
         error_type: type[ExoError] = UsageError if frame.code != "busy" else UnavailableError
-        raise error_type(frame.error or frame.reason, "exo chat --help", code=frame.code, details=item)
+        hint = "exo image --help" if instance.engine == "diffusion" else "exo chat --help"
+        raise error_type(frame.error or frame.reason, hint, code=frame.code, details=item)
     # Cancellation is intentional and needs no hint.
     hints: tuple[str, ...] = () if frame.reason == "cancelled" else ("exo runners",)
     if frame.code == "unsupported":

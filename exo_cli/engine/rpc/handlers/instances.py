@@ -135,7 +135,7 @@ def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) 
     has_safetensors_draft = isinstance(request.draft, ModelCard) and request.draft.source != "gguf"
     if request.engine in {AUTO, "mlx"} and (dedicated := dedicated_engine(card)):
         request = request.model_copy(update={"engine": dedicated})
-    elif request.engine == AUTO and (request.kv_bits or request.transport == "tls" or has_safetensors_draft):
+    elif request.engine == AUTO and (request.kv_bits or request.transport in {"tls", "rdma"} or has_safetensors_draft):
         request = request.model_copy(update={"engine": "mlx"})
     elif request.engine == AUTO:
         request = select_engine(state, request, mlx_supported=feature is None)
@@ -187,6 +187,17 @@ def require_tls_support(command: PlaceInstance, *, has_secret: bool) -> PlaceIns
     if not has_secret:
         raise InfeasibleError("--transport tls requires a cluster secret", "exo cluster init")
     return command.model_copy(update={"strategy": command.strategy or "pipeline"})
+
+
+def require_rdma_support(command: PlaceInstance) -> PlaceInstance:
+    """Restrict a command that requires RDMA to tensor parallelism. Raises InfeasibleError if it asks otherwise."""
+    if command.transport != "rdma":
+        return command
+    supported = command.model_copy(update={"engine": "mlx", "strategy": "tensor", "layers": None})
+    if command.engine != "mlx" or command.strategy == "pipeline" or command.layers:
+        reason = "--transport rdma requires the mlx engine and the tensor strategy"
+        raise InfeasibleError(reason, format_place_command(supported))
+    return supported
 
 
 def _encryption_field(instance: Instance, *, has_secret: bool) -> Item:
@@ -359,7 +370,7 @@ class InstanceHandlers:
         check_capabilities(state, requested, str_param(params, "capability"))
         _check_kv_bits(requested)
         has_secret = self._node.secret is not None
-        requested = require_tls_support(requested, has_secret=has_secret)
+        requested = require_tls_support(require_rdma_support(requested), has_secret=has_secret)
         unmeasured = await self._measure_nodes(requested, params)
         warning = warning | unmeasured
         command = select_context(state := self._node.state, requested)

@@ -1,0 +1,59 @@
+"""RDMA over Thunderbolt: match the ports that nodes report into cables and a device matrix for MLX's jaccl backend."""
+
+from collections.abc import Mapping, Sequence
+from itertools import permutations
+
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+
+MAX_RDMA_RANKS = 8
+JACCL_BACKEND = "mlx_jaccl"
+"""An entry of `NodeFacts.backends`, after the compute backends."""
+DeviceMatrix = tuple[tuple[str | None, ...], ...]
+"""Entry [i][j] is the device of rank i that leads to rank j. The diagonal is None."""
+
+
+def rdma_links(nodes: Mapping[str, NodeFacts]) -> dict[str, dict[str, str]]:
+    """Map each node to its RDMA peers and the local device for each. Both ends must report a cable."""
+    ports = {
+        (port.uuid, port.peer_uuid, facts.rdma.os_version): (node_id, port.device)
+        for node_id, facts in nodes.items()
+        if facts.rdma
+        for port in facts.rdma.ports
+    }
+    links = {node_id: dict[str, str]() for node_id in nodes}
+    # Of parallel cables, both ends must choose the same one.
+    for uuid, peer_uuid, os_version in sorted(ports, key=lambda key: sorted(key[:2])):
+        node_id, device = ports[uuid, peer_uuid, os_version]
+        if (peer := ports.get((peer_uuid, uuid, os_version))) and peer[0] != node_id:
+            links[node_id].setdefault(peer[0], device)
+    return links
+
+
+def explain_incomplete_mesh(nodes: Mapping[str, NodeFacts]) -> str | None:
+    """Return why the nodes are not a full RDMA mesh, or None if they are."""
+    links = rdma_links(nodes)
+    gaps = [(nodes[a], nodes[b]) for a, b in permutations(nodes, 2) if b not in links[a]]
+    if not gaps:
+        return None
+    # Nodes that opted in are the ones that the user means to connect.
+    pair = first, second = max(gaps, key=lambda gap: sum(facts.rdma is not None for facts in gap))
+    for facts in pair:
+        if facts.rdma and facts.rdma.problem:
+            return f"{facts.name}: {facts.rdma.problem}"
+    if first.rdma is None or second.rdma is None:
+        return f"{(second if first.rdma else first).name} was not started with --rdma"
+    if first.rdma.os_version != second.rdma.os_version:
+        return f"{first.name} has macOS {first.rdma.os_version}, but {second.name} has {second.rdma.os_version}"
+    return f"no Thunderbolt 5 cable connects {first.name} and {second.name}"
+
+
+def device_matrix(state: State, node_ids: Sequence[str]) -> DeviceMatrix:
+    """Return the device matrix for nodes in rank order. Raises ValueError unless they are a full mesh."""
+    if lost := [node_id for node_id in node_ids if node_id not in state.nodes]:
+        raise ValueError(f"node {lost[0]} is not in the cluster")
+    nodes = {node_id: state.nodes[node_id].facts for node_id in node_ids}
+    if reason := explain_incomplete_mesh(nodes):
+        raise ValueError(reason)
+    links = rdma_links(nodes)
+    return tuple(tuple(links[source].get(sink) for sink in node_ids) for source in node_ids)

@@ -1,0 +1,120 @@
+"""Detect the Thunderbolt ports of a Mac that are ready for RDMA, from the output of macOS tools."""
+
+import json
+import platform
+import re
+import subprocess
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from exo_cli.engine.core.topology import RdmaFacts, RdmaPort
+
+MIN_MACOS = (26, 2)
+_THUNDERBOLT_5_GIGABITS = 80
+_TOOL_TIMEOUT_SECONDS = 15.0
+_LIST_PORTS = "system_profiler SPThunderboltDataType"
+# The PATH of a launchd service may lack the sbin directories, and the parsers expect English.
+_TOOL_ENVIRONMENT = {"PATH": "/usr/bin:/bin:/usr/sbin:/sbin", "LC_ALL": "C"}
+
+
+class RdmaProblem(NamedTuple):
+    """Why the machine or one of its cables cannot use RDMA, and a command that helps."""
+
+    detail: str
+    remedy: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RdmaStatus:
+    """The usable ports, and the problems of the others."""
+
+    os_version: str
+    ports: tuple[RdmaPort, ...] = ()
+    problems: tuple[RdmaProblem, ...] = ()
+
+    @property
+    def facts(self) -> RdmaFacts:
+        """What the node publishes."""
+        problem = self.problems[0].detail[:256] if self.problems else None
+        return RdmaFacts(os_version=self.os_version, ports=self.ports, problem=problem)
+
+
+class _Cable(NamedTuple):
+    receptacle: str
+    uuid: str
+    peer_uuid: str
+    gigabits: int | None
+
+
+def run_tool(command: str) -> str:
+    """Return the output of a system tool; empty if it is missing or hangs."""
+    try:
+        return subprocess.run(
+            command.split(),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env=_TOOL_ENVIRONMENT,
+            timeout=_TOOL_TIMEOUT_SECONDS,
+            check=False,
+        ).stdout.decode(errors="replace")
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+
+
+def detect_rdma(*, has_jaccl: bool, address: str = "", run: Callable[[str], str] = run_tool) -> RdmaStatus:
+    """Inspect this machine. `has_jaccl` describes its MLX build, and `address` is the node's advertised one."""
+    os_version = platform.mac_ver()[0]
+    if tuple(map(int, re.findall("[0-9]+", os_version))) < MIN_MACOS:
+        problem = RdmaProblem("RDMA requires macOS 26.2 or newer")
+    elif "enabled" not in run("rdma_ctl status").lower():
+        problem = RdmaProblem("RDMA is disabled", "rdma_ctl enable  # in macOS Recovery")
+    elif not has_jaccl:
+        problem = RdmaProblem("MLX lacks the jaccl backend; reinstall exo on this version of macOS")
+    elif address.startswith("["):
+        problem = RdmaProblem("the RDMA coordinator requires an IPv4 address; set one with --advertise")
+    elif results := list(_check_cables(run)):
+        ports = tuple(result for result in results if isinstance(result, RdmaPort))
+        return RdmaStatus(os_version, ports, tuple(result for result in results if isinstance(result, RdmaProblem)))
+    else:
+        problem = RdmaProblem("no Thunderbolt cable leads to another Mac", _LIST_PORTS)
+    return RdmaStatus(os_version, problems=(problem,))
+
+
+def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | RdmaProblem]:
+    hardware_ports, devices = run("networksetup -listallhardwareports"), run("ibv_devices").split()
+    interfaces = dict(re.findall(r"Hardware Port: Thunderbolt (\d+)\s+Device: (\w{1,16})", hardware_ports))
+    configs: dict[str, str] = dict(re.findall(r"(?m)^(\w+):(.*(?:\n[ \t].*)*)", run("ifconfig -a")))
+    bridges = {
+        member: name
+        for name, text in configs.items()
+        if "<UP," in text
+        for member in re.findall(r"member: (\w+)", text)
+    }
+    for cable in sorted(_parse_cables(run(f"{_LIST_PORTS} -json")), key=lambda cable: cable.receptacle):
+        interface, port = interfaces.get(cable.receptacle), f"Thunderbolt port {cable.receptacle}"
+        if cable.gigabits is not None and cable.gigabits < _THUNDERBOLT_5_GIGABITS:
+            yield RdmaProblem(f"{port} runs at {cable.gigabits} Gb/s; RDMA requires Thunderbolt 5", _LIST_PORTS)
+        elif interface is None or f"rdma_{interface}" not in devices:
+            yield RdmaProblem(f"{port} has no RDMA device", "ibv_devices")
+        elif interface in bridges:
+            yield RdmaProblem(f"{port} is part of Thunderbolt Bridge", f"sudo ifconfig {bridges[interface]} down")
+        elif not re.search(r"\sinet \d", configs.get(interface, "")):
+            yield RdmaProblem(f"{port} has no IPv4 address", f"sudo ipconfig set {interface} DHCP")
+        else:
+            yield RdmaPort(device=f"rdma_{interface}", uuid=cable.uuid[:64], peer_uuid=cable.peer_uuid[:64])
+
+
+def _parse_cables(report: str) -> Iterator[_Cable]:
+    """Yield the ports that lead to another host. Docks and drives have no domain UUID."""
+    try:
+        buses = list(json.loads(report)["SPThunderboltDataType"])
+    except (ValueError, LookupError, TypeError):
+        return
+    for bus in buses:
+        match bus:
+            case {"domain_uuid_key": str(uuid), "receptacle_1_tag": dict(tag), "_items": list(items)}:
+                peers = (item.get("domain_uuid_key") for item in items if isinstance(item, dict))
+                if peer := next(filter(None, peers), None):
+                    speeds = map(int, re.findall(r"\d+", str(tag.get("current_speed_key"))))
+                    yield _Cable(str(tag.get("receptacle_id_key")), uuid, str(peer), max(speeds, default=None))
