@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, normalize_model_name
+from exo_cli.commands.chat.images import read_image
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
@@ -43,6 +44,10 @@ Model = Annotated[
 File = Annotated[
     list[str] | None,
     typer.Option(metavar="FILE", help="Add a text file to the prompt (- for stdin); repeatable."),
+]
+ImageFile = Annotated[
+    list[str] | None,
+    typer.Option(metavar="FILE", help="Add a PNG, JPEG, WebP or GIF image to the prompt (- for stdin); repeatable."),
 ]
 System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
 MaxTokens = Annotated[
@@ -195,6 +200,7 @@ def chat(
     ] = None,
     model: Model = None,
     file: File = None,
+    image: ImageFile = None,
     system: System = None,
     max_tokens: MaxTokens = DEFAULT_MAX_TOKENS,
     temperature: Temperature = None,
@@ -249,12 +255,16 @@ def chat(
         host.console.info(f"warning: sending {prompt!a} as the prompt; to chat with that model: exo chat -m {prompt}")
     read_stdin = read_stdin or prompt == "-"
     full_prompt = _build_prompt(
-        host, prompt, file or [], read_stdin and _is_stdin_unclaimed([prompt, tools, json_schema, *(file or [])])
+        host,
+        prompt,
+        file or [],
+        read_stdin and _is_stdin_unclaimed([prompt, tools, json_schema, *(file or []), *(image or [])]),
     )
+    conversation.pending_images = [read_image(name, "--image") for name in image or ()]
     if full_prompt is None:
         _run_interactive(host, conversation, start, history)
         return
-    conversation.messages.append({"role": "user", "content": full_prompt})
+    conversation.add_prompt(full_prompt)
     _run_single_prompt(host, conversation, start)
 
 

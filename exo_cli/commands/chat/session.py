@@ -46,7 +46,18 @@ class Conversation:
     request_options: Message = field(default_factory=dict[str, object])
     served_model: str | None = None
     raw: bool = False
+    pending_images: list[Message] = field(default_factory=list[Message])
     _deadline: float | None = None
+
+    @property
+    def has_images(self) -> bool:
+        """Whether the conversation needs a vision model."""
+        return bool(self.pending_images) or any(message.get("images") for message in self.messages)
+
+    def add_prompt(self, text: str) -> None:
+        """Append a user message with the pending images."""
+        images, self.pending_images = self.pending_images, []
+        self.messages.append({"role": "user", "content": text, **({"images": images} if images else {})})
 
     def start_turn(self) -> None:
         """Start the timeout for one turn, which includes placing the model."""
@@ -107,6 +118,8 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
     while True:
         try:
             params = {"model": model, "evict": True, "again": True, **host.command_metadata()}
+            if conversation.has_images:
+                params["capability"] = "vision"
             item: Message = call_place(client, host.console.info, **params)["item"]
         except InfeasibleError as rejection:
             in_use = rejection.details.get("in_use")

@@ -13,6 +13,7 @@ from operator import sub
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
+from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu, runs_on_cpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.runners import SERVING
@@ -137,10 +138,14 @@ def _estimate_from_layout(
     weights = [-(-(spec.weight_bytes + (tp_size - 1) * spec.replicated_bytes) // tp_size) for spec in specs]
     # Loading reads a whole layer before slicing or converting it. That memory is free again by the first step.
     load_bytes = max(spec.weight_bytes for spec in specs) if tp_size > 1 else 0
+    vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
     if precision == "float32":
-        embedding = 4 * _embedding_elements(card)
+        encoder_bytes = max(0, embedding - card.embedding_bytes) if vision else 0
+        embedding = 4 * _embedding_elements(card) + encoder_bytes
         weights = [int(size * 32 / bits_per_weight(card)) for size in weights]
         load_bytes += max(weights)
+    if vision:  # Images are encoded between forward passes, so they can use the same workspace.
+        embedding += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
     runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + RUNNER_MARGIN_BYTES
     costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weights, specs, strict=True)]
     return MemoryCost(
