@@ -28,6 +28,7 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.dataplane.requests import RequestManager
+from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.rpc.server import RpcRelay
@@ -37,9 +38,17 @@ from exo_cli.engine.store.models import ModelStore
 class RequestDispatcher:
     """Request handlers for a node's control and data sockets."""
 
-    def __init__(self, event_loop: EventLoop, relay: RpcRelay, requests: RequestManager, store: ModelStore) -> None:
+    def __init__(
+        self,
+        event_loop: EventLoop,
+        relay: RpcRelay,
+        requests: RequestManager,
+        store: ModelStore,
+        bandwidth: BandwidthServer,
+    ) -> None:
         """Model files are served only if `store` is a `SharingStore`."""
         self._event_loop, self._relay, self._requests, self._store = event_loop, relay, requests, store
+        self._bandwidth = bandwidth
 
     async def handle_control(self, payload: bytes) -> bytes:
         """Handle a request on the control socket and return the encoded response."""
@@ -104,7 +113,7 @@ class RequestDispatcher:
         if envelope.cluster != cluster_id:
             return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
         if isinstance(body, LinkProbe):
-            return Ack()
+            return (await self._bandwidth.offer(body.bandwidth_host) if body.bandwidth_host else None) or Ack()
         if isinstance(body, ModelRequest) and isinstance(self._store, SharingStore):
             return await self._store.handle_request(envelope.source, body)
         return await self._requests.handle_peer_request(body)

@@ -13,8 +13,8 @@ from exo_cli.engine.core.events import By
 from exo_cli.engine.core.links import best_address
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import (
-    MAX_PROBE_BYTES,
     Ack,
+    BandwidthTestOffer,
     CancelGeneration,
     CommandResult,
     InvalidMessageError,
@@ -25,16 +25,14 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, ProbeStatus, TrackedLink
 from exo_cli.engine.net.addresses import DATA_PORT_OFFSET, split_address
+from exo_cli.engine.net.bandwidth import TEST_SECONDS, measure_bandwidth
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.system.random_ids import random_id
 
 POLL_SECONDS = 0.5
 _PING_SECONDS = 1.0
 _CONNECT_SECONDS = 1.5  # allows one SYN retransmission
-_TRANSFER_SECONDS = 10.0
-_SAMPLE_SECONDS = 0.06
-_FIRST_SAMPLE_BYTES = 32 << 10
-_SAMPLES = 3
+_RTT_SAMPLES = 6
 _TRANSPORT_ERRORS = (trio.BrokenResourceError, trio.TooSlowError)
 
 
@@ -111,38 +109,32 @@ class LinkProber:
 
     async def _check(self, link: TrackedLink) -> ProbeStatus:
         with suppress(*_TRANSPORT_ERRORS):
-            await self._time_probe(link, 0, _PING_SECONDS)
+            await self._request(link, LinkProbe(), _PING_SECONDS)
             return ProbeStatus.OK
         await self._connect(link)
         return ProbeStatus.BUSY
 
-    async def _measure(self, link: TrackedLink) -> Measurement:
-        """Grow the payload until its transfer time is measurable. Load only adds delay, so take the best samples."""
-        first = await self._connect(link)
-        await self._time_probe(link, 0)
+    async def _measure(self, link: TrackedLink) -> Measurement | ProbeStatus:
+        first, host = await self._connect(link), split_address(link.address)[0]
+        await self._request(link, LinkProbe())  # outside the lock, so that a stalled peer does not delay the others
         async with self._bandwidth_lock:
-            overhead = min([await self._time_probe(link, 0) for _ in range(_SAMPLES)])
-            size, target_seconds = _FIRST_SAMPLE_BYTES, max(_SAMPLE_SECONDS, 3 * overhead)
-            samples: list[float] = []
-            while len(samples) < _SAMPLES:
-                samples.append(await self._time_probe(link, size))
-                if samples[-1] < target_seconds and size < MAX_PROBE_BYTES:
-                    size, samples = min(4 * size, MAX_PROBE_BYTES), []
-            handshake = min(first, await self._connect(link, 2 * _SAMPLES))
-        seconds = max(min(samples) - overhead, min(samples) / 4)
+            offer = await self._request(link, LinkProbe(bandwidth_host=host))
+            if not isinstance(offer, BandwidthTestOffer):
+                return ProbeStatus.BUSY
+            bytes_per_second = await measure_bandwidth(host, offer)
+            handshake = min(first, await self._connect(link, _RTT_SAMPLES))
         endpoints = self._replica.facts.endpoints
         interface = next((entry.interface for entry in endpoints if entry.host == handshake.local_host), None)
-        return Measurement(round(handshake.seconds, 6), round(size / seconds), interface)
+        return Measurement(round(handshake.seconds, 6), bytes_per_second, interface)
 
     async def _connect(self, link: TrackedLink, count: int = 1) -> _Handshake:
         return await trio.to_thread.run_sync(_time_handshakes, link.address, count, abandon_on_cancel=True)
 
-    async def _time_probe(self, link: TrackedLink, size: int, timeout_seconds: float = _TRANSFER_SECONDS) -> float:
-        probe, started_at = LinkProbe(padding="0" * size), trio.current_time()
-        response = await self._event_loop.request(link.address, probe, timeout_seconds, data=True)
-        if response.source != link.sink or not isinstance(response.body, Ack):
+    async def _request(self, link: TrackedLink, probe: LinkProbe, seconds: float = TEST_SECONDS) -> Message:
+        response = await self._event_loop.request(link.address, probe, seconds, data=True)
+        if response.source != link.sink or not isinstance(response.body, Ack | BandwidthTestOffer):
             raise _WrongPeerError
-        return trio.current_time() - started_at
+        return response.body
 
 
 async def request_over_best_link(event_loop: EventLoop, address: str, message: Message, seconds: float) -> Message:

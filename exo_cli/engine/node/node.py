@@ -38,6 +38,7 @@ from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.net.addresses import split_address
+from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.net.interfaces import list_endpoints
 from exo_cli.engine.node.bootstrap import (
     build_log_footer,
@@ -225,7 +226,8 @@ class Node:
             self._link_prober = LinkProber(self.event_loop, self.submit)
             method_table = build_method_table(self, nursery)
             self.relay = RpcRelay(nursery, method_table)
-            dispatcher = RequestDispatcher(self.event_loop, self.relay, self.requests, self.store)
+            bandwidth = BandwidthServer(nursery, RING_PORTS)
+            dispatcher = RequestDispatcher(self.event_loop, self.relay, self.requests, self.store, bandwidth)
             ensure_private_dir(self.paths.control_socket.parent)
             self.control = ControlServer(self.paths.control_socket, self._hello_item, method_table)
             await nursery.start(partial(self.transport.serve, dispatcher.handle_control, dispatcher.handle_data))

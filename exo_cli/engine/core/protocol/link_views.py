@@ -43,9 +43,7 @@ def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
         reverse = state.edges.get(edge_key(edge.sink, edge.source, own.address))
         if reverse and not reverse.is_broken and reverse.interface == endpoint.interface:
             return "one-way"
-    return (
-        "broken" if edge.bytes_per_second or edge.address in state.nodes[edge.sink].facts.addresses else "unreachable"
-    )
+    return "broken" if edge.rtt_seconds or edge.address in state.nodes[edge.sink].facts.addresses else "unreachable"
 
 
 def link_problem_items(state: State) -> Iterator[Item]:

@@ -25,7 +25,6 @@ CLIENT_PROTOCOL_VERSION = 1
 MAX_HINT_CHARS = 8000  # fits a command with a path or a hundred node names
 MAX_REPORTED_BUSY = MAX_REPORTED_UNREACHABLE = 1024
 MAX_TERM_ENDS = 64
-MAX_PROBE_BYTES = 2 << 20
 MAX_THROTTLE_SECONDS = 5.0  # the longest delay that a sender may request between file chunks
 _PAYLOAD_SEPARATOR = b"\0"  # separates JSON from a binary payload; NUL never occurs in JSON
 
@@ -373,10 +372,18 @@ class FileChunk(FrozenModel):
 
 
 class LinkProbe(FrozenModel):
-    """A request that the data socket answers with `Ack`. Its padding measures the link's throughput."""
+    """A ping, answered with `Ack`. With `bandwidth_host`, a peer that is not busy offers a test at that host."""
 
     type: Literal["LinkProbe"] = "LinkProbe"
-    padding: str = Field(default="", max_length=MAX_PROBE_BYTES)
+    bandwidth_host: str | None = Field(default=None, max_length=256)
+
+
+class BandwidthTestOffer(FrozenModel):
+    """The TCP port and one-time token for a bandwidth test."""
+
+    type: Literal["BandwidthTestOffer"] = "BandwidthTestOffer"
+    port: int = Field(ge=1, le=65535)
+    token: str = Field(max_length=64)
 
 
 class Ack(FrozenModel):
@@ -419,6 +426,7 @@ Message = Annotated[
     | GetFileChunk
     | FileChunk
     | LinkProbe
+    | BandwidthTestOffer
     | Ack,
     Field(discriminator="type"),
 ]

@@ -32,7 +32,7 @@ class Measurement:
     """The measured fields of an `Edge`."""
 
     rtt_seconds: float
-    bytes_per_second: int
+    bytes_per_second: int | None
     interface: str | None = None
 
 

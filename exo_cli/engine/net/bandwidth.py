@@ -1,0 +1,106 @@
+"""Bandwidth tests over plain TCP.
+
+The cluster's TLS is CPU-bound below 1 Gbit/s, so it cannot tell Wi-Fi from Thunderbolt. A member therefore asks over
+TLS for a port and a one-time token. It sends the token, then length-prefixed blocks of zeros, each of which the
+receiver acknowledges with one byte.
+"""
+
+import hmac
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+
+import trio
+
+from exo_cli.engine.core.protocol.messages import BandwidthTestOffer
+from exo_cli.engine.net.addresses import choose_bind_host, reserve_port
+
+TEST_SECONDS = 10.0
+_CONNECT_SECONDS = 3.0
+_SAMPLE_SECONDS = 0.05
+_SAMPLES = 3
+_MIN_BLOCK_BYTES, _MAX_BLOCK_BYTES = 32 << 10, 8 << 20
+_LENGTH_BYTES = 4
+
+
+class BandwidthServer:
+    """Receives one test at a time, so that senders do not compete. It listens only until the sender connects."""
+
+    def __init__(self, nursery: trio.Nursery, ports: Sequence[int]) -> None:
+        """Borrow one of `ports` for each test."""
+        self._nursery, self._ports, self._lock = nursery, ports, trio.Lock()
+
+    async def offer(self, host: str) -> BandwidthTestOffer | None:
+        """Start listening on `host`. Return None if other tests keep the server busy or no port is free."""
+        with suppress(OSError), trio.move_on_after(TEST_SECONDS / 2):
+            offer: BandwidthTestOffer | None = await self._nursery.start(self._serve, choose_bind_host(host))
+            return offer
+        return None
+
+    async def _serve(self, host: str, task_status: trio.TaskStatus[BandwidthTestOffer]) -> None:
+        async with self._lock:
+            if (reservation := reserve_port(host, self._ports)) is None:
+                raise OSError("no free port")
+            with reservation:
+                offer = BandwidthTestOffer(port=reservation.getsockname()[1], token=secrets.token_hex(16))
+                [listener] = await trio.open_tcp_listeners(offer.port, host=host)
+                task_status.started(offer)
+                with suppress(OSError, trio.BrokenResourceError), trio.move_on_after(TEST_SECONDS):
+                    with listener.socket:
+                        stream = await listener.accept()
+                    async with stream:
+                        await _discard_blocks(stream, offer.token.encode())
+
+
+async def _receive_exactly(stream: trio.SocketStream, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        if not (chunk := await stream.receive_some(size - len(data))):
+            raise trio.BrokenResourceError("connection closed")
+        data += chunk
+    return data
+
+
+async def _discard_blocks(stream: trio.SocketStream, token: bytes) -> None:
+    if not hmac.compare_digest(await _receive_exactly(stream, len(token)), token):
+        return
+    buffer = bytearray(1 << 20)
+    while True:
+        remaining = int.from_bytes(await _receive_exactly(stream, _LENGTH_BYTES))
+        while remaining:
+            if not (received := await stream.socket.recv_into(buffer, min(remaining, len(buffer)))):
+                return
+            remaining -= received
+        await stream.send_all(b"\0")
+
+
+async def measure_bandwidth(host: str, offer: BandwidthTestOffer) -> int | None:
+    """Return the bytes per second to `host`, or None if the offered port is blocked.
+
+    Blocks grow until their transfer time is measurable. Load only adds delay, so the fastest sample counts.
+
+    Raises:
+        trio.BrokenResourceError, trio.TooSlowError: the test was interrupted.
+    """
+    try:
+        with trio.fail_after(_CONNECT_SECONDS):
+            stream = await trio.open_tcp_stream(host, offer.port)
+    except (OSError, trio.TooSlowError):
+        return None
+    with stream.socket, trio.fail_after(TEST_SECONDS):
+        await stream.send_all(offer.token.encode())
+        overhead = min([await _time_block(stream, 0) for _ in range(_SAMPLES)])
+        size, samples = _MIN_BLOCK_BYTES, list[float]()
+        while len(samples) < _SAMPLES:
+            samples.append(await _time_block(stream, size))
+            if samples[-1] < max(_SAMPLE_SECONDS, 4 * overhead) and size < _MAX_BLOCK_BYTES:
+                size, samples = 4 * size, []
+    return round(size / max(min(samples) - overhead, min(samples) / 2))
+
+
+async def _time_block(stream: trio.SocketStream, size: int) -> float:
+    block = size.to_bytes(_LENGTH_BYTES) + bytes(size)
+    started_at = trio.current_time()
+    await stream.send_all(block)
+    await _receive_exactly(stream, 1)
+    return trio.current_time() - started_at
