@@ -49,9 +49,17 @@ def _qwen(text_config, rope_key, sections, **vision):
 
 
 def _gemma4(text_config):
+    rope = {
+        "full_attention": {"partial_rotary_factor": 0.25, "rope_theta": 1e6, "rope_type": "proportional"},
+        "sliding_attention": {"rope_theta": 1e4, "rope_type": "default"},
+    }
     tower = {**_TOWER, "num_key_value_heads": 2, "head_dim": 16, "pooling_kernel_size": 2, "default_output_length": 70}
     return {
-        "config": {"model_type": "gemma4", "text_config": text_config | {"sliding_window": 80}, "vision_config": tower},
+        "config": {
+            "model_type": "gemma4",
+            "text_config": text_config | {"sliding_window": 80, "rope_parameters": rope},
+            "vision_config": tower,
+        },
         "tokens": {"image_token": "<|image|>", "boi_token": "<|image>", "eoi_token": "<image|>"},
         "placeholder": "<|image|>",
         "processor": {"image_processor": {"patch_size": 4, "pooling_kernel_size": 2, "max_soft_tokens": 70}},
@@ -61,7 +69,7 @@ def _gemma4(text_config):
 VLMS = {
     "gemma3": {
         "config": {
-            "text_config": tiny_models.CONFIGS["gemma3_text"] | {"mm_tokens_per_image": 9},
+            "text_config": tiny_models.CONFIGS["gemma3_text"] | {"mm_tokens_per_image": 9, "rope_theta": 1e6},
             "vision_config": _SIGLIP,
         },
         "tokens": {"image_token": "<image_soft_token>", "boi_token": "<start_of_image>", "eoi_token": "<end_of_image>"},
@@ -120,6 +128,8 @@ def write_vlm(folder, name, *, quantized=False):
         utils.update_module_configs(module.ModelConfig.from_dict(fields), module, fields, ["text", "vision"])
     )
     model.update(tree_map(lambda value: value + 0.1 * mx.random.normal(value.shape), model.parameters()))
+    if name == "gemma3":
+        model.language_model.pop("lm_head")  # Tied, as in the published models.
     if quantized:
         config["quantization"] = {"group_size": 32, "bits": 4}
         nn.quantize(model, 32, 4, class_predicate=lambda _, leaf: tiny_models._can_quantize(leaf))

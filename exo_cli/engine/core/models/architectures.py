@@ -46,7 +46,16 @@ BASELINE_ARCHITECTURES: Mapping[str, Architecture] = {
     "ernie4_5": Architecture("ernie4_5"),
     "gemma": Architecture("gemma"),
     "gemma2": Architecture("gemma2", supports_batching=False),
-    "gemma3": Architecture("gemma3"),
+    "gemma3": Architecture(
+        "gemma3",
+        text_defaults={
+            "head_dim": 256,
+            "max_position_embeddings": 131072,
+            "num_attention_heads": 8,
+            "num_key_value_heads": 4,
+            "vocab_size": 262208,
+        },
+    ),
     "gemma3_text": Architecture("gemma3_text"),
     "glm": Architecture("glm"),
     "glm4": Architecture("glm4"),

@@ -41,7 +41,7 @@ def models(tmp_path_factory):
 
 
 def load_engine(folder):
-    instance = make_instance("mlx", layers=LAYERS)
+    instance = make_instance("mlx", layers=LAYERS, draft="lookup")
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "stored", folder.parent), "")
     engine.load(folder, lambda *_: None, lambda: False)
     engine.warmup(lambda: False)

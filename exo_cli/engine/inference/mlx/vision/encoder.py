@@ -190,6 +190,8 @@ def _blocked_attention() -> Iterator[None]:
 
     def attend(queries: mx.array, keys: mx.array, values: mx.array, *, mask: Any = None, **options: Any) -> mx.array:
         batch_size, n_heads, length, head_dim = queries.shape
+        if length == 0:  # Qwen2.5-VL has empty windows at the edges.
+            return queries
         max_scores = _MAX_ATTENTION_SCORES * (16 if device.on_gpu() else 1)
         block = max(1, max_scores // (batch_size * n_heads * keys.shape[2]))
         if length <= block or (device.on_gpu() and head_dim in _FUSED_HEAD_DIMS):
