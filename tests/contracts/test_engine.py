@@ -12,6 +12,7 @@ from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.engine.inference.smollm import gguf_file
 from tests.engine.inference.tiny_models import GGUF_VOCAB, TOOL_RESPONSE_TOKENS, write_gguf_model
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params
 
@@ -27,10 +28,10 @@ def start_runner(tmp_path_factory):
     (directory / "script").write_text(SCRIPT)
     model = write_gguf_model(directory / "m.gguf", layers=LAYERS, context=CONTEXT)
 
-    def spawn(engine, model=model):
+    def spawn(engine, model=model, **instance):
         child = RunnerProcess(cache=directory / "cache", env=require_llamacpp_env() if engine == "llamacpp" else {})
         name = f"scripted:{directory / 'script'}" if engine == "scripted" else engine
-        child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT)
+        child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT, **instance)
         return child
 
     return spawn
@@ -428,6 +429,20 @@ def test_response_resumes_from_any_point(child, case, monkeypatch):
     sampling = {"temperature": 0, "max_tokens": 8, **RESUME_CASES[case].get("sampling", {})}
     params = ChatParams(messages=HELLO, **RESUME_CASES[case] | {"sampling": sampling})
     assert_resumes_anywhere(child, params, stride=5 if case == "strict call" else 1)
+
+
+@pytest.mark.long
+@pytest.mark.model
+def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner):
+    prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
+    params = make_chat_params(prompt, temperature=0, max_tokens=14)
+    with start_runner("llamacpp", gguf_file(), draft="lookup") as child:
+        chunks, done = run_attempt(child, ResponseTracker(params, 0))
+        assert done.usage.accepted_draft_tokens > 0
+        assert [token.n_tokens for chunk in chunks for token in getattr(chunk, "generated", ())] == [
+            1
+        ] * done.usage.tokens
+        assert_resumes_anywhere(child, params, stride=3)
 
 
 @every_engine

@@ -1,0 +1,48 @@
+"""`--transport` from the command line to the ranks' sockets."""
+
+import sys
+
+import psutil
+import pytest
+
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.net.addresses import peer_requires_tls
+from exo_cli.engine.system.cluster_files import write_secret
+from tests.e2e.cluster import wait_until
+from tests.support.tiny_architectures import write_tiny_model
+
+pytestmark = pytest.mark.long
+
+
+def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
+    model, home, peer = write_tiny_model(tmp_path / "tiny", "llama"), new_home(), new_home()
+    for each in (home, peer):
+        write_secret(each.path / "data" / "secret", Secret(bytes(32)))
+    home.start()
+    peer.start(peer=home)
+    wait_until(lambda: len(home.nodes()) == 2, "both nodes")
+    split = ("place", model, "--min-nodes", 2)
+    assert "are encrypted" in home.exo(*split, "--dry-run").ok().err
+    assert "are unencrypted" in home.exo(*split, "--transport", "tcp", "--dry-run").ok().err
+    assert home.exo(*split, "--transport", "tls", "--strategy", "tensor").code == 9
+
+    answers = []
+    for options, is_encrypted in ((("--strategy", "pipeline"), True), (("--strategy", "tensor"), False)):
+        item = home.exo(*split, *options, "-o", "json", seconds=100).ok().item
+        assert item["encrypted"] is is_encrypted
+        [runner] = home.runner_processes()
+        connections = runner.net_connections("tcp")
+        listening = [each.laddr for each in connections if each.status == psutil.CONN_LISTEN]
+        assert [peer_requires_tls(*address, 30) for address in listening] == [True] * is_encrypted
+        # Fused CPU ranks add the all-reduce connection to the two of MLX's ring.
+        assert len(connections) == 3 or sys.platform != "linux"
+        answers.append(home.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 12, "hello").ok().out)
+        home.exo("delete", item["instance_id"]).ok()
+    assert answers[0] == answers[1] != "\n"
+
+
+def test_tls_is_refused_without_a_secret(new_home, tmp_path):
+    home = new_home()
+    home.start()
+    refusal = home.exo("place", write_tiny_model(tmp_path / "tiny", "llama"), "--transport", "tls")
+    assert (refusal.code, "exo cluster init" in refusal.err) == (9, True)
