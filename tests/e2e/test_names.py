@@ -20,5 +20,7 @@ def test_commands_accept_model_host_and_instance_names(new_home, script):
     second = home.exo("place", "brief", "--new").ok().out.strip()
     assert home.exo("chat", "-m", second[:8], "-o", "json", "hi").ok().item["instance_id"] == second
     assert home.exo("delete", "brief").ok().out == f"deleted {second}\n"
+    assert (home.paths.state / "last-model").read_text() == "org/Tiny\n"
     home.exo("chat", "-m", second, "hi").failed(3, "was deleted")
     assert home.call("instances", model="tiny")["matches"] == [first]
+    assert [home.call("complete", kind=kind)["lines"][0] for kind in ("instance", "node")] == ["org/Tiny", "desk"]

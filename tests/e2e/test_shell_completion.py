@@ -25,7 +25,7 @@ def test_shell_completes_ids_even_when_node_is_suspended(home, tmp_path, monkeyp
     instance_id = home.exo("place", "m").ok().out.strip()
     shell = Shell(shell_name, PROGRAM, tmp_path)
     try:
-        assert shell.complete_line("exo delete ") == ["delete", instance_id]
+        assert shell.complete_line("exo delete i") == ["delete", instance_id]
         assert shell.complete_line("exo node show ") == ["node", "show", home.show()["node_id"]]
         os.kill(home.pid, signal.SIGSTOP)
         assert shell.complete_line("exo delete i") == ["delete", instance_id], "falls back to cached candidates"

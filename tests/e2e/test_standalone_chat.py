@@ -30,10 +30,10 @@ def wait_for_cleanup(home):
 
 def test_chat_starts_and_stops_temporary_node(home):
     home.exo("chat", "hello", "--no-start").failed(5, "no node is running")
-    result = home.exo("chat", "hello", "--max-tokens", 3).ok()
+    result = home.exo("chat", "hello", "-m", "org/mine", "--max-tokens", 3).ok()
     assert result.out == "w0 w1 w2 \n"
     assert "starting one for this chat" in result.err
-    assert "exo node start --detach && exo place smollm2" in result.err.splitlines()[-1]
+    assert "exo node start --detach && exo place org/mine" in result.err.splitlines()[-1]
     wait_for_cleanup(home)
     assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
 

@@ -4,6 +4,7 @@ The response streams to stdout; everything else goes to stderr. If no node is ru
 (solo) node. That node exits when its last connection closes, so it is never left running, even if this process crashes.
 """
 
+import shlex
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -306,7 +307,7 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool) -> N
             try:
                 preload_model(host, client, conversation)
                 stream_response(host, client, conversation)
-                _print_solo_node_hint(host, client)
+                _print_solo_node_hint(host, client, conversation)
                 return
             except UnavailableError as error:
                 # Retry, because we may have connected to another chat's solo node just as it was exiting.
@@ -326,10 +327,11 @@ def _connect_or_start_node(host: Host, start: bool) -> Client:
     return start_solo(host.config.output(solo=True), host.endpoint, NODE_START_TIMEOUT_SECONDS)
 
 
-def _print_solo_node_hint(host: Host, client: Client) -> None:
+def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation) -> None:
     """Explain how to keep a node running, if this chat used a temporary one."""
     if client.hello.get("solo"):
-        host.console.info("to keep a node running between chats: exo node start --detach && exo place smollm2")
+        model = shlex.quote(conversation.requested_model or "MODEL")
+        host.console.info(f"to keep a node running between chats: exo node start --detach && exo place {model}")
 
 
 def _run_interactive(host: Host, conversation: Conversation, start: bool, save_history: bool) -> None:
@@ -342,4 +344,4 @@ def _run_interactive(host: Host, conversation: Conversation, start: bool, save_h
     with _connect_or_start_node(host, start) as client:
         preload_model(host, client, conversation)
         run_session(host, client, conversation, save_history=save_history)
-        _print_solo_node_hint(host, client)
+        _print_solo_node_hint(host, client, conversation)

@@ -258,7 +258,11 @@ def _consume_stream(host: Host, stream: ResponseStream, writer: AnswerWriter, co
                 if event.get("warning"):
                     host.console.info(views.format_model_warning(event))
                 writer.about, conversation.served_model = event, event.get("model")
-                save_last_model(host, conversation.requested_model or str(event.get("model")))
+                requested = conversation.requested_model
+                # An instance ID would not outlive its instance.
+                save_last_model(
+                    host, requested if requested and not requested.startswith("i-") else str(event.get("model"))
+                )
             case "chunk":
                 writer.write_text(str(event.get("text", "")), event.get("logprobs"))
             case "reasoning":

@@ -1,6 +1,8 @@
 """RPC handlers that place, delete and restart instances, and placement dry runs."""
 
 import shlex
+from contextlib import suppress
+from pathlib import Path
 from typing import cast
 
 import trio
@@ -165,6 +167,18 @@ def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
     return {
         key: card for key, card in cards.items() if isinstance(card, ModelCard) and card.origin and not card.revision
     }
+
+
+def check_same_files(card: ModelCard, existing: Instance) -> None:
+    """Raise ConflictError if an instance runs another local path whose last component gave it the same name."""
+    placed = existing.model_card
+    with suppress(OSError):
+        if card.path and placed.path and card.origin == placed.origin and not Path(card.path).samefile(placed.path):
+            raise ConflictError(
+                f"a model named {card.model_id} is already placed from {placed.path}",
+                f"exo delete {existing.instance_id}",
+                f"exo models import {shlex.quote(card.path)} NAME  # to run both",
+            )
 
 
 def _check_kv_bits(command: PlaceInstance) -> None:
@@ -374,6 +388,8 @@ class InstanceHandlers:
         unmeasured = await self._measure_nodes(requested, params)
         warning = warning | unmeasured
         command = select_context(state := self._node.state, requested)
+        if name.startswith("/") and (existing := find_existing_instance(state, command)):
+            await trio.to_thread.run_sync(check_same_files, card, existing)
         if params.get("dry_run"):
             if params.get("all"):
                 return {"revision": state.index, "items": plan_alternative_items(state, requested), **unmeasured}

@@ -4,14 +4,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.instances import decide_delete, decide_place
 from exo_cli.engine.rpc.handlers import instances
 from exo_cli.engine.store.models import ModelStore, hashing_error
-from tests.support.builders import make_card, make_node_facts, make_place_command, make_record, make_state
+from tests.engine.store.test_locations import make_store, write_model
+from tests.support.builders import (
+    make_card,
+    make_instance,
+    make_node_facts,
+    make_place_command,
+    make_record,
+    make_state,
+)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +52,9 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         names=set, presets={}, resolve=resolve, corruption_warning=no_warning, gguf_headers=no_warning
     )
     options = SimpleNamespace(keep_alive_seconds=None)
-    handlers = instances.InstanceHandlers(SimpleNamespace(state=state, store=store, options=options, engine_name=str))
+    handlers = instances.InstanceHandlers(
+        SimpleNamespace(state=state, store=store, options=options, engine_name=str, secret=None)
+    )
     monkeypatch.setattr(handlers, "submit", submit)
     monkeypatch.setattr(instances, "node_items", lambda _node: [])
     item = (await handlers.place({"model": "tiny", "engine": "mlx", **params}, None))["item"]
@@ -69,7 +79,7 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path):
 
     store = HashingStore(tmp_path, {"HOME": str(tmp_path)})
     options = SimpleNamespace(keep_alive_seconds=None)
-    node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str)
+    node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
     handlers, params = instances.InstanceHandlers(node), {"model": "tiny", "engine": "mlx"}
     monkeypatch.setattr(handlers, "submit", submit)
     monkeypatch.setattr(instances, "node_items", lambda _node: [])
@@ -78,3 +88,18 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path):
     assert not state.instances
     await handlers.place(params, None)
     assert [instance.model_card.digest for instance in state.instances.values()] == [None]
+
+
+async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_name(monkeypatch, tmp_path):
+    store, first, second = make_store(tmp_path), *(str(write_model(tmp_path / run / "final")) for run in "ab")
+    card = (await store.resolve(first)).model_copy(update={"origin": "a"})
+    state, options = (
+        make_state(instances=[make_instance(card=card, engine="mlx")]),
+        SimpleNamespace(keep_alive_seconds=None),
+    )
+    node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
+    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    place, params = instances.InstanceHandlers(node).place, {"engine": "mlx", "dry_run": True}
+    assert (await place(params | {"model": first}, None))["item"]["changed"] == "unchanged"
+    with pytest.raises(ConflictError, match=f"already placed from {first}"):
+        await place(params | {"model": second}, None)
