@@ -44,7 +44,7 @@ class ServerContext:
         Paths are never auto-placed, because that would let clients probe the local file system.
         """
         request = body.to_node_request(self.aliases.get(body.model, body.model))
-        if not self.auto_place or request.method not in {"chat", "embed"} or body.model.startswith(("/", ".")):
+        if not self.auto_place or request.method not in {"chat", "embed", "image"} or body.model.startswith(("/", ".")):
             return request
         return NodeRequest(request.method, [{**choice, "place": True} for choice in request.choices])
 
