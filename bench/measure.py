@@ -52,10 +52,10 @@ def time_interleaved(
 
 @contextmanager
 def spawn_worker(
-    module: str, *args: object, environment: Mapping[str, str] | None = None
+    module: str, *args: object, environment: Mapping[str, str] | None = None, python: str = sys.executable
 ) -> Iterator[tuple[int, Callable[[str], list[float]]]]:
     """Run a module as a subprocess. Yield its PID and a function that sends a line and reads back a line of numbers."""
-    command = [sys.executable, "-m", module, *map(str, args)]
+    command = [python, "-m", module, *map(str, args)]
     with subprocess.Popen(
         command, env=environment, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as process:

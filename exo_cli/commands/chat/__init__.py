@@ -25,7 +25,6 @@ from exo_cli.commands.chat.request import (
 )
 from exo_cli.commands.chat.session import Conversation, load_last_model, preload_model, stream_response
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.daemon import start_solo
 from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.settings import is_option_set
 
@@ -190,7 +189,6 @@ Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Output for
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-NODE_START_TIMEOUT_SECONDS = 30.0
 
 
 @app.command()
@@ -303,7 +301,7 @@ def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_s
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool) -> None:
     conversation.start_turn()
     for attempts_left in (2, 1, 0):
-        with _connect_or_start_node(host, start) as client:
+        with host.connect_or_start("chat", start=start) as client:
             try:
                 preload_model(host, client, conversation)
                 stream_response(host, client, conversation)
@@ -314,17 +312,6 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool) -> N
                 lost = error.details.get("reason") == "lost" and not error.details.get("begun")
                 if not (lost and client.hello.get("solo") and attempts_left):
                     raise
-
-
-def _connect_or_start_node(host: Host, start: bool) -> Client:
-    """Connect to the node. Start a solo node if none is running, `start` is set and no endpoint was specified."""
-    try:
-        return host.connect()
-    except UnavailableError as error:
-        if host.endpoint.source is not None or error.details.get("reason") != "absent" or not start:
-            raise
-    host.console.info("no node is running: starting one for this chat")
-    return start_solo(host.config.output(solo=True), host.endpoint, NODE_START_TIMEOUT_SECONDS)
 
 
 def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation) -> None:
@@ -341,7 +328,7 @@ def _run_interactive(host: Host, conversation: Conversation, start: bool, save_h
         raise UsageError(
             "--tools requires a prompt: interactive sessions cannot return tool results", "exo chat --help"
         )
-    with _connect_or_start_node(host, start) as client:
+    with host.connect_or_start("chat", start=start) as client:
         preload_model(host, client, conversation)
         run_session(host, client, conversation, save_history=save_history)
         _print_solo_node_hint(host, client, conversation)

@@ -80,6 +80,7 @@ def preload_model(host: Host, client: Client, conversation: Conversation) -> Non
     if not client.hello.get("solo") or not conversation.auto_place:
         return
     instances: list[Message] = client.call("instances").get("items") or []
+    instances = [item for item in instances if "completion" in item.get("capabilities", ["completion"])]
     if conversation.model is None and instances:
         _wait_ready(host, client, conversation, instances[0])
     else:
@@ -117,7 +118,13 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
     """Place the model and return its instance, retrying while busy models hold the memory it needs."""
     while True:
         try:
-            params = {"model": model, "evict": True, "again": True, **host.command_metadata()}
+            params = {
+                "model": model,
+                "evict": True,
+                "again": True,
+                "capability": "completion",
+                **host.command_metadata(),
+            }
             if conversation.has_images:
                 params["capability"] = "vision"
             item: Message = call_place(client, host.console.info, **params)["item"]

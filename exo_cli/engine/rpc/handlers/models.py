@@ -31,7 +31,7 @@ from exo_cli.engine.runner import supervisor
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.files import import_model_files
-from exo_cli.engine.store.inventory import not_stored_error
+from exo_cli.engine.store.inventory import not_stored_error, read_capabilities
 from exo_cli.engine.store.models import ModelStore, file_selection, is_hub_model
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.concurrency import run_with_background
@@ -73,6 +73,9 @@ class LocalModelHandlers:
         if name is None or not (items or cached):
             items += [self._model_item(model) for model in await trio.to_thread.run_sync(store.models, name)]
         items += map(self._model_item, cached)
+        for item in items:
+            if path := item.get("path"):
+                item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, Path(str(path))))
         return {"revision": self._node.state.index, "items": items}
 
     async def pull_model(self, params: Params, emit: Emit) -> Item:

@@ -31,7 +31,7 @@ _ERFC_SCALE, _ERFC_COEFFICIENTS = 0.3275911, (1.061405429, -1.453152027, 1.42141
 
 
 def install_encoder_kernels(model: Any) -> None:
-    """Switch the model's modules, and this process's attention, to these kernels. Call before `install_matmul_kernels`."""
+    """Switch the model's modules and this process's attention to these kernels, before `install_matmul_kernels`."""
     mx.fast.scaled_dot_product_attention = attention  # type: ignore[assignment]
     for module in model.modules():
         has_float32_weight = (

@@ -74,6 +74,8 @@ class EmbeddingModel:
         if quantization := config.get("quantization"):
             quantize_modules(network, quantization, weights)
         network.load_weights(list(weights.items()))
+        if self._family == "gemma3_text":
+            _apply_sliding_windows(network.model, config)
         network.eval()
         return network
 
@@ -93,6 +95,28 @@ class EmbeddingModel:
                 self.normalize = True
             elif kind != "Transformer":
                 raise ValueError(f"unsupported sentence-transformers module {kind!a}")
+
+
+class _WindowedAttention(nn.Module):  # type: ignore[misc]
+    """Limits an attention module to the keys within `radius` positions of each query."""
+
+    def __init__(self, attention: Any, radius: int) -> None:
+        super().__init__()
+        self.attention, self._radius = attention, radius
+
+    def __call__(self, x: mx.array, mask: mx.array, cache: object = None) -> Any:
+        positions = mx.arange(x.shape[1])
+        is_near = mx.abs(positions[:, None] - positions) <= self._radius
+        return self.attention(x, mx.where(is_near, mask, mx.finfo(mask.dtype).min), cache)
+
+
+def _apply_sliding_windows(backbone: Any, config: dict[str, Any]) -> None:
+    """Restore EmbeddingGemma's local attention. mlx-vlm attends globally, which changes the vectors of long inputs."""
+    if not config.get("use_bidirectional_attention"):
+        raise ValueError("a gemma3_text embedding model must set use_bidirectional_attention")
+    for layer in backbone.layers:
+        if layer.self_attn.is_sliding:
+            layer.self_attn = _WindowedAttention(layer.self_attn, backbone.window_size // 2)
 
 
 def _load_dense(folder: Path) -> list[Any]:

@@ -1,0 +1,98 @@
+"""The embedding engine against sentence-transformers' outputs for tiny models, and its batch scheduler."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+
+from exo_cli.engine.core.lib.vectors import decode_vector
+from exo_cli.engine.core.tasks import EmbeddingParams
+from exo_cli.engine.inference import EngineError, GenerationResult
+from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
+from exo_cli.engine.inference.mlx.embedding.scheduler import BatchScheduler, EmbeddingRequest
+from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer, TokenizedInput
+from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
+from exo_cli.engine.store.inventory import card_from_path
+from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.models.embedding_reference import DATA, TINY_MODELS, TINY_QUERY, TINY_TEXTS, load_reference
+
+
+@pytest.fixture(scope="module")
+def blas(tmp_path_factory):
+    return blas_environment(tmp_path_factory.mktemp("blas"), 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "has_kernels"), [*((name, True) for name in TINY_MODELS), ("bert", False)])
+def test_architecture_matches_sentence_transformers(name, has_kernels, blas):
+    card = card_from_path(DATA / name)
+    instance = make_instance("embedding", layers=2, context=card.context_length).model_copy(update={"model_card": card})
+    params = EmbeddingParams(inputs=TINY_TEXTS, query=TINY_QUERY if card.supports("rerank") else None)
+    with RunnerProcess(env=blas if has_kernels else {}) as child:
+        for command in (Assign(instance=instance, runner_id="i-1-0", threads=2), Load(model_path=card.path), Warmup()):
+            child.send(command)
+        child.wait_for_status("RunnerReady")
+        child.send(Generate(task_id="t", params=params))
+        embeddings = child.wait_for_done("t").embeddings
+    # mlx-vlm's ModernBERT approximates GELU.
+    tolerance = 2e-3 if "modernbert" in name else 1e-4
+    np.testing.assert_allclose([*map(decode_vector, embeddings.vectors)], load_reference(name), atol=tolerance)
+    assert embeddings.truncated == (3,)
+
+
+@pytest.mark.parametrize(
+    ("kind", "path", "message"),
+    [("Pooling", "9_Pooling", "cannot read config.json"), ("Pooling", "..", "invalid path"), ("LSTM", "", "'LSTM'")],
+)
+def test_unusable_module_fails_the_load(kind, path, message, tmp_path):
+    folder = shutil.copytree(DATA / "bert", tmp_path / "model")
+    (folder / "modules.json").write_text(json.dumps([{"type": f"sentence_transformers.{kind}", "path": path}]))
+    with pytest.raises(EngineError, match=message):
+        EmbeddingModel(folder, is_reranker=False)
+
+
+def test_prompts_and_length_limit():
+    def encode(text, **options):
+        return InputTokenizer(DATA / "bert", 8).encode(EmbeddingParams(inputs=(text,), **options))[0]
+
+    assert encode("cc", prompt_name="query", truncate=False).token_ids == [0, 4, 12, 5, 12, 6, 6, 2]
+    assert len(encode("a" * 10**6, query="b" * 10**6).token_ids) == 8
+    with pytest.raises(EngineError, match="context length of 8"):
+        encode("ccc", prompt_name="query", truncate=False)
+    with pytest.raises(EngineError, match="no prompt named 'x'"):
+        encode("a", prompt_name="x")
+
+
+def run_scheduler(lengths_by_task, *, cancelled=(), dimensions=None):
+    """Return the input lengths of each batch, and the results in order of completion."""
+    batches, results = [], {}
+
+    def forward(inputs):
+        batches.append([len(item.token_ids) for item in inputs])
+        return np.array([[length, 4, 9] for length in batches[-1]], np.float32)
+
+    scheduler = BatchScheduler(forward, 64, normalize=dimensions is not None)
+    for task_id, lengths in lengths_by_task.items():
+        inputs = [TokenizedInput([1] * length, [0] * length) for length in lengths]
+        scheduler.add_request(task_id, EmbeddingRequest(inputs, lambda key=task_id: key in cancelled, dimensions))
+    while outputs := list(scheduler.step()):
+        results |= {task_id: output for task_id, output in outputs if isinstance(output, GenerationResult)}
+    return batches, results
+
+
+def test_requests_share_batches_by_length_and_keep_their_order():
+    batches, results = run_scheduler({"a": [3, 100, 20], "b": [19, 3, 2], "c": [7]}, cancelled={"c"})
+    assert batches == [[100], [20, 19], [3, 3, 2]]
+    assert [decode_vector(vector)[0] for vector in results["a"].embeddings.vectors] == [3, 100, 20]
+    assert (results["b"].usage.prompt_tokens, results["c"].reason) == (24, "cancelled")
+
+
+def test_query_overtakes_a_bulk_request():
+    assert run_scheduler({"bulk": [32] * 6, "query": [5]})[0] == [[32, 32], [5], [32, 32], [32, 32]]
+
+
+def test_shortened_vector_is_normalized():
+    [vector] = run_scheduler({"a": [3]}, dimensions=2)[1]["a"].embeddings.vectors
+    assert decode_vector(vector) == pytest.approx((0.6, 0.8))
