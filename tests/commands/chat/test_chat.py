@@ -189,6 +189,15 @@ def test_chat_rejects_invalid_attachment(exo, tmp_path, name, content, code, exp
     assert expected.format(path=tmp_path / name) in outcome.err
 
 
+@pytest.mark.parametrize(
+    ("start", "size", "expected"), [(b"<svg", 9, "is not a PNG"), (b"GIF8", 11 << 20, "is larger")]
+)
+def test_chat_rejects_invalid_image(exo, tmp_path, start, size, expected):
+    (tmp_path / "a").write_bytes(start.ljust(size))
+    outcome = exo("chat", "hi", "--image", str(tmp_path / "a"))
+    assert (outcome.code, expected in outcome.err) == (12, True)
+
+
 def test_only_one_file_option_can_read_stdin(exo):
     outcome = exo("chat", "hi", "--file", "-", "--json-schema", "-", stdin="{}")
     assert outcome.code == 2

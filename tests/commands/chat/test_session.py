@@ -101,6 +101,18 @@ def test_session_keeps_history_until_clear_and_exits_on_eof(start_session, node)
     ]
 
 
+def test_image_is_attached_to_the_next_prompt_only(start_session, node, tmp_path):
+    requests = node(chat=reply_with_chat("Hello.")).requests
+    (tmp_path / "a").write_bytes(b"GIF89a")
+    chat = start_session()
+    for line, expected in ((f"/image {tmp_path / 'a'}", "attached "), ("one", "Hello."), ("two", "Hello.")):
+        chat.expect("> ")
+        chat.type(line + "\n")
+        chat.expect(expected)
+    images = [message.get("images") for message in requests[-1]["params"]["messages"]]
+    assert images == [[{"data": "R0lGODlh"}], None, None]
+
+
 def test_session_supports_again_system_save_and_load_commands(start_session, node, tmp_path):
     requests = node(chat=reply_with_chat("Hello.")).requests
     chat, file = start_session(), tmp_path / "chat.json"

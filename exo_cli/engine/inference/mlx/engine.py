@@ -154,7 +154,7 @@ class MlxEngine:
         if shard.rank == 0 and supports_image_input(folder.config):
             from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
-            self._vision = VisionEncoder(folder, self._prepare_vision_encoder)
+            self._vision = VisionEncoder(folder, self._kernel_thread_count())
         self._create_model_runner(model, folder, stage_spec, eager=eager)
         self._disk_cache = self._open_disk_cache(folder.path, compute_mode)
         self._default_sampling, self._supports_batching = folder.sampling, folder.supports_batching
@@ -244,15 +244,6 @@ class MlxEngine:
                 self._scheduler.save_prefixes(self._disk_cache)
         self._model_runner = self._follower = self._tokenizer = self._ring = self._scheduler = self._profiler = None
         self._speculation = self._vision = None
-
-    def _prepare_vision_encoder(self, model: object) -> None:
-        from exo_cli.engine.inference.mlx.loader import prepare_vision_encoder
-
-        prepare_vision_encoder(model)
-        if not device.on_gpu() and device.has_cpu_kernels():
-            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
-
-            install_matmul_kernels(model, self._kernel_thread_count())
 
     def _load_draft_model(self, precision: "Precision", cancelled: Cancelled) -> "tuple[DraftModel | None, int]":
         """Return the instance's draft model, if it has one, and the size of its weights."""

@@ -228,15 +228,6 @@ def load_model(
     return model
 
 
-def prepare_vision_encoder(model: Any) -> None:
-    """Set up float32 activations on a CPU, where encoders take their dtype from the patch convolution."""
-    if on_gpu():
-        return
-    model.update(tree_map(lambda value: _upcast(value) if value.ndim > 2 else value, model.parameters()))
-    compute_in_float32(model)
-    mx.eval(model.parameters())
-
-
 def model_bytes(model: Any) -> int:
     """Return the total size of the model's parameters."""
     return sum(value.nbytes for value in _flatten_parameters(model).values())

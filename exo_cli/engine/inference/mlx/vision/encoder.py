@@ -11,6 +11,7 @@ from importlib.metadata import version
 from typing import Any
 
 import mlx.core as mx
+from mlx.utils import tree_map
 
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_PIXELS
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES, has_bidirectional_images
@@ -18,11 +19,11 @@ from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.checkpoint import open_vision_weights
-from exo_cli.engine.inference.mlx.loader import ModelDirectory, quantize_modules
+from exo_cli.engine.inference.mlx.loader import ModelDirectory, compute_in_float32, quantize_modules
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 
 _MAX_CACHED_LAYOUTS = 256
-_MAX_ATTENTION_SCORES = 1 << 22
+_MAX_ATTENTION_SCORES = 1 << 25
 _FUSED_HEAD_DIMS = (64, 80, 128)
 
 
@@ -46,9 +47,8 @@ class ImageLayout:
 class VisionEncoder:
     """Turns base64 images into embeddings. It loads on first use, so that text requests never depend on it."""
 
-    def __init__(self, folder: ModelDirectory, prepare_weights: Callable[[Any], None]) -> None:
-        """`prepare_weights` adapts the loaded encoder to this device."""
-        self._folder, self._prepare_weights = folder, prepare_weights
+    def __init__(self, folder: ModelDirectory, cpu_threads: int) -> None:
+        self._folder, self._cpu_threads = folder, cpu_threads
         self.family = VISION_FAMILIES[folder.config["model_type"]]
         self.is_bidirectional = has_bidirectional_images(folder.config)
         self._layouts = OrderedDict[bytes, ImageLayout]()
@@ -147,7 +147,8 @@ class VisionEncoder:
         except (ValueError, KeyError, TypeError, OSError, ImportError) as error:
             message = f"the vision encoder of this model cannot be loaded: {str(error)[:300]}"
             raise EngineError(message, "bad_model") from error
-        self._prepare_weights(model)
+        if not device.on_gpu():
+            _prepare_for_cpu(model, self._cpu_threads)
         return model, processor
 
 
@@ -183,17 +184,35 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     return model
 
 
+def _prepare_for_cpu(model: Any, threads: int) -> None:
+    """Compute in float32, on the CPU kernels if there are any. Encoders take their dtype from the patch convolution."""
+    model.update(tree_map(lambda value: value.astype(mx.float32) if value.ndim > 2 else value, model.parameters()))
+    compute_in_float32(model)
+    mx.eval(model.parameters())
+    if device.has_cpu_kernels():
+        from exo_cli.engine.inference.mlx.cpu.encoder_ops import install_encoder_kernels
+        from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+
+        with _blocked_attention():  # Its exit restores the language model's attention.
+            install_encoder_kernels(model)
+        install_matmul_kernels(model, threads, precompile=False)
+
+
 @contextmanager
 def _blocked_attention() -> Iterator[None]:
     """Compute unfused attention in blocks of queries. All scores of one large image would take gigabytes."""
-    attention = mx.fast.scaled_dot_product_attention
+    original = mx.fast.scaled_dot_product_attention
+    attention: Callable[..., mx.array] = original
+    if device.has_cpu_kernels():
+        from exo_cli.engine.inference.mlx.cpu import encoder_ops
+
+        attention = encoder_ops.attention
 
     def attend(queries: mx.array, keys: mx.array, values: mx.array, *, mask: Any = None, **options: Any) -> mx.array:
         batch_size, n_heads, length, head_dim = queries.shape
         if length == 0:  # Qwen2.5-VL has empty windows at the edges.
             return queries
-        max_scores = _MAX_ATTENTION_SCORES * (16 if device.on_gpu() else 1)
-        block = max(1, max_scores // (batch_size * n_heads * keys.shape[2]))
+        block = max(1, _MAX_ATTENTION_SCORES // (batch_size * n_heads * keys.shape[2]))
         if length <= block or (device.on_gpu() and head_dim in _FUSED_HEAD_DIMS):
             return attention(queries, keys, values, mask=mask, **options)
         outputs = []
@@ -208,4 +227,4 @@ def _blocked_attention() -> Iterator[None]:
     try:
         yield
     finally:
-        mx.fast.scaled_dot_product_attention = attention
+        mx.fast.scaled_dot_product_attention = original
