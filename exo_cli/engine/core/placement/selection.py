@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.placement.capabilities import has_multimodal
 from exo_cli.engine.core.placement.fastest import fastest_plan
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,
@@ -35,6 +36,30 @@ from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help."""
+    plan = _choose_for_text(state, command)
+    if isinstance(plan, Plan) and command.model_card.supports("vision") and not command.nodes:
+        return _prefer_multimodal_rank0(plan)
+    return plan
+
+
+def _prefer_multimodal_rank0(plan: Plan) -> Plan:
+    """Move rank 0, which encodes images, to a node with the multimodal extra if the model still fits."""
+    problem = plan.problem
+
+    def lacks_extra(node_id: str) -> bool:
+        return not has_multimodal(problem.state.nodes[node_id].facts)
+
+    if not lacks_extra(plan.node_ids[0]) or all(map(lacks_extra, problem.node_ids)):
+        return plan
+    groups = tuple(
+        group if group.is_ring else replace(group, node_ids=tuple(sorted(group.node_ids, key=lacks_extra)))
+        for group in problem.groups
+    )
+    other = best_plan(replace(problem, node_ids=tuple(sorted(problem.node_ids, key=lacks_extra)), groups=groups))
+    return other if isinstance(other, Plan) and not other.missing_bytes and not lacks_extra(other.node_ids[0]) else plan
+
+
+def _choose_for_text(state: State, command: PlaceInstance) -> Plan | Rejection:
     if command.strategy == AUTO_STRATEGY:
         return _choose_fastest(state, command)
     problem = build_problem(state, command)
@@ -46,7 +71,7 @@ def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
 def _choose_fastest(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Compare the strategies that reach the longest context. If nothing fits, return the pipeline's outcome."""
     strategies = ["pipeline"] if command.layers or command.transport == "tls" else STRATEGIES
-    outcomes = [choose_plan(state, command.model_copy(update={"strategy": strategy})) for strategy in strategies]
+    outcomes = [_choose_for_text(state, command.model_copy(update={"strategy": strategy})) for strategy in strategies]
     fitting = [plan for plan in outcomes if isinstance(plan, Plan) and not plan.missing_bytes]
     if not fitting or command.layers:
         return outcomes[0]

@@ -1,0 +1,43 @@
+"""Cards, memory and the choice of rank 0 for vision-language models."""
+
+import pytest
+
+from exo_cli.engine.core.cards import card_from_config
+from exo_cli.engine.core.models.vision import LIBRARY_BYTES
+from exo_cli.engine.core.placement import choose_plan
+from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.store.catalogue import load_catalog
+from tests.support.builders import MIB, make_node_facts, make_place_command, make_state
+
+CONFIG = {
+    "model_type": "gemma3",
+    "text_config": {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 6, "vocab_size": 256},
+    "vision_config": {"patch_size": 14},
+}
+CARD = card_from_config("m", CONFIG, 100 * MIB)
+
+
+@pytest.mark.parametrize(
+    "change", [{"model_type": "llava"}, {"vision_config": None}, {"quantization_config": {"quant_method": "awq"}}]
+)
+def test_unproven_models_have_no_vision(change):
+    assert CARD.supports("vision")
+    assert not card_from_config("m", CONFIG | change, MIB).supports("vision")
+
+
+def test_catalog_knows_vision_before_a_download():
+    assert all(load_catalog()[name].card.supports("vision") for name in ("qwen3.5-27b", "gemma4-31b"))
+
+
+def test_only_rank0_reserves_memory_for_the_encoder():
+    vision, text = (estimate_memory(card, "mlx", 64) for card in (CARD, CARD.model_copy(update={"capabilities": None})))
+    assert vision.total_bytes(3, is_first=False) == text.total_bytes(3, is_first=False)
+    assert vision.total_bytes(3, is_first=True) > text.total_bytes(3, is_first=True) + LIBRARY_BYTES
+
+
+@pytest.mark.parametrize("strategy", ["pipeline", "auto"])
+@pytest.mark.parametrize(("mib", "min_nodes", "expected"), [(6000, 1, "b"), (6000, 2, "ba"), (1000, 1, "a")])
+def test_rank0_has_the_extra_if_it_fits(strategy, mib, min_nodes, expected):
+    nodes = {"a": make_node_facts("a"), "b": make_node_facts("b", memory_bytes=mib * MIB, engines=("mlx", "embedding"))}
+    plan = choose_plan(make_state(nodes=nodes), make_place_command(CARD, min_nodes=min_nodes, strategy=strategy))
+    assert "".join(plan.node_ids) == expected
