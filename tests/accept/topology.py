@@ -1,7 +1,7 @@
 """Link selection: three machines on a 10 Mbit/s LAN, of which `desk` and `mini` also share a fast cable.
 
-The machines are network namespaces, so this needs root. Only `desk` starts with the model, and `laptop` gets it from
-its own disk. The tests share one cluster and run in order.
+The machines are network namespaces, so this needs root. `mini` must copy the model, which both others
+have. The tests share one cluster and run in order.
 """
 
 import re
@@ -15,6 +15,7 @@ from tests.accept.home_network import CHAT, QUESTION, RECOVERY_SECONDS, STORY, f
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
 from tests.e2e.shaping import Cable, limit_rate, sent_bytes
+from tests.engine.inference import smollm
 from tests.support.output_schemas import validate_output
 
 pytestmark = pytest.mark.model
@@ -75,6 +76,7 @@ def lan(tmp_path_factory):
             run_ip("-n", machine.namespace, "route", "add", "default", "via", "10.77.0.254")
         cable = Cable(desk, mini)
         del mini.environment["EXO_MODELS_READ_ONLY_DIRS"]
+        mini.hidden_dir = smollm.gguf_file().parent
         form_cluster(machines)
         wait_for(lambda: all(link["state"] != "unmeasured" for link in links(desk).values()), "measured links")
         yield SimpleNamespace(desk=desk, mini=mini, laptop=laptop, pair=(desk, mini), machines=machines, cable=cable)

@@ -25,8 +25,13 @@ class Machine(Home):
     """A home whose commands run in a network namespace. `name` is also its port on the switch."""
 
     name = namespace = switch = ip = ""
+    hidden_dir: Path | None = None
+    """A directory that appears empty on this machine, which otherwise shares the host's files."""
 
     def _spawn(self, argv, stdin, environment):
+        if self.hidden_dir:
+            script = 'mount -t tmpfs none "$0" && exec "$@"'
+            argv = ("unshare", "--mount", "sh", "-c", script, str(self.hidden_dir), *argv)
         return super()._spawn(("ip", "netns", "exec", self.namespace, *argv), stdin, environment)
 
     def set_address(self, host_number: int | None) -> None:

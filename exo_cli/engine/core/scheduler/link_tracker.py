@@ -11,7 +11,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge, address_host, edge_key
 
 MIN_INTERVAL_SECONDS = 2.0
-MAX_PINGS_PER_SECOND = 1.0
+MAX_PINGS_PER_SECOND = 0.75  # about 1.5 kB/s, with the pings that the node answers
 MAX_BACKOFF_SECONDS = 30.0
 BROKEN_AFTER_FAILURES = 3
 BROKEN_AFTER_SECONDS = 4.0  # longer than a stopped peer still counts as alive
