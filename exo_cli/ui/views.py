@@ -377,6 +377,7 @@ MODEL = Kind(
         Column("CONTEXT", field_formatter("context_tokens"), wide=True),
         Column("SAMPLING", field_formatter("sampling"), wide=True),
         Column("PATH", field_formatter("path"), elastic=True, role=Role.OPTIONAL),
+        Column("CAPABILITIES", field_formatter("capabilities"), wide=True),
     ),
 )
 NODE_MODEL = Kind(

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from exo_cli.engine.plugins import ENGINE_ENTRY_POINT_GROUP, validate_engine
+from exo_cli.engine.plugins import ENGINE_ENTRY_POINT_GROUP, discover_plugin_capabilities, validate_engine
 from exo_cli.engine.runner.protocol import Assign
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
 
@@ -21,6 +21,7 @@ def package(tmp_path):
     (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: acme\nVersion: 1.0\n")
     targets = {"broken": "acme_broken:Engine"}
     rows = [f"{name} = {targets.get(name, 'acme:engine')}" for name in ENGINE_NAMES]
+    rows += [f"[{ENGINE_ENTRY_POINT_GROUP}.embedding]", "broken = acme_broken:Engine", "mlx = acme:engine"]
     (dist_info / "entry_points.txt").write_text("\n".join([f"[{ENGINE_ENTRY_POINT_GROUP}]", *rows]) + "\n")
     (tmp_path / "acme.py").write_text("from exo_cli.engine.inference.scripted import ScriptedEngine as engine\n")
     (tmp_path / "acme_broken.py").write_text("raise OSError('no such card')\n")
@@ -49,3 +50,8 @@ def test_probe_lists_plugin_engines_without_shadowing_builtins(package, monkeypa
     assert report["engines"][report["engines"].index("mlx") :] == ["mlx", "scripted", "acme", "broken"]
     assert validate_engine("acme") is None
     assert "known: auto, llamacpp, mlx" in validate_engine("missing")
+
+
+def test_capabilities_are_declared_without_importing_the_plugin(package, monkeypatch):
+    monkeypatch.syspath_prepend(str(package))
+    assert discover_plugin_capabilities(["mlx", "acme", "broken"]) == ("broken:embedding",)

@@ -141,6 +141,7 @@ def _flatten_rope_parameters(config: dict[str, Any]) -> dict[str, Any]:
     bases = {
         "rope_theta": full,
         "global_rope_theta": full,
+        "rope_global_base_freq": full or config.get("rope_theta"),
         "local_rope_theta": sliding,
         "rope_local_base_freq": sliding,
     }
