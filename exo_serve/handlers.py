@@ -104,7 +104,7 @@ async def find_instance(context: ServerContext, name: str) -> JsonObject:
     if name in instances:
         return instances[name]
     reply = await context.node.call("instances", model=name.removeprefix("model/"))
-    matches: list[JsonObject] = [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
+    matches: list[JsonObject] = [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
     if not matches:
         raise NotFoundError(
             f"model {name!a} is not placed", f"exo place {shlex.quote(name or 'MODEL')}", code="no_instance"

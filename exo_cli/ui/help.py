@@ -29,20 +29,29 @@ _SAMPLING = (
     "--frequency-penalty --logit-bias"
 )
 _NODE_GROUPS = {
-    "Network options": "--listen --advertise --peer --beacon --interface",
+    "Network options": "--listen --advertise --peer --beacon --interface --prefer-link --rdma",
     "Model options": "--engine --keep-alive --save-prefixes --cpu-dtype --share --trust-remote-code",
     "Consistency options": "--vote --strict --fsync",
 }
 OPTION_GROUPS = {
     "chat": {
         "Model options": "--model --place --start --timeout",
-        "Input options": "--file --system --stdin",
-        "Response options": "--max-tokens --stop --think --json-schema --tools --top-logprobs --stats",
+        "Input options": "--file --image --system --stdin --history",
+        "Response options": "--max-tokens --stop --think --json-schema --tools --top-logprobs --raw --stats",
         "Sampling options": f"{_SAMPLING} --seed",
+    },
+    "embed": {
+        "Model options": "--model --place --start",
+        "Embedding options": "--file --prompt-name --truncate --dimensions",
+    },
+    "image": {
+        "Model options": "--model --place --timeout",
+        "Image options": "--edit --out --size --count",
+        "Sampling options": "--steps --guidance --seed",
     },
     "place": {
         "Model options": "--engine --context --kv-bits --draft",
-        "Sharding options": "--min-nodes --nodes --layers --strategy",
+        "Sharding options": "--min-nodes --nodes --layers --strategy --transport",
         "Scheduling options": "--new --evict --force --keep-alive --reschedule",
         "Planning options": "--dry-run --all --plan",
         "Waiting options": "--wait --timeout",

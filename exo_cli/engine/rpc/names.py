@@ -76,8 +76,9 @@ async def expand_alias(node: ModelHost, name: str) -> str:
         UsageError: the name abbreviates several models.
     """
     name = normalize_hub_name(name)
-    if name.startswith("/") and name.isprintable():
-        return str(await trio.to_thread.run_sync(find_sole_gguf, Path(name)) or os.path.normpath(name))  # noqa: ASYNC240 - no I/O
+    if name.startswith("/"):
+        paths = [Path(path) for each in desired_instances(node.state) if (path := each.model_card.path)]
+        return await trio.to_thread.run_sync(_normalize_path, name, paths)
     placed = {instance.model_card.model_id for instance in desired_instances(node.state)}
     if not name or name in placed or name in node.state.instances or resolve_short_name(name) != name:
         return name
@@ -92,6 +93,12 @@ async def expand_alias(node: ModelHost, name: str) -> str:
             _require_unique(name, matches, "model", "exo models")
             return matches[0]
     return name
+
+
+def _normalize_path(name: str, placed: list[Path]) -> str:
+    """Normalize a path, and replace a directory with its only GGUF model if that is placed. Reads no other directory."""
+    path = Path(os.path.normpath(name))
+    return str(next((file for file in placed if file.parent == path and file == find_sole_gguf(path)), path))
 
 
 async def resolve_model_name(node: ModelHost, name: str) -> str:

@@ -141,3 +141,10 @@ def test_host_name_selects_its_only_runner(node):
 @pytest.mark.parametrize(("query", "source"), [("i-aa-1", QWEN), ("i-c", "/data/mine"), ("mine", "/data/mine")])
 async def test_placed_model_can_be_placed_again_by_any_name(node, query, source):
     assert await names.resolve_model_source(node, query) == source
+
+
+async def test_directory_names_its_gguf_model_only_once_that_is_placed(node, tmp_path):
+    (file := tmp_path / "x.gguf").touch()
+    assert await names.expand_alias(node, str(tmp_path)) == str(tmp_path)
+    node.state = make_state(instances=[make_instance(card=make_card("x").model_copy(update={"path": str(file)}))])
+    assert await find_instance_id(node, str(tmp_path)) == "i"
