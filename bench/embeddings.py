@@ -18,7 +18,7 @@ from pathlib import Path
 from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker, time_interleaved
 from tests.models.embedding_reference import DATA, EMBEDDER
 
-WORKLOADS = {"sentences": (256, 4, 24), "passages": (32, 80, 160), "one query": (1, 8, 8)}
+WORKLOADS = {"sentences": (128, 4, 24), "passages": (16, 80, 160), "one query": (1, 8, 8)}
 """(texts per request, minimum words, maximum words)"""
 
 
