@@ -96,7 +96,7 @@ async def expand_alias(node: ModelHost, name: str) -> str:
 
 
 def _normalize_path(name: str, placed: list[Path]) -> str:
-    """Normalize a path, and replace a directory with its only GGUF model if that is placed. Reads no other directory."""
+    """Normalize a path, and replace a directory with its only GGUF model if that is placed."""
     path = Path(os.path.normpath(name))
     return str(next((file for file in placed if file.parent == path and file == find_sole_gguf(path)), path))
 
