@@ -121,7 +121,7 @@ def test_rerun_rejects_invalid_recording(exo, write_recording, lines, tmp_path):
         ((b'{"kind":"exo-log","format":1}\n',), "line 1 is invalid: not a recording"),
         ((b"\x80\n",), "line 1 is invalid"),
         ((lines[0], b"nonsense\n", lines[1]), "line 2 is invalid"),
-        ((lines[0], lines[1], b"\n"), "line 3 is invalid"),
+        ((lines[0], lines[1], b"\n", b"nonsense\n"), "line 4 is invalid"),
         ((replace_fields(lines[0], state={"nodes": 1}),), "line 1 is invalid: nodes"),
         ((lines[0][:50],), "line 1 is invalid"),
     ):
