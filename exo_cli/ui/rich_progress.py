@@ -17,7 +17,14 @@ _MAX_WIDTH = 110
 _MARGIN = 3  # the echo of Ctrl-C must not wrap, or a line would be left behind
 _MIN_BAR_WIDTH = 8
 _PHASE_WIDTH = len("downloading")
+_FIGURES_WIDTH = len("100/200 MiB  100.0 MiB/s  ETA 10:00")  # fixed, so that bars keep their length
 _STALL_SECONDS = 10.0
+
+
+def _format_byte_ratio(completed: float, total: float) -> str:
+    unit, scale = ("GiB", 1 << 30) if total >= 1 << 30 else ("MiB", 1 << 20) if total >= 1 << 20 else ("KiB", 1 << 10)
+    decimals = int(total < 100 * scale)
+    return f"{completed / scale:.{decimals}f}/{total / scale:.{decimals}f} {unit}"
 
 
 class ProgressDisplay(Progress):
@@ -57,8 +64,7 @@ class ProgressDisplay(Progress):
             return
         width = min(_MAX_WIDTH, self.console.width - _MARGIN)
         figures = [self._format_figures(row, task) for row, task in rows]
-        # Rounded up, so that the bars keep their length while the digits change.
-        figures_width = -(-max(map(len, figures)) // 8) * 8
+        figures_width = max(min(_FIGURES_WIDTH, width // 2), *map(len, figures))
         label_width = max((Text(row.label).cell_len for row, _ in rows if row.phase), default=0)
         label_width = min(label_width, max(10, width - figures_width - _PHASE_WIDTH - _MIN_BAR_WIDTH - 6))
         check_mark = Text("+" if self.console.options.ascii_only else "✓", "green")
@@ -79,10 +85,9 @@ class ProgressDisplay(Progress):
         if not row.total:
             return ""
         if row.unit == "bytes":
-            total = format_bytes(row.total)
-            parts = [f"{format_bytes(row.completed).removesuffix(' ' + total.split()[1])}/{total}"]
+            parts = [_format_byte_ratio(row.completed, row.total)]
             if row.completed < row.total and self.get_time() - task.fields["advanced_at"] > _STALL_SECONDS:
-                return parts[0]  # the last estimate no longer holds
+                return f"{parts[0]}  waiting for data"
             parts += [f"{format_bytes(speed)}/s"] if (speed := task.speed) else []
         elif row.unit:
             parts = [f"{row.completed:.0f}/{row.total:.0f} {row.unit}"]

@@ -172,7 +172,7 @@ RUNNER = Kind(
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("NODE", field_formatter("node_id"), elastic=True, role=Role.NODE),
         Column("RANK", _format_rank, role=Role.OPTIONAL),
-        Column("LAYERS", _format_layers),
+        Column("LAYERS", _format_layers, role=Role.OPTIONAL),
         Column("ENGINE", _format_engine, role=Role.OPTIONAL),
         Column("STRATEGY", field_formatter("strategy"), wide=True),
         Column("INSTANCE", field_formatter("instance_id"), wide=True),

@@ -15,6 +15,6 @@ def test_rate_ignores_resumed_bytes_and_disappears_in_a_stall():
         (line,) = console.to_lines(display.get_renderable())
         return line.plain
 
-    assert render(0, 500).endswith(" 500.0/900.0 MiB")
-    assert render(2, 510).endswith(" 510.0/900.0 MiB  5.0 MiB/s  ETA 1:18")
-    assert render(60, 510).endswith(" 510.0/900.0 MiB")
+    assert render(0, 500).endswith(" 500/900 MiB")
+    assert render(2, 510).endswith(" 510/900 MiB  5.0 MiB/s  ETA 1:18")
+    assert render(60, 510).endswith(" 510/900 MiB  waiting for data")

@@ -98,10 +98,10 @@ def test_place_shows_a_bar_per_node_and_then_the_outcome(cluster, run, color):
 
     cluster.methods["wait"] = wait
     terminal = run("place", "smollm2")
-    terminal.wait_for("16.0/256.0 MiB")
+    terminal.wait_for("16/256 MiB")
     proceed.release()
     terminal.wait_for("ETA", "3/15 layers")
-    assert re.search(r"Annas-MacB\S+ +downloading ━.* 128.0/256.0 MiB +[\d.]+ .iB/s +ETA \d+:\d\d\n", terminal.text)
+    assert re.search(r"Annas-MacB\S+ +downloading ━.* 128/256 MiB +[\d.]+ .iB/s +ETA \d+:\d\d\n", terminal.text)
     assert re.search(r"studio +loading +━.* 3/15 layers", terminal.text)
     assert (terminal.has_color, terminal.screen.cursor.hidden) == (color, False)
     proceed.release()
