@@ -43,7 +43,7 @@ def _get_candidates(*argv: str) -> list[str] | None:
         (["pl"], ["place", "plugin"]),
         (["node", "s"], ["start", "stop", "show", "service"]),
         (["place", "--mi"], ["--min-nodes"]),
-        (["place", "--strategy", ""], ["pipeline", "tensor"]),
+        (["place", "--strategy", ""], ["pipeline", "tensor", "auto"]),
         (["place", "--engine", "l"], ["llamacpp"]),
         (["place", "--draft", "loo"], ["lookup"]),
         (["place", "../dir/Q8"], None),

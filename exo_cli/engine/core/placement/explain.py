@@ -208,7 +208,8 @@ class KindOfPlan(FrozenModel):
 
 def explain_speed(state: State, command: PlaceInstance, instance: Instance) -> dict[str, object]:
     """Return the predicted decode rate and the links of a planned or placed instance, as JSON values."""
-    model, layers = DecodeModel(state, command), [shard.layers for shard in instance.shards]
+    model = DecodeModel(state, command.model_copy(update={"transport": instance.transport}))
+    layers = [shard.layers for shard in instance.shards]
     return {
         "tokens_per_second": model.tokens_per_second(instance.strategy, instance.node_ids, layers),
         "links": [edge.model_dump(mode="json") for edge in _ring_links(model, instance.node_ids)],

@@ -15,7 +15,7 @@ from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 
-# Fixed costs. The CPU figures were fitted with `python -m bench speed`; the GPU figures are assumptions.
+# Fixed costs. The CPU figures are checked by `python -m bench speed`; the GPU figures are assumptions.
 _CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 4e-3, 1e-3
 _CPU_LAYER_SECONDS, _GPU_LAYER_SECONDS = 1.5e-4, 5e-5
 _STAGE_SECONDS = 1e-3
@@ -50,8 +50,9 @@ class DecodeModel:
         self._replicated_weights = sum(spec.replicated_bytes for spec in specs) * weights_per_byte
 
     def tokens_per_second(self, strategy: str, node_ids: Sequence[str], layers: Sequence[range]) -> float | None:
-        """Return the rate to show to users, or None if a node is unmeasured or the engine is not the one measured."""
-        if self._command.engine != "mlx" or not all(node_id in self.rates for node_id in node_ids):
+        """Return the rate to show to users, or None for a node, engine or transport that was not measured."""
+        is_modeled = self._command.engine == "mlx" and self._command.transport != "rdma"
+        if not is_modeled or not all(node_id in self.rates for node_id in node_ids):
             return None
         return float(f"{1 / self.token_seconds(strategy, node_ids, layers):.3g}")
 
