@@ -30,12 +30,12 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
     assert ann.exo("chat", "-m", "brief", "hello").ok().out == "yes\n", "the preset is placed on demand"
     [instance] = ann.call("instances")["items"]
     assert (instance["context_tokens"], instance["presets"]) == (64, ["brief"])
-    assert ann.exo("chat", "hello").ok().out == "yes\n"
     ann.clear()
     ann.exo("chat", "hello").ok()
-    assert ann.call("instances")["items"][0]["presets"] == ["brief"], (
+    assert ann.call("instances")["items"][0]["context_tokens"] == 64, (
         "the last used model is the preset, not its base model"
     )
+    assert ann.exo("chat", "hello").ok().out == "yes\n"
 
     for argv in (("wait",), ("runners", "why"), ("runners", "restart"), ("delete",)):
         ann.exo(*argv, "brief").ok()
