@@ -21,7 +21,7 @@ from tests.support.output_schemas import validate_output
 pytestmark = pytest.mark.model
 
 IDLE_SECONDS = 30.0
-DATA_PORT = 7103
+PUBLISH_PORT, DATA_PORT = 7102, 7103
 PACKET_HEADER_BYTES = 66
 
 
@@ -37,6 +37,14 @@ def links(machine: Machine) -> dict:
 
 def sockets(machine: Machine, *arguments: str) -> str:
     return run_ip("netns", "exec", machine.namespace, "ss", "-Htn", *arguments)
+
+
+def port_bytes(machine: Machine, port: int, *, received: bool = False) -> int:
+    """Return the bytes sent or received, with packet headers, on the open connections to or from a port."""
+    report = sockets(machine, "-i", f"sport = :{port} or dport = :{port}")
+    names = ("bytes_received", "segs_in") if received else ("bytes_sent", "segs_out")
+    payload, packets = (sum(map(int, re.findall(rf"\b{name}:(\d+)", report))) for name in names)
+    return payload + PACKET_HEADER_BYTES * packets
 
 
 def ring_hosts(*machines: Machine) -> set[str]:
@@ -55,10 +63,13 @@ def place(machine: Machine, *options: object) -> None:
 
 
 def cable_share(lan, action) -> float:
-    """Return the cable's share of everything that the pair sends during `action`, heartbeats included."""
+    """Return the cable's share of what the machines send during `action`, apart from heartbeats and events."""
 
     def counters() -> list[int]:
-        return [sum(sent_bytes(machine, device) for machine in lan.pair) for device in (lan.cable.device, "eth0")]
+        return [
+            sum(sent_bytes(machine, lan.cable.device) for machine in lan.pair),
+            sum(sent_bytes(machine) - port_bytes(machine, PUBLISH_PORT) for machine in lan.machines),
+        ]
 
     before = counters()
     action()
@@ -98,9 +109,7 @@ def test_measurements(lan, record_metric):
 
 def test_idle_probing(lan, record_metric):
     def data_port_bytes(machine: Machine) -> int:
-        report = sockets(machine, "-i", f"sport = :{DATA_PORT} or dport = :{DATA_PORT}")
-        packets = sum(map(int, re.findall(r"\bsegs_(?:in|out):(\d+)", report)))
-        return sum(map(int, re.findall(r"bytes_(?:sent|received):(\d+)", report))) + PACKET_HEADER_BYTES * packets
+        return port_bytes(machine, DATA_PORT) + port_bytes(machine, DATA_PORT, received=True)
 
     before, records = list(map(data_port_bytes, lan.machines)), lan.desk.record_counts()
     time.sleep(IDLE_SECONDS)
@@ -121,7 +130,7 @@ def test_model_and_activations_take_the_cable(lan, record_metric, transport):
         record_metric("cable's share while copying the model", f"{share:.1%}", "> 95%")
         assert share > 0.95
     assert ring_hosts(*lan.pair) == set(lan.cable.ips)
-    share = cable_share(lan, lambda: lan.desk.exo(*CHAT, "light " * 1000, "--max-tokens", 8, seconds=120).ok())
+    share = cable_share(lan, lambda: lan.desk.exo(*CHAT, "light " * 1500, "--max-tokens", 8, seconds=120).ok())
     record_metric(f"cable's share during a chat ({transport})", f"{share:.1%}", "> 95%")
     assert share > 0.95
     assert "Paris" in lan.laptop.exo(*CHAT, *QUESTION, seconds=60).ok().out

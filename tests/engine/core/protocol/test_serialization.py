@@ -37,6 +37,7 @@ from exo_cli.engine.core.protocol.messages import (
     Message,
     SubmitRequest,
     decode_envelope,
+    decode_peer_envelope,
     encode_envelope,
 )
 from exo_cli.engine.core.shards import validate_strategy
@@ -330,6 +331,14 @@ def test_protocol_mismatch_is_rejected_despite_valid_fields():
     with pytest.raises(InvalidMessageError) as caught:
         decode_envelope(json.dumps(envelope | {"v": 4}).encode())
     assert caught.value.reason == "protocol"
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_older_peer_is_readable_but_must_upgrade(version):
+    payload = encode_envelope(Envelope(v=version, source="n-1", body=MESSAGES[-1]()))
+    assert decode_envelope(payload).v == version
+    with pytest.raises(InvalidMessageError, match=f"protocol {version}.*upgrade exo on the peer"):
+        decode_peer_envelope(payload)
 
 
 def test_oversized_integer_is_a_bad_line():
