@@ -21,7 +21,7 @@ from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.conversation import normalize_conversation
-from exo_cli.engine.inference.text.image_markers import to_content_parts
+from exo_cli.engine.inference.text.image_markers import with_image_parts
 from exo_cli.engine.inference.text.tool_parser import (
     CALL_ID_LENGTH,
     derive_call_id,
@@ -91,7 +91,11 @@ class ChatTemplate:
 
         def render(turns: Sequence[ChatMessage], **defaults: object) -> str:
             try:
-                return render_function({**defaults, **variables, "messages": to_template_messages(turns)})
+                plain = to_template_messages(turns)
+                if (with_parts := with_image_parts(plain)) != plain:
+                    with suppress(Exception):  # The templates of some fine-tunes accept only strings.
+                        return render_function({**defaults, **variables, "messages": with_parts})
+                return render_function({**defaults, **variables, "messages": plain})
             except Exception as error:  # Templates can raise any exception.
                 raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
 
@@ -222,9 +226,7 @@ def to_template_messages(messages: Sequence[ChatMessage]) -> list[dict[str, Any]
 
 
 def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) -> dict[str, Any]:
-    # Many templates render image parts only for the user.
-    content = to_content_parts(message.content) if message.role == "user" else message.content
-    fields: dict[str, Any] = {"role": message.role, "content": content}
+    fields: dict[str, Any] = {"role": message.role, "content": message.content}
     if message.reasoning:
         fields["reasoning_content"] = message.reasoning
         if not (message.content and message.calls):

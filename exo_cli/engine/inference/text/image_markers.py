@@ -5,6 +5,7 @@ They contain a random value, so that no message can be mistaken for one.
 
 import re
 import secrets
+from typing import Any
 
 _PREFIX = f"exoimage{secrets.token_hex(8)}"
 IMAGE_MARKER = re.compile(rf"{_PREFIX}(?P<index>\d+)(?P<kind>text|part)")
@@ -16,7 +17,12 @@ def format_marker(index: int) -> str:
     return f"{_PREFIX}{index}text"
 
 
-def to_content_parts(content: str) -> str | list[dict[str, str]]:
+def with_image_parts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Convert the markers of user messages to image parts. Many templates drop such parts for other roles."""
+    return [turn | {"content": _to_parts(turn["content"])} if turn["role"] == "user" else turn for turn in messages]
+
+
+def _to_parts(content: str) -> str | list[dict[str, str]]:
     """Split content into text and image parts, unless it has no images."""
     parts, start = list[dict[str, str]](), 0
     for marker in IMAGE_MARKER.finditer(content):

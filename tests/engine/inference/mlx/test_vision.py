@@ -11,12 +11,14 @@ from PIL import Image
 
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES
-from exo_cli.engine.core.tasks import ChatParams, Checkpoint
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Checkpoint
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta, mlx_vlm_imports
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.speculation import Drafter
 from exo_cli.engine.inference.mlx.vision import encoder
 from exo_cli.engine.inference.mlx.vision.decoding import decode_image
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
+from exo_cli.engine.inference.text.image_markers import format_marker
 from exo_cli.engine.runner.protocol import Step
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.tiny_models import LAYERS
@@ -199,3 +201,8 @@ def test_image_is_decoded_as_a_viewer_shows_it():
     assert decode_image(encode_image(Image.new("CMYK", (4, 2)), "JPEG", exif=exif)).size == (2, 4)
     assert decode_image(encode_image(Image.new("RGBA", (1, 1)))).getpixel((0, 0)) == (255, 255, 255)
     assert decode_image(encode_image(Image.new("I;16", (1, 1), 25701))).getpixel((0, 0)) == (100, 100, 100)
+
+
+def test_template_that_accepts_only_strings_keeps_the_image():
+    template = ChatTemplate("{% for message in messages %}{{ '>' + message.content }}{% endfor %}", {})
+    assert template.render([ChatMessage(role="user", content=format_marker(0))]) == f">{format_marker(0)}"
