@@ -186,4 +186,4 @@ def _format_rows(batch: list[Line], result: Message) -> Iterator[str]:
         # Nine digits identify a float32; the json module would print 17.
         vector = decode_vector(data)
         values = ",".join(["%.9g"] * len(vector)) % vector
-        yield f'{fields.removesuffix("}")},"embedding":[{values}]}}\n'
+        yield f'{fields.removesuffix("}")}, "embedding": [{values}]}}\n'

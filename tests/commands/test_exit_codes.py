@@ -78,7 +78,7 @@ TESTED_ELSEWHERE = {
     "cluster leave": "test_cluster",
     "doctor network": "test_cluster", "node service install": "test_node_service",
     "node service uninstall": "test_node_service", "node start": "test_node_start", "replay": "test_replay",
-    "serve": "test_serve", "bench": "test_bench", "image": "test_diffusion",
+    "serve": "test_serve", "bench": "test_bench", "embed": "test_embed", "image": "test_diffusion",
 }  # fmt: skip
 RPC_ERRORS = (
     NotFoundError(f"{HOSTILE_NAME} not found", "exo runners"),

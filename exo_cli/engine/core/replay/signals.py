@@ -30,7 +30,7 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextGeneration
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
 from exo_cli.engine.core.topology import NodeFacts
 
 MAX_ERROR_CHARS = 400
@@ -222,7 +222,8 @@ def _on_placement_blocked(_state: State, event: PlacementBlocked) -> Signal:
 
 
 def _on_task_created(_state: State, event: TaskCreated) -> Signal | None:
-    if type(event.task) is not TextGeneration or (migration := event.task.migration) is None:
+    task = event.task
+    if (type(task) is not TextGeneration and type(task) is not TextEmbedding) or (migration := task.migration) is None:
         return None
     return Signal(
         "task_migrated",

@@ -37,6 +37,7 @@ async def test_model_listing_includes_all_copies_and_local_instances(tmp_path, f
     assert managed == {
         "model": "org/tiny", "status": "whole", "layers": [], "here_bytes": TOTAL_BYTES, "total_bytes": TOTAL_BYTES,
         "keeper": "exo-cli", "commit": COMMIT, "missing": [], "instances": ["i"], "path": str(folder),
+        "capabilities": ["completion"],
     }  # fmt: skip
     assert (lm_studio["status"], lm_studio["missing"], lm_studio["total_bytes"]) == ("partial", ["*.safetensors"], None)
     all_items = (await make_handlers(tmp_path).models({}, None))["items"]

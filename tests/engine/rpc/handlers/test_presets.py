@@ -44,7 +44,7 @@ async def add_preset(node, **params):
 
 
 async def test_preset_is_listed_with_base_model_and_settings(node, tmp_path):
-    item = await add_preset(node, **PRESET_PARAMS, system="Be brief.")
+    item = await add_preset(node, **PRESET_PARAMS, system="Be brief.") | {"capabilities": ["completion"]}
     assert item == {
         **(await LocalModelHandlers(node).models({"model": "org/tiny"}, None))["items"][0],
         "model": "brief", "keeper": "preset", "instances": ["large"], "from": "org/tiny", "context_tokens": 64,
