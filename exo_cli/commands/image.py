@@ -12,12 +12,11 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import Column, EndpointOption, HeadersOption, Host, Kind, OutputOption, normalize_model_name
-from exo_cli.commands.chat.request import read_stdin_text
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.files import quote_path
-from exo_cli.input_files import read_input_bytes
+from exo_cli.input_files import read_input_bytes, read_text
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.views import field_formatter
 
@@ -153,11 +152,11 @@ def _check_destination(host: Host, out: str | None, count: int) -> None:
 
 
 def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
-    if prompt is None and edit != "-":
-        prompt = read_stdin_text(host, beside_argument=False)
+    if prompt is None and edit != "-" and not host.console.stdin_is_tty:
+        prompt = read_text("-", "")
     if not prompt or not prompt.strip():
         raise UsageError("no prompt: pass an argument or pipe text to stdin", _EXAMPLE)
-    return os.fsencode(prompt.strip()).decode(errors="replace")
+    return prompt.strip().encode(errors="surrogateescape").decode(errors="replace")
 
 
 def _read_source(file: str) -> str:

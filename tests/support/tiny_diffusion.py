@@ -78,7 +78,7 @@ def _write_metadata(folder, documents):
         "tokenizer/tokenizer_config.json": {
             "tokenizer_class": "PreTrainedTokenizerFast",
             "pad_token": "<pad>",
-            "chat_template": "{{ messages[0].content }}",
+            "chat_template": "user {{ messages[0].content }}",
         },
     }
     for name, document in (shared | documents).items():

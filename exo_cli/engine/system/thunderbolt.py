@@ -118,3 +118,5 @@ def _parse_cables(report: str) -> Iterator[_Cable]:
                 if peer := next(filter(None, peers), None):
                     speeds = map(int, re.findall(r"\d+", str(tag.get("current_speed_key"))))
                     yield _Cable(str(tag.get("receptacle_id_key")), uuid, str(peer), max(speeds, default=None))
+            case _:
+                continue

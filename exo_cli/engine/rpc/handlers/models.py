@@ -285,6 +285,8 @@ class ModelImportHandlers:
             raise UsageError(
                 f"{source_name} is already quantized to {card.bits} bits", "exo models search  # find a 16-bit model"
             )
+        if not card.supports("completion"):
+            raise UsageError(f"cannot quantize {source_name}: it does not generate text", "exo models search")
         if card.own_code:
             raise UsageError(f"cannot quantize {source_name}: it requires remote code", "exo models search")
         requested_name = str_param(params, "name")

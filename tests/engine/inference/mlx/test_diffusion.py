@@ -60,6 +60,7 @@ def test_flux2_generates_and_edits_like_the_library(tmp_path, monkeypatch):
     assert np.array_equal(generated, library_pixels(folder, "a cat", **options))
     assert np.array_equal(edited, library_pixels(folder, "a cat", source, **options))
     assert not np.array_equal(edited, generated)
+    assert min(edited.std(), generated.std()) > 10, "blank images would match trivially"
 
 
 def test_progress_cancellation_and_bad_requests(tmp_path):
