@@ -47,8 +47,8 @@ class EngineProfile:
     gpu_batch_tokens: int = 0
 
 
-EMBEDDING_CPU_BATCH_TOKENS = 512
-"""Small enough that a layer's activations stay in the CPU cache."""
+EMBEDDING_CPU_BATCH_TOKENS = 1024
+"""Larger batches are barely faster, and delay other requests for longer."""
 MLX_BACKENDS = ("mlx_metal", "mlx_cuda", "mlx_cpu")
 ENGINES: dict[str, EngineProfile] = {
     "diffusion": EngineProfile(

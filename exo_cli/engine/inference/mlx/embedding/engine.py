@@ -1,5 +1,7 @@
 """The engine for embedding and reranking requests. It runs a model on one node."""
 
+import ctypes
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -25,6 +27,8 @@ from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer
 
 _BUFFER_CACHE_BYTES = 64 << 20
 """Batches vary in shape, so an unlimited MLX buffer cache would keep growing."""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _MAX_MMAP_THRESHOLD_BYTES = -1, -3, 32 << 20
+"""See mallopt(3)."""
 
 
 class EmbeddingEngine:
@@ -50,7 +54,7 @@ class EmbeddingEngine:
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the tokenizer and the weights."""
         device.set_wired_limit()
-        mx.set_cache_limit(_BUFFER_CACHE_BYTES)
+        _configure_allocator()
         if not device.on_gpu():
             ops.install_cpu_ops()
         self._tokenizer = InputTokenizer(model_path, self._config.instance.context_tokens)
@@ -103,3 +107,15 @@ class EmbeddingEngine:
 
     def close(self) -> None:
         """Do nothing: the process exit frees the weights."""
+
+
+def _configure_allocator() -> None:
+    """Keep freed activations for reuse. Page faults otherwise take a tenth of the time on a CPU."""
+    if device.on_gpu() or sys.platform != "linux":
+        mx.set_cache_limit(_BUFFER_CACHE_BYTES)
+    else:
+        # MLX reuses a buffer only for an array of almost the same size, whereas malloc splits and merges them.
+        mx.set_cache_limit(0)
+        libc = ctypes.CDLL(None)
+        libc.mallopt(_M_MMAP_THRESHOLD, _MAX_MMAP_THRESHOLD_BYTES)
+        libc.mallopt(_M_TRIM_THRESHOLD, _BUFFER_CACHE_BYTES)
