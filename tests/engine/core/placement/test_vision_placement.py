@@ -3,9 +3,10 @@
 import pytest
 
 from exo_cli.engine.core.cards import card_from_config
-from exo_cli.engine.core.models.vision import LIBRARY_BYTES
+from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import MIB, make_node_facts, make_place_command, make_state
 
@@ -23,6 +24,10 @@ CARD = card_from_config("m", CONFIG, 100 * MIB)
 def test_unproven_models_have_no_vision(change):
     assert CARD.supports("vision")
     assert not card_from_config("m", CONFIG | change, MIB).supports("vision")
+
+
+def test_every_family_can_be_placed():
+    assert all(map(supports_architecture, VISION_FAMILIES))
 
 
 def test_catalog_knows_vision_before_a_download():
