@@ -66,7 +66,7 @@ class TlsChannel(Channel):
     group = None
 
     def __init__(self, addresses: Sequence[str], rank: int, key: Secret) -> None:
-        """Block until both neighbors have proved that they hold `key`. Raises EngineError."""
+        """Block until all ranks have proved that they hold `key`. Raises EngineError."""
         from exo_cli.engine.net.nng import RingLink
 
         self._size, self._unread = len(addresses), memoryview(b"")
@@ -76,6 +76,8 @@ class TlsChannel(Channel):
         try:
             self._link = RingLink(own, following, key, buffer)
             self._link.wait_connected(_TLS_CONNECT_SECONDS)
+            # The planner starts the last rank only while all others are still connecting.
+            self.all_agree(True)
         except (ExoError, OSError) as error:
             raise _join_error(addresses, rank, error) from error
 

@@ -11,7 +11,8 @@ import pynng
 import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel, split_ring_address
 from exo_cli.engine.net.nng import RingLink, count_rejections
 from tests.e2e.cluster import free_port, wait_until
 
@@ -82,6 +83,20 @@ def test_one_vote_against_reaches_every_tls_rank(own):
     channels, _ = connect_tls(3, own)
     outcomes = on_all_ranks(3, lambda rank: [channels[rank].all_agree(rank != against) for against in range(4)])
     assert outcomes == [[False, False, False, True]] * 3
+
+
+def test_rank_is_not_connected_until_the_whole_ring_is(own, monkeypatch):
+    addresses, wait_connected = make_addresses(4), RingLink.wait_connected
+    previous, _ = (own(RingLink(*map(split_ring_address, addresses[rank : rank + 2]), KEY, 1)) for rank in (0, 2))
+
+    def give_up_on_last_rank(link, seconds):
+        wait_connected(own(link), seconds)
+        wait_until(lambda: previous._outgoing.pipes, "the connection", 60)
+        previous._outgoing.pipes[0].close()
+
+    monkeypatch.setattr(RingLink, "wait_connected", give_up_on_last_rank)
+    with pytest.raises(EngineError, match="rank 1 cannot join"):
+        TlsChannel(addresses, 1, KEY)
 
 
 @pytest.mark.parametrize("key", [None, Secret(bytes(32)), SECRET.derive_ring_key("i-2")])
