@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise, permutations
 
+from exo_cli.engine.core.placement.capabilities import has_multimodal
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,
     PlacementProblem,
@@ -53,6 +54,8 @@ def fastest_plan(defaults: Sequence[Plan]) -> Plan:
     ]
     if not candidates:
         return defaults[0]
+    if command.model_card.supports("vision"):  # Rank 0 encodes the images.
+        candidates = [each for each in candidates if has_multimodal(state.nodes[each.node_ids[0]].facts)] or candidates
     limit = TOLERANCE * min(candidate.seconds for candidate in candidates)
     best = min((each for each in candidates if each.seconds <= limit), key=lambda each: len(each.node_ids))
     return build_plan(best.problem, context_tokens, best.node_ids, best.layers)

@@ -6,6 +6,7 @@ from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import MIB, make_node_facts, make_place_command, make_state
@@ -46,3 +47,11 @@ def test_rank0_has_the_extra_if_it_fits(strategy, mib, min_nodes, expected):
     nodes = {"a": make_node_facts("a"), "b": make_node_facts("b", memory_bytes=mib * MIB, engines=("mlx", "embedding"))}
     plan = choose_plan(make_state(nodes=nodes), make_place_command(CARD, min_nodes=min_nodes, strategy=strategy))
     assert "".join(plan.node_ids) == expected
+
+
+def test_auto_picks_the_fastest_node_with_the_extra():
+    def facts(name, rate, *extra):
+        return make_node_facts(name, engines=("mlx", *extra), speed=NodeSpeed(float16=rate, int8=rate, int4=rate))
+
+    nodes = {"a": facts("a", 10**11), "b": facts("b", 10**8, "embedding"), "c": facts("c", 10**10, "embedding")}
+    assert choose_plan(make_state(nodes=nodes), make_place_command(CARD, strategy="auto")).node_ids[0] == "c"
