@@ -139,7 +139,8 @@ class MlxEngine:
             loader.compute_in_weight_dtype(model)
         model_bytes = loader.model_bytes(model)
         eager, compute_mode = self._install_cpu_kernels(model, precision)
-        if self._ring is not None and self._tensor_parallel_size > 1 and not self._may_have_old_ranks:
+        is_cpu_tensor_group = self._tensor_parallel_size > 1 and precision.float32_activations
+        if self._ring is not None and is_cpu_tensor_group and not self._may_have_old_ranks:
             from exo_cli.engine.inference.mlx.parallel.tensor import connect_fused_decoder
 
             connect_fused_decoder(model, self._ring)
