@@ -487,8 +487,8 @@ def start(
     The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach.
 
     With a cluster secret (exo cluster init), other machines can connect and node-to-node traffic is encrypted.
-    Activations exchanged between the ranks of a sharded model are neither encrypted nor authenticated. Without a
-    secret, the node accepts only local connections.
+    So are the activations of a pipeline by default, but not those of tensor parallelism. Without a secret,
+    the node accepts only local connections.
     """
     host, options = Host.of(ctx), parse_node_options(ctx.params)
     if detach:
