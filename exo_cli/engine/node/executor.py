@@ -258,9 +258,8 @@ class ActionExecutor:
         rank = process.local.shard.rank
         ring[rank] = f"{process.bind_host}:{ring[rank].rpartition(':')[2]}"
         secret = self._secret() if instance.prefers_tls else None
-        process.enqueue(
-            Connect(ring=tuple(ring), rdma_devices=devices, key=secret and secret.derive_ring_key(instance_id).text)
-        )
+        key = secret.derive_ring_key(instance_id).text if secret else None
+        process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
         # Look up the process first: a restart may reuse the runner ID during the download.

@@ -5,7 +5,7 @@ import math
 import os
 import tempfile
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Protocol, cast
 
 import mlx.core as mx
 import numpy as np
@@ -82,7 +82,7 @@ class TlsChannel(Channel):
             raise _join_error(addresses, rank, error) from error
 
     def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
-        self._link.send(b"".join(memoryview(array).tobytes() for array in arrays))
+        self._link.send(b"".join(memoryview(cast("bytes", array)).tobytes() for array in arrays))
 
     def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
         data, size = self._unread or self._link.receive(), math.prod(shape) * dtype.size
