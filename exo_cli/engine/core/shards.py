@@ -115,8 +115,10 @@ class Instance(FrozenModel):
         return self.transport in (None, "tls") and self.engine == "mlx" and self.strategy == "pipeline"
 
     @property
-    def effective_transport(self) -> Transport:
-        """The transport in a cluster with a secret."""
+    def effective_transport(self) -> Transport | None:
+        """The transport in a cluster with a secret, or None if rescheduling may replace TLS with TCP."""
+        if self.prefers_tls and self.placement and self.placement.is_auto:
+            return self.transport
         return self.transport or ("tls" if self.prefers_tls else "tcp")
 
     @property

@@ -1,0 +1,19 @@
+"""Which existing instances satisfy `--transport`."""
+
+import pytest
+
+from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.core.scheduler.instances import find_existing_instance
+from exo_cli.engine.core.shards import Placement
+from tests.support.builders import make_node_facts, make_place_command, make_state
+
+
+@pytest.mark.parametrize(
+    ("is_auto", "transport", "is_reused"), [(False, None, True), (True, None, False), (True, "tls", True)]
+)
+def test_tls_reuses_only_a_placement_that_stays_encrypted(is_auto, transport, is_reused):
+    state = make_state(nodes={name: make_node_facts(name) for name in "ab"})
+    instance = plan_placement(state, make_place_command(min_nodes=2, transport=transport)).to_instance("x")
+    placement = Placement(placement_id="x", is_auto=is_auto)
+    state.instances[instance.instance_id] = instance.model_copy(update={"placement": placement})
+    assert bool(find_existing_instance(state, make_place_command(transport="tls"))) == is_reused
