@@ -72,7 +72,7 @@ def ask_exo(folder: str, pinned_nodes: int) -> Answers:
             text = response.choices[0].message.content or ""
             return text.strip(), response.usage.prompt_tokens, time.perf_counter() - start
 
-        ask(encode_image(Image.new("RGB", (800, 200))), 0)  # Counting tokens loads the encoder.
+        ask(encode_image(Image.new("RGB", (800, 200))), 1)  # The first image loads the encoder.
         return [ask(url, MAX_TOKENS) for url in draw_images()]
 
 
