@@ -1,5 +1,6 @@
 """Render a model's Markdown with rich, without losing any of its text."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import ClassVar, NamedTuple
@@ -15,11 +16,11 @@ from rich.text import Text
 from exo_cli.ui.rich_console import RichConsole
 
 # HTML and links stay as written: rich would drop `<T>`, a link could hide its target, and entities and URLs would
-# decode to control characters after the text was sanitized.
+# decode to control characters after the text was sanitized. So do backslashes, which paths, regexes and LaTeX need.
 _PARSER = (
     MarkdownIt("commonmark", {"html": False})
     .enable(["strikethrough", "table"])
-    .disable(["autolink", "entity", "image", "link", "reference"])
+    .disable(["autolink", "entity", "escape", "image", "link", "reference"])
 )
 
 
@@ -48,16 +49,18 @@ def parse_blocks(source: str) -> list[Block]:
 
 
 def _restore_literals(tokens: Sequence[Token]) -> None:
-    """Keep line breaks, and the emphasis markers in code and arithmetic such as `__init__` and `2*3*4`."""
+    """Keep line breaks, and the emphasis markers in code, arithmetic and globs: `__init__`, `2*3*4`, `a/*/*.o`."""
     is_literal: list[bool] = []
     previous = ""
-    for token in tokens:
+    for index, token in enumerate(tokens):
         if token.type == "softbreak":
             token.type = "hardbreak"
         elif token.tag in {"em", "strong"}:
             if token.nesting == 1:
                 is_literal.append(
-                    token.markup == "__" or (previous.isascii() and previous.isalnum()) or previous == ")"
+                    token.markup == "__"
+                    or re.match(r"[A-Za-z0-9)/\\]", previous) is not None
+                    or (token.markup == "*" and tokens[index + 1].content.startswith((".", "/")))
                 )
             if is_literal[-1] if token.nesting == 1 else is_literal.pop():
                 token.type, token.content = "text", token.markup
@@ -69,7 +72,7 @@ def render_block(console: RichConsole, block: Block) -> list[Text]:
     document = _Document("")
     document.parsed = block.tokens
     lines = console.to_lines(document)
-    languages = [token.info for token in block.tokens if token.type == "fence"]
+    languages = [re.sub(r"[^\w+#.-].*", "", token.info.strip()) for token in block.tokens if token.type == "fence"]
     # Markdown discards some text, such as surplus table cells, deep nesting, and the number in the answer "42.".
     if _count_alphanumerics([block.source]) - _count_alphanumerics([*languages, *(line.plain for line in lines)]):
         lines = []
