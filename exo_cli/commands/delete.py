@@ -129,7 +129,7 @@ def _parse_selectors(args: list[str], *, delete_all: bool) -> list[str]:
         message = "INSTANCE cannot be used with --all" if delete_all else "missing argument 'INSTANCE'"
         raise UsageError(message, "exo delete --help")
     selectors: list[str] = []
-    for arg in args:
+    for arg in dict.fromkeys(args):  # stdin can be read only once
         selectors += read_text(arg, "").split() if arg == "-" else [arg]
     for arg in selectors:
         if arg.startswith(("runner/", "node/", "task/")):

@@ -150,6 +150,8 @@ class Console(AliasOverrides):
             from exo_cli.ui.rich_console import RichConsole
             from exo_cli.ui.rich_table import render_table
 
+            if not headers and table.rows and len(table.headers) != len(table.rows[0]):
+                table = replace(table, headers=("",) * len(table.rows[0]))
             console = RichConsole(self.columns, color=should_use_color(self.out, self.color, os.environ))
             for row in render_table(console, sanitize_table(self.names.apply(table)), headers=headers):
                 for text in row:

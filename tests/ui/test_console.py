@@ -114,3 +114,10 @@ def test_progress_beside_json_is_one_line_that_is_erased(monkeypatch: pytest.Mon
     console.progress("a long line of progress")
     console.end_progress()
     assert console.err.getvalue() == "a long l…\r\x1b[K"
+
+
+def test_table_printed_without_headers_needs_none() -> None:
+    console = Console()
+    console.out = _FakeTerminal()
+    console.table(Table((), (("a", "b"),)), headers=False)
+    assert console.out.getvalue() == "a  b\n"
