@@ -24,7 +24,7 @@ from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.rpc import STREAMING_METHODS
 from exo_cli.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
 from exo_cli.input_files import load_json
-from exo_cli.ui import views
+from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
 
 
@@ -393,7 +393,14 @@ def rm(ctx: typer.Context, model: ModelArgument, output: OutputOption = None, en
     Files that belong to other programs are kept. For a preset, only the preset is deleted.
     """
     host = Host.of(ctx)
-    reply = call_model_rpc(host, "remove_model", model=normalize_model_name(model))
+    try:
+        reply = call_model_rpc(host, "remove_model", model=normalize_model_name(model))
+    except NotFoundError as error:
+        name = error.details.get("full_name")
+        if not (name and host.console.stdin_is_tty and host.console.err.isatty()):
+            raise
+        confirm.require_confirmation(host.console, f"Delete {name}?", subject=f"to delete {name}", hint=error.hints[0])
+        reply = call_model_rpc(host, "remove_model", model=name)
     host.show_item(views.MODEL, reply)
     if base_model := reply["item"].get("kept"):
         host.console.info(f"kept the files of {base_model}")

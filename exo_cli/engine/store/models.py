@@ -503,6 +503,9 @@ class ModelStore:
 
     def _check_name(self, name: str) -> None:
         """Raise UsageError for an invalid model name. Valid names cannot traverse out of a directory."""
+        if _is_path(name):
+            hint = f"exo models import {quote_path(name)}"
+            raise UsageError(f"{name!a} is a path, not a model name", "exo models", hint, details=_PERMANENT)
         if error := validate_model_name(name):
             suggestions = suggest_model_names(name, load_catalog())[:1]
             hint = f"exo place {name}/" if name in {".", ".."} else inventory.MODEL_NAME_HINT

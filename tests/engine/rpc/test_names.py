@@ -7,6 +7,7 @@ import pytest
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.protocol.views import instance_items, runner_items
 from exo_cli.engine.rpc import names
+from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_node
 from tests.engine.store.test_locations import make_store, write_model
 from tests.support.builders import make_card, make_instance, make_state
@@ -148,3 +149,13 @@ async def test_directory_names_its_gguf_model_only_once_that_is_placed(node, tmp
     assert await names.expand_alias(node, str(tmp_path)) == str(tmp_path)
     node.state = make_state(instances=[make_instance(card=make_card("x").model_copy(update={"path": str(file)}))])
     assert await find_instance_id(node, str(tmp_path)) == "i"
+
+
+async def test_files_are_never_removed_by_alias_or_path(node, tmp_path):
+    write_model(folder := tmp_path / "models/ann--Small")
+    with pytest.raises(NotFoundError) as caught:
+        await LocalModelHandlers(node).remove_model({"model": "small"}, None)
+    assert caught.value.details == {"full_name": "ann/Small"}
+    with pytest.raises(UsageError, match="is a path"):
+        await LocalModelHandlers(node).remove_model({"model": str(folder)}, None)
+    assert (folder / "config.json").exists()

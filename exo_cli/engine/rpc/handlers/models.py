@@ -14,10 +14,12 @@ import trio
 
 from exo_cli.engine.core.errors import (
     ConflictError,
+    NotFoundError,
     UnavailableError,
     UsageError,
 )
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.probe import probe_node
@@ -136,8 +138,16 @@ class LocalModelHandlers:
         return {"revision": self._node.state.index, "item": item}
 
     async def remove_model(self, params: Params, _emit: Emit) -> Item:
-        """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model."""
-        name = await expand_alias(self._node, str_param(params, "model") or "")
+        """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model.
+
+        An abbreviation raises NotFoundError with the `full_name` in its details. It could be the name of a preset or
+        import that is already deleted, and must not take a similarly named download with it.
+        """
+        name = normalize_hub_name(str_param(params, "model") or "")
+        if not name.startswith("/") and (full_name := await expand_alias(self._node, name)) != name:
+            raise NotFoundError(
+                f"no model is named exactly {name!a}", f"exo models rm {full_name}", details={"full_name": full_name}
+            )
         if preset := await find_preset(self._node, name):
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
             item: Item = {"model": name, "deleted": [str(file)], "kept": preset.model}
