@@ -18,6 +18,9 @@ from pathlib import Path
 import pexpect
 import pyte
 
+from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
+from exo_cli.engine.system.cluster_files import write_secret
+
 EXO = str(Path(sys.executable).with_name("exo"))
 NODES = ("desktop", "laptop")
 COMMANDS = (
@@ -87,7 +90,9 @@ def main():
     inherited = {key: value for key, value in os.environ.items() if not key.startswith(("EXO_", "NO_COLOR"))}
     screen = pyte.Screen(COLUMNS, ROWS)
     with tempfile.TemporaryDirectory() as root, ExitStack() as nodes:
+        secret = Secret(os.urandom(SECRET_BYTES))
         for index, name in enumerate(NODES):
+            write_secret(Path(root, name, "data", "secret"), secret)
             environment = inherited | {"EXO_HOME": f"{root}/{name}", "HF_HOME": f"{root}/hub", "TERM": "xterm"}
             options = ["--name", name, "--no-beacon", "--no-share", "--listen", f"127.0.0.1:{args.port + 4 * index}"]
             options += ["--peer", f"127.0.0.1:{args.port}"] if index else []

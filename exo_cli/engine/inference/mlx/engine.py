@@ -120,7 +120,14 @@ class MlxEngine:
         if shard.world_size > 1 and self._ring is None:
             raise EngineError("cannot load a shard before joining the ring", "no_ring")
         trusts_code = self._config.trusts_code
-        folder = loader.open_model_directory(model_path, self._config.cache_folder, trusts_code=trusts_code)
+
+        def report_conversion(done_bytes: int, total_bytes: int) -> None:
+            # Converting takes far longer than loading, so it stands for all layers but the last.
+            on_progress((len(shard.layers) - 1) * done_bytes // total_bytes, len(shard.layers))
+
+        folder = loader.open_model_directory(
+            model_path, self._config.cache_folder, trusts_code=trusts_code, on_conversion=report_conversion
+        )
         _check_layer_count(folder, shard.n_layers)
         if shard.world_size > 1 and not is_splittable(folder.config):
             raise EngineError(

@@ -22,7 +22,7 @@ from exo_cli.engine.core.models.gguf_mlx import (
     module_name,
     unsupported_feature,
 )
-from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference import EngineError, Progress
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.store.gguf_cache import cache_name
 from exo_cli.engine.store.gguf_reader import read_header
@@ -39,25 +39,25 @@ _LLAMA3_SPLIT_PATTERN = (
 )
 
 
-def convert_gguf_cached(cache_folder: Path, source: Path) -> Path:
+def convert_gguf_cached(cache_folder: Path, source: Path, on_progress: Progress = lambda *_: None) -> Path:
     """Return the cached conversion of `source`, converting it if the entry is missing or stale."""
     # Format 1 decoded Q4_K incorrectly.
     shutil.rmtree(cache_folder / cache_name([source], 1), ignore_errors=True)
-    return convert_gguf(source, cache_folder / cache_name(list(read_gguf_headers(source))))
+    return convert_gguf(source, cache_folder / cache_name(list(read_gguf_headers(source))), on_progress)
 
 
-def convert_gguf(source: Path, target: Path) -> Path:
+def convert_gguf(source: Path, target: Path, on_progress: Progress = lambda *_: None) -> Path:
     """Convert `source` to the directory `target` unless it exists, atomically and under a lock."""
     if not source.is_file():
         raise EngineError(f"{source} is not a file", "bad_model")
-    create_once(target, lambda temp_dir: _convert(source, temp_dir))
+    create_once(target, lambda temp_dir: _convert(source, temp_dir, on_progress))
     # glibc otherwise keeps the heap used to build the tokenizer, which is not part of the runner's reservation.
     if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         malloc_trim(ctypes.c_size_t(0))
     return target
 
 
-def _convert(source: Path, temp_dir: Path) -> None:
+def _convert(source: Path, temp_dir: Path, on_progress: Progress) -> None:
     from exo_cli.engine.inference.mlx.gguf_weights import write_safetensors
 
     headers = read_gguf_headers(source)
@@ -67,7 +67,7 @@ def _convert(source: Path, temp_dir: Path) -> None:
     temp_dir.mkdir()
     (temp_dir / "config.json").write_text(json.dumps(_build_config(metadata, headers), indent=1))
     _write_tokenizer(temp_dir, metadata)
-    write_safetensors(headers, temp_dir / "model.safetensors")
+    write_safetensors(headers, temp_dir / "model.safetensors", on_progress)
 
 
 def _unsupported_error(feature: str) -> EngineError:

@@ -18,13 +18,14 @@ from numpy.typing import NDArray
 
 from exo_cli.engine.core.gguf import GROUP_SIZE, Header, Tensor
 from exo_cli.engine.core.models.gguf_mlx import affine_bits, parameters
+from exo_cli.engine.inference import Progress
 
 Array = NDArray[Any]
 _CHUNK_WEIGHTS = 1 << 17
 
 
-def write_safetensors(headers: Mapping[Path, Header], target: Path) -> None:
-    """Convert the weights of all parts into `target`."""
+def write_safetensors(headers: Mapping[Path, Header], target: Path, on_progress: Progress = lambda *_: None) -> None:
+    """Convert the weights of all parts into `target`, reporting the bytes written and their total."""
     tensors = [(file, tensor) for file, header in headers.items() for tensor in header.tensors if parameters(tensor)]
     index: dict[str, Any] = {"__metadata__": {"format": "mlx"}}
     offsets, end = dict[str, int](), 0
@@ -43,6 +44,7 @@ def write_safetensors(headers: Mapping[Path, Header], target: Path) -> None:
                 for parameter, array in zip(outputs, _convert_blocks(blocks, tensor), strict=True):
                     out.seek(data_start + offsets[parameter.name])
                     offsets[parameter.name] += out.write(array.tobytes())
+            on_progress(offsets[outputs[-1].name], end)
 
 
 def read_floats(file: Path, header: Header, tensor: Tensor) -> Array:

@@ -163,14 +163,16 @@ class ModelDirectory:
         return ARCHITECTURES[self.config["model_type"]].supports_batching if self.is_native else None
 
 
-def open_model_directory(path: Path, cache_folder: Path, *, trusts_code: bool = False) -> ModelDirectory:
+def open_model_directory(
+    path: Path, cache_folder: Path, *, trusts_code: bool = False, on_conversion: Progress = lambda *_: None
+) -> ModelDirectory:
     """Read a model directory's config. If `path` is a GGUF file, use its cached conversion.
 
     Raises:
         EngineError: The model is missing, unreadable or needs untrusted remote code.
     """
     if path.is_file():
-        path = convert_gguf_cached(cache_folder, path)
+        path = convert_gguf_cached(cache_folder, path, on_conversion)
     config = load_model_json(path, "config.json")
     if "model_file" in config:
         model_files.check_remote_code(path, config["model_file"], trusts_code=trusts_code)

@@ -12,6 +12,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
+from tests.engine.inference.tiny_models import write_gguf_model
 
 
 def write_gguf(path, tensors=None, **overrides):
@@ -128,3 +129,11 @@ def test_cached_conversion_is_reused_until_source_changes(tmp_path):
     assert (first / "config.json").stat().st_mtime_ns == mtime_ns
     source.touch()
     assert convert_gguf_cached(tmp_path / "cache", source) != first
+
+
+def test_conversion_reports_progress_up_to_its_total(tmp_path):
+    fractions = []
+    source = write_gguf_model(tmp_path / "m.gguf", layers=2, context=64)
+    convert_gguf_cached(tmp_path, source, lambda done, total: fractions.append(done / total))
+    assert fractions == sorted(set(fractions))
+    assert fractions[0] < fractions[-1] == 1
