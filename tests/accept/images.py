@@ -72,7 +72,7 @@ def test_routes_match_the_library_and_deletion_closes_the_stream(nodes, client, 
     errors = pixel_errors(client, folder, cache)
     record_metric("pixel values that differ from mlx-vlm", str(np.count_nonzero(errors)), "0")
     assert not errors.any()
-    with pytest.raises(openai.BadRequestError, match="not a valid PNG"):
+    with pytest.raises(openai.BadRequestError, match="not a PNG"):
         client.images.edit(model="tiny", prompt="a", image=b"text")
     remote = home.exo("image", "a", "--size", "64x64", "--out", tmp_path / "a.png", seconds=120).ok()
     assert "decoding image" in remote.err

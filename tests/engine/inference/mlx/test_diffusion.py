@@ -15,7 +15,7 @@ from exo_cli.engine.core.images import Image, ImageProgress, parse_image_size
 from exo_cli.engine.core.tasks import ImageParams
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.diffusion.engine import DiffusionEngine
-from exo_cli.engine.inference.mlx.diffusion.inputs import decode_source, resolve_size
+from exo_cli.engine.inference.mlx.diffusion.inputs import resolve_size
 from exo_cli.engine.inference.mlx.diffusion.pipeline import flux2_variant
 from exo_cli.engine.store.inventory import card_from_path
 from tests.support.tiny_diffusion import library_pixels, pixels, write_flux2, write_source_image, write_z_image
@@ -117,7 +117,10 @@ def test_invalid_size(size):
         parse_image_size(size)
 
 
-def test_source_pixel_limit(tmp_path):
-    pytest.importorskip("PIL.Image").new("1", (6000, 6000)).save(tmp_path / "large.png")
-    with pytest.raises(EngineError, match="megapixels"):
-        decode_source(base64.b64encode((tmp_path / "large.png").read_bytes()).decode())
+def test_transparent_source_is_edited_as_white(tmp_path):
+    sources = []
+    for color in ((0, 0, 0, 0), "white"):
+        pytest.importorskip("PIL.Image").new("RGBA", (64, 64), color).save(tmp_path / "source.png")
+        sources.append(base64.b64encode((tmp_path / "source.png").read_bytes()).decode())
+    with load(write_z_image(tmp_path / "model")) as engine:
+        assert np.array_equal(*(images(run(engine, image=source)) for source in sources))

@@ -30,8 +30,9 @@ from exo_cli.engine.inference import (
     TextDelta,
 )
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.diffusion.inputs import as_file, decode_source, resolve_size
+from exo_cli.engine.inference.mlx.diffusion.inputs import as_file, resolve_size
 from exo_cli.engine.inference.mlx.diffusion.pipeline import DiffusionPipeline
+from exo_cli.engine.inference.mlx.vision.decoding import decode_image
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.system.random_ids import random_seed
 
@@ -131,7 +132,7 @@ class DiffusionEngine:
                 emit(ImageProgress(number=number, step=step, steps=steps))
 
         started_at, prompt_tokens = time.monotonic(), 0
-        source = decode_source(params.image) if params.image else None
+        source = decode_image(params.image) if params.image else None
         context_tokens = self._config.instance.context_tokens
         size = resolve_size(params.size, source.size if source else None, context_tokens, pipeline.min_side)
         seed = random_seed() if params.seed is None else params.seed

@@ -1,34 +1,17 @@
 """The source image and output size of an image request."""
 
-import base64
 import math
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import BytesIO
 from pathlib import Path
 
-from PIL import Image, ImageOps
+from PIL import Image
 
 from exo_cli.engine.core.images import MAX_IMAGE_SIDE, PATCH_SIZE, parse_image_size
 from exo_cli.engine.inference import EngineError
 
 DEFAULT_SIDE = 1024
-MAX_SOURCE_PIXELS = 25_000_000
-
-
-def decode_source(data: str) -> Image.Image:
-    """Decode a base64 image to upright RGB. Raises EngineError."""
-    too_large = EngineError(f"image: more than {MAX_SOURCE_PIXELS // 10**6} megapixels", "bad_request")
-    try:
-        with Image.open(BytesIO(base64.b64decode(data)), formats=("PNG", "JPEG", "WEBP")) as image:
-            if image.width * image.height > MAX_SOURCE_PIXELS:
-                raise too_large
-            return ImageOps.exif_transpose(image).convert("RGB")
-    except Image.DecompressionBombError:
-        raise too_large from None
-    except (OSError, ValueError, SyntaxError):
-        raise EngineError("image: not a valid PNG, JPEG or WebP file", "bad_request") from None
 
 
 @contextmanager
