@@ -93,6 +93,8 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
     """Start reading, so that a missing file or empty input is reported before a node starts."""
     from exo_cli.input_files import iter_lines
 
+    if texts == ["-"] and file is None:
+        texts, file = [], "-"
     if texts and file is not None:
         raise UsageError("--file cannot be combined with TEXT arguments", "exo embed --help")
     if not all(text.strip() for text in texts):

@@ -152,7 +152,9 @@ def _check_destination(host: Host, out: str | None, count: int) -> None:
 
 
 def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
-    if prompt is None and edit != "-" and not host.console.stdin_is_tty:
+    if prompt == edit == "-":
+        raise UsageError("only one argument or option can read stdin (-)", "exo image --help")
+    if prompt == "-" or (prompt is None and edit != "-" and not host.console.stdin_is_tty):
         prompt = read_text("-", "")
     if not prompt or not prompt.strip():
         raise UsageError("no prompt: pass an argument or pipe text to stdin", _EXAMPLE)

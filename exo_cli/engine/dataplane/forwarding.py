@@ -16,7 +16,7 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
 )
-from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams
 from exo_cli.engine.dataplane.streams import Stream
 
 POLL_SECONDS = 2.0
@@ -28,6 +28,13 @@ MIN_POLL_INTERVAL_SECONDS = 0.016
 """The minimum time between polls, so that fast output arrives several tokens at a time."""
 
 PeerRequester = Callable[[str, Message, float], Awaitable[Message]]
+
+
+def _payload_chars(params: GenerationParams) -> int:
+    """Return the size of a request's images or embedding inputs."""
+    if isinstance(params, ChatParams):
+        return sum(len(image.data) for image in params.images)
+    return sum(map(len, params.inputs)) if isinstance(params, EmbeddingParams) else len(params.image or "")
 
 
 class RemoteRequests:
@@ -51,8 +58,7 @@ class RemoteRequests:
             await trio.sleep(0.1)
 
     async def _request_admission(self, address: str, request: StartGeneration) -> Message:
-        images = request.params.images if isinstance(request.params, ChatParams) else []
-        upload_seconds = sum(len(image.data) for image in images) / SLOW_LINK_BYTES_PER_SECOND
+        upload_seconds = _payload_chars(request.params) / SLOW_LINK_BYTES_PER_SECOND
         try:
             return await self._send_request(address, request, 10.0 + upload_seconds)
         except (trio.BrokenResourceError, trio.TooSlowError):

@@ -51,11 +51,13 @@ def capabilities_from_config(config: Mapping[str, object], *, has_pooling: bool)
     """
     classes, labels = config.get("architectures"), config.get("id2label")
     model_class = str(classes[0]) if isinstance(classes, list) and classes else ""
-    if has_pooling:
+    family = str(config.get("model_type"))
+    # A decoder that exo cannot embed with may still generate text.
+    if has_pooling and (family in EMBEDDING_MODULES or not model_class.endswith("ForCausalLM")):
         return ("embedding",)
     if model_class.endswith("ForSequenceClassification"):
         n_labels = len(labels) if isinstance(labels, dict) else config.get("num_labels")
         return ("rerank",) if n_labels == 1 else None
-    if str(config.get("model_type")) in ENCODER_MODULES and model_class.endswith(("Model", "ForMaskedLM")):
+    if family in ENCODER_MODULES and model_class.endswith(("Model", "ForMaskedLM")):
         return ("embedding",)
     return ("completion", "vision") if supports_image_input(config) else None

@@ -55,6 +55,10 @@ class BenchmarkHandlers:
             raise no_master_error(self._node) or NotFoundError(
                 "no model is placed", "exo place smollm2", code="no_instance"
             )
+        non_text = {
+            key for key, each in state.instances.items() if "completion" not in instance_capabilities(state, each)
+        }
+        items = [item for item in items if item["instance_id"] not in non_text] or items
         if name is None and len(items) > 1:
             hints = (f"exo bench {item['instance_id']}  # {item['model']}" for item in items)
             raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")

@@ -153,7 +153,7 @@ class RequestRouter:
             ]
             ready = [instance for instance in instances if is_instance_ready(state, instance)]
             if model is None:
-                _require_single_model([*(ready or instances), *(item.instance for item in pending)])
+                _require_single_model([*(ready or instances), *(item.instance for item in pending)], request.capability)
             if ready:
                 return self._choose(ready, request)
             starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
@@ -268,9 +268,14 @@ class RequestRouter:
             if (error := no_master_error(self._node)) is not None:
                 return error
             if isinstance(request, ImageParams):
-                return self._no_image_instance_error(model)
-            for placed in state.instances.values() if model else ():
-                if serves_model(placed, model) and capability not in (served := instance_capabilities(state, placed)):
+                return self._no_image_instance_error(model, capability)
+            for placed in state.instances.values():
+                is_candidate = (
+                    serves_model(placed, model)
+                    if model
+                    else capability == "vision" and placed.model_card.supports("vision")
+                )
+                if is_candidate and capability not in (served := instance_capabilities(state, placed)):
                     return missing_capability_error(placed.model_card, placed.engine, served, capability)
             purpose = f" for {CAPABILITY_LABELS[capability]}" if state.instances or capability != "completion" else ""
             message = f"no instance of {model!a}" if model else f"no model is placed{purpose}"
@@ -282,11 +287,12 @@ class RequestRouter:
             code="not_ready",
         )
 
-    def _no_image_instance_error(self, model: str | None) -> NotFoundError:
+    def _no_image_instance_error(self, model: str | None, capability: Capability) -> NotFoundError:
         state, hint = self._node.state, f"exo place {EXAMPLE_MODELS['image']}"
         if any("image" in instance_capabilities(state, instance) for instance in state.instances.values()):
+            subject = f"no instance of {model!a}" if model else "no instance"
             return NotFoundError(
-                f"no instance of {model!a} supports image generation", "exo runners -o wide", code="no_instance"
+                f"{subject} supports {CAPABILITY_LABELS[capability]}", "exo runners -o wide", code="no_instance"
             )
         return NotFoundError("no image engine on this cluster", hint, code="no_image_engine")
 
@@ -334,13 +340,14 @@ def instance_deleted_error(instance_id: str) -> BadStateError:
     return BadStateError(f"instance {instance_id} was deleted", "exo runners", code="instance_deleted")
 
 
-def _require_single_model(instances: list[Instance]) -> None:
+def _require_single_model(instances: list[Instance], capability: Capability) -> None:
     """Raise UsageError if the instances run several models, so that there is no default model."""
     models = sorted({instance.model_card.model_id for instance in instances})
     if len(models) > 1:
+        command = {"image": "image", "image_edit": "image", "embedding": "embed"}.get(capability, "chat")
         raise UsageError(
             f"multiple models are placed: {', '.join(models)}",
-            f"exo chat --model {models[0]}",
+            f"exo {command} --model {models[0]}",
             code="several_models",
             details={"models": models},
         )

@@ -5,11 +5,12 @@ import pytest
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.models.capabilities import read_pooling_settings
-from exo_cli.engine.core.tasks import EmbeddingParams, ImageParams
+from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, ImageParams
+from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.rpc.server import discard_event
 from tests.engine.rpc.handlers.test_router import FakeNode, make_chat
-from tests.support.builders import make_node_facts, make_state
+from tests.support.builders import make_instance, make_node_facts, make_state
 
 SIZES = {"hidden_size": 64, "num_hidden_layers": 2, "vocab_size": 100, "max_position_embeddings": 32768}
 POOLED = {"modules.json": {}}
@@ -87,3 +88,43 @@ async def test_plugin_serves_only_what_it_declares(params):
     assert (await route(node, params)).engine == "acme"
     with pytest.raises(ExoError, match="does not support text generation"):
         await route(node, make_chat("hi"))
+
+
+def test_decoder_that_cannot_embed_still_generates_text():
+    card = build_card("mistral", "MistralForCausalLM", POOLED)
+    assert (card.capabilities, card.context_length) == (None, 32768)
+
+
+def make_node_running(*models):
+    """Return a node without the extra that has a ready instance for each (engine, capabilities)."""
+    instances = [
+        make_instance(name, card=LLAMA.model_copy(update={"model_id": name, "capabilities": kinds}), engine=engine)
+        for name, (engine, kinds) in zip("ij", models, strict=False)
+    ]
+    node = FakeNode()
+    node.state = make_state(instances=instances, runners={f"{each.instance_id}-0": "Ready" for each in instances})
+    return node
+
+
+@pytest.mark.parametrize(
+    ("models", "params", "expected"),
+    [
+        ([("diffusion", ("image",))] * 2, ImageParams(prompt="a"), "exo image --model i"),
+        ([("diffusion", ("image",))], ImageParams(prompt="a", image="YQ=="), "no instance supports image edits"),
+        (
+            [("mlx", ("completion", "vision"))],
+            ChatParams(messages=({"role": "user", "content": "a", "images": ({"data": "YQ=="},)},)),
+            "requires the multimodal extra",
+        ),
+    ],
+)
+async def test_error_for_a_request_without_a_model(models, params, expected):
+    with pytest.raises(ExoError) as caught:
+        await RequestRouter(make_node_running(*models)).route(None, params, discard_event)
+    assert expected in " ".join([caught.value.message, *caught.value.hints])
+
+
+async def test_embedding_model_is_no_default_for_chat_or_bench():
+    node = make_node_running(("embedding", ("embedding",)), ("mlx", None))
+    assert (await RequestRouter(node).route(None, make_chat("hi"), discard_event)).instance.instance_id == "j"
+    assert (await BenchmarkHandlers(node, None)._select_instance(None)).instance_id == "j"
