@@ -26,6 +26,7 @@ from exo_cli.input_files import load_json
 from exo_cli.settings import implicit_options
 from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS
+from exo_cli.ui.output import TABLE_FORMATS
 
 _HELP_HINT = "exo place --help"
 
@@ -264,6 +265,12 @@ def _show_plans(host: Host, reply: Message) -> None:
     """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
     if (items := reply.get("items")) is not None:
         _print_warnings(host, reply)
+        if host.format in TABLE_FORMATS and not (host.console.on_terminal or host.fields):
+            # Scripts expect one row per strategy and node count, and `auto` may add a second one.
+            rows: dict[object, Message] = {}
+            for entry in items:
+                rows.setdefault((entry.get("strategy"), entry.get("n_nodes")), entry)
+            reply = {**reply, "items": list(rows.values())}
         host.show_list(views.PLACEMENT_OPTION, reply)
         if not any(entry.get("why_not") is None for entry in items):
             raise typer.Exit(ExitCode.INFEASIBLE)

@@ -117,8 +117,12 @@ class OutputPrinter(AliasOverrides):
                 self._validate_path(f"{kind.document}List")
             self._show_lines(kind, items)
         elif items or not (nothing and self.console.on_terminal):
-            wide = self.format is Format.WIDE
-            table = self._build_field_table(items) if self.fields else views.build_table(kind, items, wide=wide)
+            wide, is_piped = self.format is Format.WIDE, not self.console.on_terminal
+            table = (
+                self._build_field_table(items)
+                if self.fields
+                else views.build_table(kind, items, wide=wide, is_piped=is_piped)
+            )
             self.console.table(table, headers=self.headers, plain=not self.truncates_lines)
         else:
             self.console.info(nothing)

@@ -39,7 +39,7 @@ class Column:
     """A table column. `cell` formats an item, `wide` limits the column to `-o wide`, and `elastic` lets it wrap.
 
     On a terminal, `label` replaces `header` and `value_labels` replaces cell values. Piped output keeps the originals,
-    which scripts depend on. `role` selects further formatting for terminals.
+    which scripts depend on, and omits `terminal_only` columns. `role` selects further formatting for terminals.
     """
 
     header: str
@@ -49,6 +49,7 @@ class Column:
     label: str = ""
     value_labels: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
     role: Role | None = None
+    terminal_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,15 +240,17 @@ PLACEMENT_OPTION = Kind(
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
         Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER", role=Role.MESSAGE),
-        Column("TOKENS/S", _format_prediction),
-        Column("LINKS", _format_links, elastic=True),
+        Column("TOKENS/S", _format_prediction, terminal_only=True),
+        Column("LINKS", _format_links, elastic=True, terminal_only=True),
     ),
 )
 
 
-def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False) -> Table:
+def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_piped: bool = False) -> Table:
     """Build a table with the kind's columns and one row per item."""
-    columns = [column for column in kind.columns if wide or not column.wide]
+    columns = [
+        column for column in kind.columns if (wide or not column.wide) and not (is_piped and column.terminal_only)
+    ]
     return Table(
         tuple(column.header for column in columns),
         tuple(tuple(column.cell(item) for column in columns) for item in items),
@@ -377,7 +380,7 @@ MODEL = Kind(
         Column("CONTEXT", field_formatter("context_tokens"), wide=True),
         Column("SAMPLING", field_formatter("sampling"), wide=True),
         Column("PATH", field_formatter("path"), elastic=True, role=Role.OPTIONAL),
-        Column("CAPABILITIES", field_formatter("capabilities"), wide=True),
+        Column("CAPABILITIES", field_formatter("capabilities"), wide=True, terminal_only=True),
     ),
 )
 NODE_MODEL = Kind(

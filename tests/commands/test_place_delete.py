@@ -15,6 +15,7 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     WaitTimeoutError,
 )
+from exo_cli.ui.console import Console
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
 ITEM = {
@@ -370,3 +371,16 @@ def test_delete_reads_ids_from_stdin(exo, node):
 def test_delete_exits_1_on_node_failure(exo, node):
     node(delete=fail_with(FailedError("the log is read-only: the disk is full", "df")))
     assert exo("delete", "i-a").code == 1
+
+
+def test_dry_run_all_adds_predictions_only_on_a_terminal(exo, node, monkeypatch):
+    default = {"strategy": "pipeline", "n_nodes": 1, "nodes": ["n-a"], "tokens_per_second": 2}
+    fastest = {**default, "nodes": ["n-b"], "tokens_per_second": 7, "is_auto": True}
+    node(place=reply_with({"revision": 8, "items": [default, fastest]}))
+    argv = ("place", "smollm2", "--dry-run", "--all", "-o", "plain")
+    assert exo(*argv).out.splitlines() == [
+        "STRATEGY  NODES  ON   LAYERS  CONTEXT  NEEDS  WHY NOT",
+        "pipeline  1      n-a  -       -        -      -",
+    ]
+    monkeypatch.setattr(Console, "on_terminal", True)
+    assert "7 (auto)" in exo(*argv).out

@@ -2,7 +2,10 @@
 
 import pytest
 
+from exo_cli.engine.core.links import best_address
+from exo_cli.engine.core.placement.feasibility import find_broken_links
 from exo_cli.engine.core.protocol.link_views import link_problem_items
+from exo_cli.engine.core.scheduler.link_tracker import ProbeStatus
 from exo_cli.engine.core.topology import address_host
 from tests.sim.links import Links
 from tests.sim.scenario import FAULTS_SECONDS, enable_placements, make_world, run_faults_then_recovery
@@ -73,6 +76,39 @@ def test_one_way_link_is_reported_until_it_heals():
     assert problems(cluster) == ["(n1) cannot reach n2 at n2:7101: one-way link"]
     cluster.settle()
     assert problems(cluster) == []
+
+
+def test_link_heals_although_its_bandwidth_test_fails(monkeypatch):
+    cluster, links = start(2)
+    links.cable = "dropping"
+    cluster.run(15)
+    monkeypatch.setattr(links, "_probe", lambda *_: ProbeStatus.OK)
+    cluster.settle()
+    assert (ring_hosts(cluster), problems(cluster)) == ({"n0.cable", "n1.cable"}, [])
+
+
+@pytest.mark.parametrize("lists_interfaces", [True, False])
+def test_new_address_is_usable_before_it_is_measured(monkeypatch, lists_interfaces):
+    cluster, links = start(3)
+    links.busy_probability = 1.0
+    if not lists_interfaces:
+        monkeypatch.setattr(links, "_publish_endpoints", lambda _: None)
+    cluster.nodes[1].change_address("moved:7101")
+    cluster.run(5)
+    state = cluster.nodes[0].replica.state
+    assert state.edges["n2 n1 n1.cable:7101"].is_broken
+    assert (best_address(state, "n2", "n1"), find_broken_links(state, state.nodes)) == ("moved:7101", [])
+
+
+@pytest.mark.parametrize("laptop", [0, 1])
+def test_split_model_returns_when_a_laptop_wakes_elsewhere_without_its_cable(laptop):
+    cluster, links = start(2)
+    cluster.nodes[laptop].freeze(30)
+    links.cable = "pulled"
+    cluster.run(30.1)
+    cluster.nodes[laptop].change_address("moved:7101")
+    cluster.settle()
+    assert (ring_hosts(cluster), problems(cluster)) == ({"moved", f"n{1 - laptop}"}, [])
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -3,6 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.protocol.commands import CordonNode
 from exo_cli.engine.core.topology import NodeSpeed
 from tests.sim.links import Links
 from tests.sim.test_placements import Cluster
@@ -49,3 +50,14 @@ def test_split_by_speed_survives_a_link_outage():
     cluster.run(40)
     [instance] = cluster.settle()
     assert [len(shard.layers) for shard in instance.shards] == [3, 9]
+
+
+def test_auto_placement_stays_automatic_after_a_drain():
+    cluster = start(1, 1, 1)
+    cluster.place(strategy="auto", nodes=("n1", "n2"))
+    cluster.submit(CordonNode(node_id="n2"))
+    cluster.run(15)
+    assert layouts(cluster.nodes[0]) == [("tensor", {"n0", "n1"})]
+    cluster.nodes[1].kill()
+    cluster.run(25)
+    assert layouts(cluster.nodes[0]) == [("pipeline", {"n0"})]

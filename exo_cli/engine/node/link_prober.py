@@ -118,10 +118,13 @@ class LinkProber:
         first, host = await self._connect(link), split_address(link.address)[0]
         await self._request(link, LinkProbe())  # outside the lock, so that a stalled peer does not delay the others
         async with self._bandwidth_lock:
-            offer = await self._request(link, LinkProbe(bandwidth_host=host))
-            if not isinstance(offer, BandwidthTestOffer):
-                return ProbeStatus.BUSY
-            bytes_per_second = await measure_bandwidth(host, offer)
+            try:
+                offer = await self._request(link, LinkProbe(bandwidth_host=host))
+                if not isinstance(offer, BandwidthTestOffer):
+                    return ProbeStatus.OK
+                bytes_per_second = await measure_bandwidth(host, offer)
+            except _TRANSPORT_ERRORS:
+                return ProbeStatus.OK  # the peer answered the ping, so the link must not stay broken
             handshake = min(first, await self._connect(link, _RTT_SAMPLES))
         endpoints = self._replica.facts.endpoints
         interface = next((entry.interface for entry in endpoints if entry.host == handshake.local_host), None)

@@ -11,7 +11,7 @@ from exo_cli.engine.core.protocol.commands import ReportNode
 from exo_cli.engine.core.protocol.messages import AddressUpdate, Envelope
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.tasks import Shutdown
-from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.core.topology import Endpoint, NodeFacts
 
 ANNOUNCE_INTERVAL_SECONDS = 1.0
 
@@ -40,7 +40,14 @@ class AddressAnnouncer:
     def with_current_address(self, facts: NodeFacts) -> NodeFacts:
         """Correct facts that were probed before the last address change."""
         context = self._context
-        return facts.model_copy(update={"addresses": (context.address,)}) if context.former_addresses else facts
+        if not context.former_addresses:
+            return facts
+        endpoints = facts.endpoints
+        if endpoints and endpoints[0].address != context.address:
+            others = {endpoint.address: endpoint for endpoint in endpoints[1:]}
+            advertised = others.pop(context.address, Endpoint(address=context.address))
+            endpoints = (advertised, *others.values())
+        return facts.model_copy(update={"addresses": (context.address,), "endpoints": endpoints})
 
     def tick(self, now: Now, effects: Effects) -> None:
         """Repeat the announcement where it is still needed."""

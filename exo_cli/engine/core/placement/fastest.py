@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise, permutations
 
 from exo_cli.engine.core.placement.capabilities import has_multimodal
+from exo_cli.engine.core.placement.eligibility import is_draining
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,
     PlacementProblem,
@@ -42,7 +43,8 @@ def fastest_plan(defaults: Sequence[Plan]) -> Plan:
     state, command, context_tokens = defaults[0].problem.state, defaults[0].problem.command, defaults[0].context_tokens
     model = DecodeModel(state, command)
     # Replicas run at the same time, so those on one node share its speed.
-    replicas = (each for each in state.instances.values() if each.model_card.model_id == command.model_card.model_id)
+    staying = (each for each in state.instances.values() if not is_draining(state, each))
+    replicas = (each for each in staying if each.model_card.model_id == command.model_card.model_id)
     for node_id, count in Counter(node_id for each in replicas for node_id in each.node_ids).items():
         if node_id in model.rates:
             model.rates[node_id] /= 1 + count

@@ -28,6 +28,7 @@ from exo_cli.engine.core.rdma import MAX_RDMA_RANKS, explain_incomplete_mesh, rd
 from exo_cli.engine.core.shards import Precision, StrategyName
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import Strategy, load_strategy
+from exo_cli.engine.core.topology import edge_key
 
 Adjacency = Mapping[str, set[str]]
 _MAX_CLIQUES, _MAX_RING_PATHS = 200, 5000
@@ -84,7 +85,13 @@ def find_broken_links(state: State, node_ids: Collection[str]) -> list[tuple[str
     broken = {(edge.source, edge.sink) for edge in edges if edge.is_broken}
     if broken:
         broken.difference_update((edge.source, edge.sink) for edge in edges if not edge.is_broken)
-    return sorted(pair for pair in broken if members.issuperset(pair))
+    return sorted(pair for pair in broken if members.issuperset(pair) and _has_advertised_edge(state, *pair))
+
+
+def _has_advertised_edge(state: State, source: str, sink: str) -> bool:
+    """Return whether the sink's advertised address has been probed. Until then, it is presumed to work."""
+    endpoints = state.nodes[sink].facts.endpoints if sink in state.nodes else ()
+    return not endpoints or edge_key(source, sink, endpoints[0].address) in state.edges
 
 
 def _find_unbroken_groups(state: State, node_ids: Sequence[str]) -> list[NodeGroup]:

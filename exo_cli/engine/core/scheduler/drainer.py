@@ -97,6 +97,7 @@ def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | N
         min_nodes=min(placement.min_nodes, len(node_ids)),
         nodes=tuple(dict.fromkeys([*placement.nodes, *node_ids])) if placement.nodes else (),
         reschedule=placement.reschedule,
+        is_auto=placement.is_auto,
     )
 
 

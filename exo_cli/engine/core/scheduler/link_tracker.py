@@ -102,6 +102,8 @@ class LinkTracker:
             link.needs_measurement = True
         else:
             link.failures = 0
+        if result is ProbeStatus.OK and link.needs_measurement:  # reachable, but the bandwidth test failed
+            link.edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
         if isinstance(result, Measurement):
             link.needs_measurement, link.backoff_seconds = False, MIN_INTERVAL_SECONDS / 2
             link.edge = Edge(
@@ -131,7 +133,10 @@ def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
         if (remote := next((entry for entry in endpoints if entry.address == reported.address), None)) is None:
             continue
         old = state.edges.get(edge_key(reported.source, reported.sink, reported.address))
-        edge = old if old and reported.is_broken else reported  # a broken link keeps its last measurement
+        is_measured = reported.rtt_seconds is not None
+        if old is None and not is_measured and not reported.is_broken:
+            continue  # as an edge, it would rank below every measured link
+        edge = old if old and not is_measured else reported  # keep the last measurement
         local = (entry for entry in state.nodes[edge.source].facts.endpoints if entry.interface == edge.interface)
         is_preferred = any(entry.is_preferred for entry in (remote, *local))
         edge = edge.model_copy(update={"is_broken": reported.is_broken, "is_preferred": is_preferred})
