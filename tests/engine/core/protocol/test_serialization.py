@@ -16,6 +16,7 @@ from pydantic import AfterValidator, BaseModel, StringConstraints
 from pydantic.fields import FieldInfo
 
 from exo_cli.engine.core.events import By, Event, InstanceCreated, NodeDownloadProgress, Record, TaskDeleted
+from exo_cli.engine.core.images import ImageSize
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import (
     LOG_FORMAT_VERSION,
@@ -90,6 +91,8 @@ def build_type_strategy(kind: Any, metadata: tuple[Any, ...] = ()) -> st.SearchS
 
 def build_scalar_strategy(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStrategy[Any]:
     bounds = extract_constraints(metadata)
+    if get_args(ImageSize)[1] in metadata:
+        return st.sampled_from(["auto", "64x2048", "1792x1024"])
     if validators := [annotation.func for annotation in metadata if isinstance(annotation, AfterValidator)]:
         return STRATEGY_NAMES if validate_strategy in validators else MODEL_NAMES
     if kind is str and bounds["pattern"] == r"^[0-9a-f]{64}$":
