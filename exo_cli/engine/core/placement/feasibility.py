@@ -13,6 +13,7 @@ from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
+from exo_cli.engine.core.placement.capabilities import has_multimodal
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name, engine_profile, runs_on, runs_on_cpu
 from exo_cli.engine.core.placement.memory import (
@@ -355,8 +356,11 @@ class PlacementProblem:
     ) -> MemoryCost:
         """Estimate the memory cost per rank when the model is sharded across `n_nodes`."""
         parts, engine = self.rules.tensor_parallel_size(n_nodes), self.command.engine
+        card = self.card
+        if card.supports("vision") and not any(has_multimodal(node.facts) for node in self.state.nodes.values()):
+            card = card.model_copy(update={"capabilities": None})
         cost = estimate_memory(
-            self.card,
+            card,
             engine,
             context_tokens,
             tp_size=parts,

@@ -55,3 +55,10 @@ def test_auto_picks_the_fastest_node_with_the_extra():
 
     nodes = {"a": facts("a", 10**11), "b": facts("b", 10**8, "embedding"), "c": facts("c", 10**10, "embedding")}
     assert choose_plan(make_state(nodes=nodes), make_place_command(CARD, strategy="auto")).node_ids[0] == "c"
+
+
+def test_cluster_without_the_extra_reserves_no_image_workspace():
+    state = make_state(nodes={"a": make_node_facts("a")})
+    cards = CARD, CARD.model_copy(update={"capabilities": None})
+    vision, text = (choose_plan(state, make_place_command(card)) for card in cards)
+    assert vision.shards == text.shards
