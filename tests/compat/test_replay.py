@@ -34,6 +34,11 @@ def test_log_keeps_its_state_hash(log):
     assert {key: item[key] for key in expected} == expected
 
 
+def test_format_2_log_keeps_its_state_hash():
+    item = run_exo_json("replay", RELEASE.with_name("8abb333") / "format-2.jsonl", "--strict")["item"]
+    assert item["state_hash"] == "fa5e963c60b21a9c574b4f91e6a128c420a34a755de50771199099cf0482f1ca"
+
+
 def test_export_is_unchanged(tmp_path):
     for name, flags in (("export.jsonl", ()), ("redacted.jsonl", ("--redact",))):
         run_exo("replay", RELEASE / "home", "--export", tmp_path / name, *flags)
