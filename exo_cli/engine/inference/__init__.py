@@ -201,13 +201,13 @@ class SupportsRdma(Protocol):
 Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
-    "diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),
-    "embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),
+    "mlx-diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),
+    "mlx-embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),
     "llamacpp": ("exo_cli.engine.inference.llamacpp.engine", "LlamaCppEngine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
-_OPTIONAL_DEPENDENCIES = {"diffusion": "mlx_vlm", "embedding": "mlx_vlm", "llamacpp": "xllamacpp"}
+_OPTIONAL_DEPENDENCIES = {"mlx-diffusion": "mlx_vlm", "mlx-embedding": "mlx_vlm", "llamacpp": "xllamacpp"}
 """The module each engine needs from an optional extra."""
 
 

@@ -86,7 +86,7 @@ def test_mflux_conversion_is_identified_by_its_weights(tmp_path):
 def test_unknown_pipeline_is_rejected_by_its_card():
     card = card_from_pipeline_config("org/m", {"_class_name": "FluxPipeline"}, 1)
     with pytest.raises(InfeasibleError, match="diffusion pipeline 'FluxPipeline'"):
-        check_capabilities(make_state(), make_place_command(card, engine="diffusion"), None)
+        check_capabilities(make_state(), make_place_command(card, engine="mlx-diffusion"), None)
 
 
 @pytest.mark.parametrize("name", ["vae/../a", "../vae/a", "/vae/a", "vae/", "vae/.a", "vae/vae/a", "other/a", "/a"])

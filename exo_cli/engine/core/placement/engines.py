@@ -51,7 +51,7 @@ EMBEDDING_CPU_BATCH_TOKENS = 1024
 """Larger batches are barely faster, and delay other requests for longer."""
 MLX_BACKENDS = ("mlx_metal", "mlx_cuda", "mlx_cpu")
 ENGINES: dict[str, EngineProfile] = {
-    "diffusion": EngineProfile(
+    "mlx-diffusion": EngineProfile(
         backends=MLX_BACKENDS,
         runner_bytes=256 << 20,
         vocab_token_bytes=1280,
@@ -61,7 +61,7 @@ ENGINES: dict[str, EngineProfile] = {
         is_optional=True,
         cpu_overhead_bytes=256 << 20,
     ),
-    "embedding": EngineProfile(
+    "mlx-embedding": EngineProfile(
         backends=MLX_BACKENDS,
         runner_bytes=160 << 20,
         vocab_token_bytes=1280,

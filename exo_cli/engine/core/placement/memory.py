@@ -74,9 +74,9 @@ def estimate_memory(
     if engine == "mlx" and card.layout is not None:
         runtime = RuntimeMemory(card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, kv_bits=kv_bits)
         return _estimate_from_layout(card, runtime, tp_size, on_cpu=on_cpu, precision=precision)
-    if engine == "embedding":
+    if engine == "mlx-embedding":
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
-    if engine == "diffusion" and card.supports("image"):
+    if engine == "mlx-diffusion" and card.supports("image"):
         return _estimate_diffusion(card, context_tokens, on_cpu=on_cpu)
     # Other engines and older cards get equal layers with full attention. Recordings pin this formula.
     profile = engine_profile(engine)
@@ -115,7 +115,7 @@ def estimate_draft_bytes(
 
 def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -> MemoryCost:
     """Count the weights and one layer's float32 activations for a batch. There is no KV cache."""
-    profile = engine_profile("embedding")
+    profile = engine_profile("mlx-embedding")
     batch_tokens = max(context_tokens, EMBEDDING_CPU_BATCH_TOKENS if on_cpu else profile.gpu_batch_tokens)
     # Per token: hidden states, MLP activations and attention masks, with their temporary copies.
     activations = 12 * card.hidden_size + 6 * (card.inner_size or 4 * card.hidden_size) + 4 * context_tokens
@@ -124,7 +124,7 @@ def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -
 
 
 def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> MemoryCost:
-    profile = engine_profile("diffusion")
+    profile = engine_profile("mlx-diffusion")
     workspace = diffusion_workspace_bytes(card, image_tokens, on_cpu=on_cpu)
     runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + workspace
     return MemoryCost(runner, profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)

@@ -268,7 +268,7 @@ def _result_or_raise(frame: Finish, task_info: Item, instance: Instance) -> Item
         item |= frame.embeddings.model_dump(mode="json")
     if frame.reason in {"stop", "length"}:
         return {"item": item}
-    if instance.engine == "embedding" and frame.code in {"context_overflow", "bad_request"}:
+    if instance.engine == "mlx-embedding" and frame.code in {"context_overflow", "bad_request"}:
         raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=item)
     if frame.code == "context_overflow":
         raise UsageError(frame.error or frame.reason, _overflow_hint(instance), code=frame.code, details=item)
@@ -277,7 +277,7 @@ def _result_or_raise(frame: Finish, task_info: Item, instance: Instance) -> Item
         raise UsageError(f"{task_info['model']}: {frame.error}", hint, code=frame.code, details=item)
     if frame.code in {"busy", "bad_request"}:
         error_type: type[ExoError] = UsageError if frame.code != "busy" else UnavailableError
-        hint = "exo image --help" if instance.engine == "diffusion" else "exo chat --help"
+        hint = "exo image --help" if instance.engine == "mlx-diffusion" else "exo chat --help"
         raise error_type(frame.error or frame.reason, hint, code=frame.code, details=item)
     # Cancellation is intentional and needs no hint.
     hints: tuple[str, ...] = () if frame.reason == "cancelled" else ("exo runners",)

@@ -44,7 +44,10 @@ def test_only_rank0_reserves_memory_for_the_encoder():
 @pytest.mark.parametrize("strategy", ["pipeline", "auto"])
 @pytest.mark.parametrize(("mib", "min_nodes", "expected"), [(6000, 1, "b"), (6000, 2, "ba"), (1000, 1, "a")])
 def test_rank0_has_the_extra_if_it_fits(strategy, mib, min_nodes, expected):
-    nodes = {"a": make_node_facts("a"), "b": make_node_facts("b", memory_bytes=mib * MIB, engines=("mlx", "embedding"))}
+    nodes = {
+        "a": make_node_facts("a"),
+        "b": make_node_facts("b", memory_bytes=mib * MIB, engines=("mlx", "mlx-embedding")),
+    }
     plan = choose_plan(make_state(nodes=nodes), make_place_command(CARD, min_nodes=min_nodes, strategy=strategy))
     assert "".join(plan.node_ids) == expected
 
@@ -53,7 +56,7 @@ def test_auto_picks_the_fastest_node_with_the_extra():
     def facts(name, rate, *extra):
         return make_node_facts(name, engines=("mlx", *extra), speed=NodeSpeed(float16=rate, int8=rate, int4=rate))
 
-    nodes = {"a": facts("a", 10**11), "b": facts("b", 10**8, "embedding"), "c": facts("c", 10**10, "embedding")}
+    nodes = {"a": facts("a", 10**11), "b": facts("b", 10**8, "mlx-embedding"), "c": facts("c", 10**10, "mlx-embedding")}
     assert choose_plan(make_state(nodes=nodes), make_place_command(CARD, strategy="auto")).node_ids[0] == "c"
 
 

@@ -28,7 +28,9 @@ def blas(tmp_path_factory):
 @pytest.mark.parametrize(("name", "has_kernels"), [*((name, True) for name in TINY_MODELS), ("bert", False)])
 def test_architecture_matches_sentence_transformers(name, has_kernels, blas):
     card = card_from_path(DATA / name)
-    instance = make_instance("embedding", layers=2, context=card.context_length).model_copy(update={"model_card": card})
+    instance = make_instance("mlx-embedding", layers=2, context=card.context_length).model_copy(
+        update={"model_card": card}
+    )
     params = EmbeddingParams(inputs=TINY_TEXTS, query=TINY_QUERY if card.supports("rerank") else None)
     with RunnerProcess(env=blas if has_kernels else {}) as child:
         for command in (Assign(instance=instance, runner_id="i-1-0", threads=2), Load(model_path=card.path), Warmup()):

@@ -72,7 +72,7 @@ def test_probe_reports_backends_engines_and_memory():
     assert result.stdout.count("\n") == 1
     assert set(capabilities) == {"backends", "engines", "memory"}
     assert set(capabilities["backends"]) & {"mlx_cpu", "mlx_metal", "mlx_cuda"}
-    assert {"embedding", "mlx", "scripted"} <= set(capabilities["engines"])
+    assert {"mlx-embedding", "mlx", "scripted"} <= set(capabilities["engines"])
     assert "llamacpp" not in capabilities["engines"], "llamacpp must be listed only when installed"
     assert 0 < capabilities["memory"]["available_bytes"] <= capabilities["memory"]["total_bytes"]
 

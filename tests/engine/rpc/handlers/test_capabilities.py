@@ -42,7 +42,7 @@ def test_decoder_is_classified_by_its_other_files(files, capabilities, context):
     assert (card.capabilities, card.context_length) == (capabilities, context)
 
 
-def make_node(card, engine="auto", engines=("embedding", "mlx", "acme"), declared=()):
+def make_node(card, engine="auto", engines=("mlx-embedding", "mlx", "acme"), declared=()):
     async def resolve(_name):
         return card
 
@@ -64,7 +64,7 @@ async def route(node, params):
         (BERT, RERANK, {}, "does not support reranking"),
         (BERT, EMBED, {"engines": ("mlx",)}, "[multimodal]"),
         (BERT, EMBED, {"engine": "acme"}, "the acme engine does not support embeddings"),
-        (LLAMA, make_chat("hi"), {"engine": "embedding"}, "the embedding engine cannot run org/m"),
+        (LLAMA, make_chat("hi"), {"engine": "mlx-embedding"}, "the mlx-embedding engine cannot run org/m"),
         (build_card("mpnet", "MPNetModel", POOLED), EMBED, {}, "'mpnet', which is not supported for embeddings"),
         (build_card("bert", "BertForSequenceClassification", num_labels=2), RERANK, {}, "does not support"),
     ],
@@ -79,7 +79,7 @@ async def test_nothing_is_placed_for_a_request_that_cannot_be_served(card, param
 
 @pytest.mark.parametrize("default_engine", ["auto", "mlx"])
 async def test_embedding_model_gets_its_engine(default_engine):
-    assert (await route(make_node(BERT, default_engine), EMBED)).engine == "embedding"
+    assert (await route(make_node(BERT, default_engine), EMBED)).engine == "mlx-embedding"
 
 
 @pytest.mark.parametrize("params", [EMBED, RERANK, ImageParams(prompt="a cat")])
@@ -109,8 +109,8 @@ def make_node_running(*models):
 @pytest.mark.parametrize(
     ("models", "params", "expected"),
     [
-        ([("diffusion", ("image",))] * 2, ImageParams(prompt="a"), "exo image --model i"),
-        ([("diffusion", ("image",))], ImageParams(prompt="a", image="YQ=="), "no instance supports image edits"),
+        ([("mlx-diffusion", ("image",))] * 2, ImageParams(prompt="a"), "exo image --model i"),
+        ([("mlx-diffusion", ("image",))], ImageParams(prompt="a", image="YQ=="), "no instance supports image edits"),
         (
             [("mlx", ("completion", "vision"))],
             ChatParams(messages=({"role": "user", "content": "a", "images": ({"data": "YQ=="},)},)),
@@ -125,6 +125,6 @@ async def test_error_for_a_request_without_a_model(models, params, expected):
 
 
 async def test_embedding_model_is_no_default_for_chat_or_bench():
-    node = make_node_running(("embedding", ("embedding",)), ("mlx", None))
+    node = make_node_running(("mlx-embedding", ("embedding",)), ("mlx", None))
     assert (await RequestRouter(node).route(None, make_chat("hi"), discard_event)).instance.instance_id == "j"
     assert (await BenchmarkHandlers(node, None)._select_instance(None)).instance_id == "j"

@@ -49,7 +49,7 @@ class EmbeddingEngine:
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Reject a group of more than one rank."""
         if len(ring) > 1:
-            raise EngineError("the embedding engine cannot split a model", "no_ring")
+            raise EngineError("the mlx-embedding engine cannot split a model", "no_ring")
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the tokenizer and the weights."""
@@ -81,7 +81,7 @@ class EmbeddingEngine:
         self._dimensions = self._model.forward(inputs).shape[1]
         if cancelled():
             raise OperationCancelledError("warm-up")
-        batch_tokens = ENGINES["embedding"].gpu_batch_tokens if device.on_gpu() else EMBEDDING_CPU_BATCH_TOKENS
+        batch_tokens = ENGINES["mlx-embedding"].gpu_batch_tokens if device.on_gpu() else EMBEDDING_CPU_BATCH_TOKENS
         self._scheduler = BatchScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
