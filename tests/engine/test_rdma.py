@@ -14,6 +14,7 @@ from mlx._distributed_utils.common import Host, Hostfile
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.rdma import device_matrix
+from exo_cli.engine.core.scheduler.drainer import plan_replacement
 from exo_cli.engine.core.scheduler.planner import plan_next_action
 from exo_cli.engine.core.tasks import ConnectToGroup
 from exo_cli.engine.inference import EngineError
@@ -21,6 +22,8 @@ from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
 from exo_cli.engine.rpc.handlers.instances import require_rdma_support
 from exo_cli.engine.system.thunderbolt import detect_rdma, run_tool
 from tests.support.builders import (
+    MIB,
+    make_card,
     make_download,
     make_instance,
     make_local_state,
@@ -99,6 +102,16 @@ def test_placement_uses_only_a_full_mesh():
     assert len(plan(cluster("abcd", [*ring, ("a3", "c3"), ("b3", "d3")]), min_nodes=4).shards) == 4
     with pytest.raises(InfeasibleError, match="tensor strategy"):
         plan(cluster(), strategy="pipeline")
+
+
+def test_drain_falls_back_to_a_smaller_mesh():
+    card = make_card(layer_bytes=1000 * MIB)
+    instance = make_instance("i", "abcd", transport="rdma").model_copy(
+        update={"model_card": card, "strategy": "tensor"}
+    )
+    nodes = {name: make_node_facts(name, memory_bytes=12_000 * MIB, rdma=mac(name).rdma) for name in "abc"}
+    replacement = plan_replacement(make_state(nodes=nodes), instance).to_instance("j")
+    assert (len(replacement.shards), replacement.transport) == (2, "rdma")
 
 
 def test_both_ends_choose_the_same_of_two_crossed_cables():

@@ -106,7 +106,8 @@ def plan_replacement(state: State, instance: Instance) -> Plan | Rejection:
     command = replacement_command(instance)
     plan = choose_plan(state, command)
     if not _is_feasible(plan) and command.min_nodes > 1:
-        fallback = choose_plan(state, copy_with(command, {"strategy": None, "min_nodes": 1}))
+        strategy = "tensor" if command.transport == "rdma" else None
+        fallback = choose_plan(state, copy_with(command, {"strategy": strategy, "min_nodes": 1}))
         plan = fallback if _is_feasible(fallback) else plan
     if isinstance(plan, Rejection) or not plan.missing_bytes:
         return plan
