@@ -100,7 +100,9 @@ async def send_raw(stream, data: bytes) -> tuple[int, str]:
         (POST + b"Transfer-Encoding: chunked\r\n\r\nnonsense\r\n", 400, '"bad_body"'),
         (POST + b"Content-Length: %d\r\n\r\n" % (MAX_BODY_BYTES + 1) + b"x" * (MAX_BODY_BYTES + 1), 400, '"too_large"'),
         (
-            POST + b"Transfer-Encoding: chunked\r\n\r\n" + (b"100000\r\n" + b"x" * (1 << 20) + b"\r\n") * 6,
+            POST
+            + b"Transfer-Encoding: chunked\r\n\r\n"
+            + (b"100000\r\n" + b"x" * (1 << 20) + b"\r\n") * ((MAX_BODY_BYTES >> 20) + 2),
             400,
             '"too_large"',
         ),
