@@ -18,6 +18,7 @@ from exo_cli.engine.core.events import (
     PlacementDeleted,
 )
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
+from exo_cli.engine.core.placement.capabilities import has_multimodal
 from exo_cli.engine.core.placement.eligibility import is_serving
 from exo_cli.engine.core.placement.feasibility import downloaded_fraction
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
@@ -110,6 +111,8 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
     plans = [plan for plan in (*former, *_plan_alternatives(state, lost)) if isinstance(plan, Plan)]
     # `--force` accepted overcommitting the original nodes, not whichever nodes are left.
     feasible = [plan for plan in plans if not plan.missing_bytes or (placement.force and plan is former[0])]
+    if lost.model_card.supports("vision"):  # Rank 0 encodes the images.
+        feasible = [plan for plan in feasible if has_multimodal(state.nodes[plan.node_ids[0]].facts)] or feasible
     if feasible:
         former_shards = [shard for shards in layouts for shard in shards]
         best = min(feasible, key=lambda plan: _estimate_download_bytes(state, plan, former_shards))

@@ -6,6 +6,7 @@ from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.core.scheduler.rescheduler import plan_rescheduling
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.store.catalogue import load_catalog
@@ -65,3 +66,11 @@ def test_cluster_without_the_extra_reserves_no_image_workspace():
     cards = CARD, CARD.model_copy(update={"capabilities": None})
     vision, text = (choose_plan(state, make_place_command(card)) for card in cards)
     assert vision.shards == text.shards
+
+
+def test_rescheduling_keeps_image_input():
+    nodes = {name: make_node_facts(name, engines=("mlx", "mlx-embedding")) for name in "ab"}
+    lost = choose_plan(make_state(nodes=nodes), make_place_command(CARD, min_nodes=2)).to_instance("x-1")
+    del nodes[lost.node_ids[0]]
+    plan = plan_rescheduling(make_state(nodes={**nodes, "c": make_node_facts("c")}), lost, allow_download=True)
+    assert plan.node_ids[0] == lost.node_ids[1]
