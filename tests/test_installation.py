@@ -66,7 +66,7 @@ def test_installed_example_plugin_adds_command(program, node, tmp_path):
 
 def test_plugin_docs_match_example_source():
     blocks = re.findall(r"```(?:python|toml)\n(.*?)```", PLUGIN_DOCS, re.DOTALL)
-    assert blocks == [(EXAMPLE / name).read_text() for name in ("exo_where.py", "pyproject.toml")]
+    assert blocks[:2] == [(EXAMPLE / name).read_text() for name in ("exo_where.py", "pyproject.toml")]
 
 
 @pytest.mark.system

@@ -201,10 +201,10 @@ class SupportsRdma(Protocol):
 Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
-    "mlx-diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),
-    "mlx-embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),
     "llamacpp": ("exo_cli.engine.inference.llamacpp.engine", "LlamaCppEngine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
+    "mlx-diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),
+    "mlx-embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
 _OPTIONAL_DEPENDENCIES = {"mlx-diffusion": "mlx_vlm", "mlx-embedding": "mlx_vlm", "llamacpp": "xllamacpp"}

@@ -41,7 +41,7 @@ from exo_cli.engine.core.protocol.messages import (
     decode_peer_envelope,
     encode_envelope,
 )
-from exo_cli.engine.core.shards import validate_strategy
+from exo_cli.engine.core.shards import RequestedStrategy, validate_strategy
 from exo_cli.engine.core.strategies import STRATEGIES
 from tests.support.builders import INVALID_MODEL_NAMES, make_download, make_instance, make_place_command
 
@@ -93,6 +93,8 @@ def build_scalar_strategy(kind: Any, metadata: tuple[Any, ...]) -> st.SearchStra
     bounds = extract_constraints(metadata)
     if get_args(ImageSize)[1] in metadata:
         return st.sampled_from(["auto", "64x2048", "1792x1024"])
+    if get_args(RequestedStrategy)[1] in metadata:
+        return STRATEGY_NAMES | st.just("auto")
     if validators := [annotation.func for annotation in metadata if isinstance(annotation, AfterValidator)]:
         return STRATEGY_NAMES if validate_strategy in validators else MODEL_NAMES
     if kind is str and bounds["pattern"] == r"^[0-9a-f]{64}$":
