@@ -235,9 +235,9 @@ class _SegmentScanner:
     def _check_line(self, raw: bytes, line: SegmentLine | BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
         """Handle the slow path: the first line of a segment, or a line that failed to decode."""
         if isinstance(line, BadLineError) and self.is_export:
-            if content := raw.strip():
+            if (content := raw.strip()).startswith(_LINE_PREFIXES):
                 [line] = decode_lines([content + b"\n"])
-            elif not self._exceeds_skip_limit():
+            elif not content and not self._exceeds_skip_limit():
                 return
         if not isinstance(line, BadLineError) and (self.last_line or isinstance(line, SegmentHeader) or self.skip_bad):
             self.last_line = line
