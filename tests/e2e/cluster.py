@@ -333,8 +333,8 @@ class Home:
         return sum(file.stat().st_size for file in self.paths.log.glob("*.log"))
 
     def records(self) -> list[Item]:
-        """Read all event records from the log."""
-        lines = [line for file in sorted(self.paths.log.glob("*.log")) for line in file.read_text().splitlines()]
+        """Read all event records from the log, except one that is still being written."""
+        lines = [line for file in sorted(self.paths.log.glob("*.log")) for line in file.read_text().split("\n")[:-1]]
         return [record for line in lines if "event" in (record := json.loads(line))]
 
     def record_counts(self) -> Counter[str]:

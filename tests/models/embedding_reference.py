@@ -1,7 +1,7 @@
 """Write tests/data/embeddings with sentence-transformers, which needs PyTorch and is therefore not locked.
 
-    python -m venv /tmp/reference && /tmp/reference/bin/pip install sentence-transformers
-    /tmp/reference/bin/python -m tests.models.embedding_reference
+    python -m venv build/reference && build/reference/bin/pip install sentence-transformers
+    build/reference/bin/python -m tests.models.embedding_reference
 
 The data holds that library's outputs for two published models, and tiny random models as it saves and runs them.
 """

@@ -112,6 +112,17 @@ def count_tasks(home):
     return counts["TaskCreated"] - counts["TaskDeleted"]
 
 
+def delete_after_admission(home, instance_id):
+    """Delete the doomed instance once it has all its requests. A later one would rightly get a 404."""
+
+    def count_admitted():
+        tasks = (record["event"]["task"] for record in home.records() if record["event"]["type"] == "TaskCreated")
+        return sum(task["instance_id"] == instance_id for task in tasks)
+
+    wait_until(lambda: count_admitted() == MODELS.count("doomed"), "all requests to arrive", 60)
+    home.call("delete", instance_id=instance_id)
+
+
 async def reach_peak_concurrency(home, api):
     """Hold a round's worth of streams open at once.
 
@@ -136,7 +147,7 @@ async def test_disconnects_and_instance_deletion_do_not_affect_other_streams(hom
     for _ in range(ROUNDS):
         doomed = await trio.to_thread.run_sync(home.place, "doomed", home.script)
         load_round = LoadRound(api)
-        await load_round.run(rng, lambda doomed=doomed: home.call("delete", instance_id=doomed))
+        await load_round.run(rng, partial(delete_after_admission, home, doomed))
         outcomes = {number: check_outcome(response, number) for number, response in load_round.responses.items()}
         assert {outcome for number, outcome in outcomes.items() if MODELS[number] != "doomed"} == {"stop"}
         doomed_outcomes = Counter(outcome for number, outcome in outcomes.items() if MODELS[number] == "doomed")
