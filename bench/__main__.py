@@ -31,8 +31,9 @@ def main() -> None:
         run = getattr(importlib.import_module(f"bench.{name}"), "run", None)
         if run is None:
             continue
-        rows = run(**options)
-        for row in rows:
+        rows = []
+        for row in run(**options):
+            rows.append(row)
             threshold = "" if row.bar is None else f"{'>=' if row.at_least else '<='} {row.bar:g}"
             print(f"{name:10} {row.what:45} {row.value:12,.2f} {row.unit:6} {threshold:8} {row.verdict}", flush=True)
         report[name] = [{**row._asdict(), "verdict": row.verdict} for row in rows]

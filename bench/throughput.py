@@ -129,12 +129,10 @@ def compare_memory(cache: ModelCache, model: Path) -> Measurement:
     return Measurement("peak memory / llama.cpp", ratio, 1.0, at_least=False)
 
 
-def run() -> list[Measurement]:
+def run() -> Iterator[Measurement]:
     cache = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve())
     model = quantize_model(cache.checkpoint("1.7b"), cache.root / "SmolLM2-1.7B-Instruct-4bit", 4)
-    return [
-        *compare_engines(cache, model),
-        *compare_splits(model),
-        *compare_speculation(model),
-        compare_memory(cache, model),
-    ]
+    yield from compare_engines(cache, model)
+    yield from compare_splits(model)
+    yield from compare_speculation(model)
+    yield compare_memory(cache, model)
