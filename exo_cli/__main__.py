@@ -22,6 +22,7 @@ def main() -> int:
             pass  # fall through so that the app reports the write error
         else:
             return 0
+    import gc
     import signal
 
     # Let Ctrl-C kill the process without a traceback during imports. The app restores the handler.
@@ -29,6 +30,7 @@ def main() -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     from exo_cli.app import main as app
 
+    gc.freeze()  # The imported modules live until exit, so later collections need not scan them.
     return app(argv)
 
 
