@@ -16,6 +16,7 @@ which are checked at socket creation so that an incompatible version fails at st
 import contextlib
 import ctypes
 import functools
+import os
 import socket
 import threading
 import time
@@ -555,13 +556,18 @@ class RingLink:
                 self._outgoing.send(message)
                 return
 
-    def receive(self) -> memoryview:
-        """Wait for the previous rank's next message."""
+    def receive(self, spin_seconds: float = 0.0) -> memoryview:
+        """Wait for the previous rank's next message, without sleeping for the first `spin_seconds`."""
+        spin_until = time.monotonic() + spin_seconds
         while True:
-            with _translate_to_os_errors(), contextlib.suppress(pynng.Timeout):
-                message = memoryview(self._incoming.recv())
+            blocks = time.monotonic() >= spin_until
+            with _translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
+                message = memoryview(self._incoming.recv(block=blocks))
                 break
-            self._check_connections()
+            if blocks:
+                self._check_connections()
+            else:
+                os.sched_yield()
         if int.from_bytes(message[: self._SEQUENCE_BYTES]) != self._received:
             raise ConnectionError("a message was lost")
         self._received += 1

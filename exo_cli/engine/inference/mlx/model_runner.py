@@ -330,6 +330,8 @@ class _PlaceholderLayer:
                 cache.advance(positions)
             elif hasattr(cache, "bits"):
                 cache.offset += positions  # A quantized cache is never batched, so it needs no arrays.
+            elif type(cache).__name__ == "KVCache" and 0 < cache.offset <= cache.keys.shape[2] - positions:
+                cache.offset += positions  # The buffer has room, and its contents are never read.
             else:
                 dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
                 cache.update_and_fetch(dummy_kv, dummy_kv)

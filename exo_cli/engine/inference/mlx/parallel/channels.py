@@ -13,8 +13,11 @@ import numpy as np
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx import device
 
 _TLS_CONNECT_SECONDS = 60.0
+_CPU_SPIN_SECONDS = 0.25
+"""How long a CPU rank polls for a frame. After a sleep, its core runs the next layers about a tenth slower."""
 _MAX_REPLIES_PER_RANK = 4
 """Bounds the frames on their way back to rank 0, which has about one decode batch or query in flight per rank."""
 
@@ -70,6 +73,7 @@ class TlsChannel(Channel):
         from exo_cli.engine.net.nng import RingLink
 
         self._size, self._unread = len(addresses), memoryview(b"")
+        self._spin_seconds = 0.0 if device.on_gpu() else _CPU_SPIN_SECONDS
         # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
         buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
         own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
@@ -85,7 +89,7 @@ class TlsChannel(Channel):
         self._link.send(b"".join(memoryview(cast("bytes", array)).tobytes() for array in arrays))
 
     def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
-        data, size = self._unread or self._link.receive(), math.prod(shape) * dtype.size
+        data, size = self._unread or self._link.receive(self._spin_seconds), math.prod(shape) * dtype.size
         self._unread = data[size:]
         array = mx.array(np.frombuffer(data[:size], f"i{dtype.size}").reshape(shape))
         return array if array.dtype == dtype else array.view(dtype)
