@@ -21,6 +21,7 @@ from exo_cli.api import (
 )
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
+from exo_cli.engine.system.text import replace_invalid_utf8
 from exo_cli.ui.console import format_json
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -100,7 +101,7 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
     if not all(text.strip() for text in texts):
         raise UsageError("a TEXT argument is empty", "exo embed --help")
     if texts:
-        return enumerate((text.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for text in texts), 1)
+        return enumerate(map(replace_invalid_utf8, texts), 1)
     lines = iter_lines("-" if file is None else file, "--file" if file else "", _MAX_LINE_BYTES)
     if (file is None and host.console.stdin_is_tty) or (first := next(lines, None)) is None:
         raise UsageError("no input: pass an argument or pipe lines to stdin", 'exo embed "Hello world"')

@@ -16,6 +16,7 @@ from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.text import replace_invalid_utf8
 from exo_cli.input_files import read_input_bytes, read_text
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.views import field_formatter
@@ -158,7 +159,7 @@ def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
         prompt = read_text("-", "")
     if not prompt or not prompt.strip():
         raise UsageError("no prompt: pass an argument or pipe text to stdin", _EXAMPLE)
-    return prompt.strip().encode(errors="surrogateescape").decode(errors="replace")
+    return replace_invalid_utf8(prompt.strip())
 
 
 def _read_source(file: str) -> str:

@@ -21,11 +21,11 @@ from exo_cli.commands.chat.request import (
     read_attachments,
     read_prompt_file,
     read_stdin_text,
-    replace_invalid_utf8,
 )
 from exo_cli.commands.chat.session import Conversation, load_last_model, preload_model, stream_response
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.errors import UnavailableError, UsageError
+from exo_cli.engine.system.text import replace_invalid_utf8
 from exo_cli.settings import is_option_set
 
 DEFAULT_MAX_TOKENS = 512

@@ -13,12 +13,13 @@ from typing import NamedTuple
 
 from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError
 from exo_cli.commands.chat.images import read_image
-from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG, SAMPLING_OPTIONS, replace_invalid_utf8
+from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG, SAMPLING_OPTIONS
 from exo_cli.commands.chat.session import Conversation, stream_response
 from exo_cli.commands.chat.transcript import encode_transcript, load_transcript, save_transcript
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.system.text import replace_invalid_utf8
 from exo_cli.ui.console import sanitize, should_use_color
 
 _MULTILINE_DELIMITER = '"""'

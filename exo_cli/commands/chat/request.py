@@ -71,11 +71,6 @@ def _decode_prompt(data: bytes, file: str, option: str) -> str:
     return decode_input(data, file, option, MAX_PROMPT_BYTES)
 
 
-def replace_invalid_utf8(text: str) -> str:
-    """Replace invalid UTF-8 bytes in command-line or terminal input with U+FFFD."""
-    return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
-
-
 def _is_image(file: str) -> bool:
     return (guess_type(file)[0] or "").startswith("image/")
 

@@ -49,6 +49,11 @@ def decode_text(data: bytes, encoding: str | None = None) -> str:
     return text.lstrip("\ufeff")
 
 
+def replace_invalid_utf8(text: str) -> str:
+    """Replace invalid UTF-8 bytes in command-line or terminal input with U+FFFD."""
+    return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
+
+
 class Utf8Reader(io.RawIOBase):
     """Transcodes a stream to UTF-8 without a byte order mark, as its data arrives.
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx import device
 
@@ -103,8 +104,7 @@ class TlsChannel(Channel):
 
 def split_ring_address(address: str) -> tuple[str, int]:
     """Split `host:port`, where an IPv6 host need not be in brackets."""
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
+    return address_host(address), int(address.rpartition(":")[2])
 
 
 def _join_error(addresses: Sequence[str], rank: int, error: Exception) -> EngineError:

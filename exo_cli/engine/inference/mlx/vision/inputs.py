@@ -1,6 +1,6 @@
 """What images add to one forward pass, and how it is applied to an mlx-lm model.
 
-Rank 0 derives the inputs anew for each pass, so KV caches need no extra state. Nothing here needs mlx-vlm.
+Rank 0 recomputes the inputs for each pass, so KV caches need no extra state. Nothing here needs mlx-vlm.
 """
 
 from collections.abc import Iterator
