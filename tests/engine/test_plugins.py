@@ -47,7 +47,8 @@ def test_probe_lists_plugin_engines_without_shadowing_builtins(package, monkeypa
     monkeypatch.setenv("PYTHONPATH", str(package))
     command = [sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe"]
     report = json.loads(subprocess.run(command, capture_output=True, timeout=60, check=True).stdout)
-    assert report["engines"][report["engines"].index("mlx") :] == ["mlx", "scripted", "acme", "broken"]
+    builtins = ["mlx", "mlx-diffusion", "mlx-embedding", "scripted"]
+    assert report["engines"][report["engines"].index("mlx") :] == [*builtins, "acme", "broken"]
     assert validate_engine("acme") is None
     assert "known: auto, llamacpp, mlx" in validate_engine("missing")
 
