@@ -19,6 +19,8 @@ class Links:
     def __init__(self, world: World) -> None:
         self.world, self.cable, self.probes = world, "up", 0
         self.preferred_hosts: set[str] = set()
+        self.undocked: set[str] = set()
+        """Nodes that have lost their end of the cable, while the other end keeps its address."""
         self.busy_probability = 0.1
         self._trackers: dict[tuple[str, int], LinkTracker] = {}
         self._tick()
@@ -32,7 +34,7 @@ class Links:
 
     def _publish_endpoints(self, node: SimNode) -> None:
         addresses = {"lan": node.address}
-        if node.name in CABLED and self.cable != "pulled":
+        if node.name in CABLED - self.undocked and self.cable != "pulled":
             addresses["cable"] = f"{node.name}.cable:7101"
         endpoints = tuple(
             Endpoint(address=address, interface=name, is_preferred=address_host(address) in self.preferred_hosts)
@@ -55,7 +57,8 @@ class Links:
     def _probe(self, node: SimNode, link: TrackedLink) -> Measurement | ProbeStatus:
         self.probes += 1
         sink, is_cable = self.world.nodes[link.sink], ".cable" in link.address
-        has_route = node.name in CABLED and self.cable == "up" if is_cable else link.address == sink.address
+        has_cable = node.name in CABLED and self.cable == "up" and not self.undocked
+        has_route = has_cable if is_cable else link.address == sink.address
         if not has_route or not sink.is_alive or self.world.is_partitioned(node.name, sink.name):
             return ProbeStatus.FAILED
         if sink.is_frozen or self.world.chance(self.busy_probability):

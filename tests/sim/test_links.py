@@ -4,9 +4,9 @@ import pytest
 
 from exo_cli.engine.core.links import best_address
 from exo_cli.engine.core.placement.feasibility import find_broken_links
-from exo_cli.engine.core.protocol.link_views import link_problem_items
+from exo_cli.engine.core.protocol.link_views import link_items, link_problem_items
 from exo_cli.engine.core.scheduler.link_tracker import ProbeStatus
-from exo_cli.engine.core.topology import address_host
+from exo_cli.engine.core.topology import Edge, Endpoint, address_host
 from tests.sim.links import Links
 from tests.sim.scenario import FAULTS_SECONDS, enable_placements, make_world, run_faults_then_recovery
 from tests.sim.test_placements import Cluster
@@ -43,6 +43,24 @@ def test_ring_leaves_a_cut_cable_and_returns(fault):
     links.cable = "up"
     cluster.settle()
     assert (ring_hosts(cluster), problems(cluster)) == ({"n0.cable", "n1.cable"}, [])
+
+
+def test_undocked_laptop_is_not_a_broken_link():
+    cluster, links = start(2)
+    links.undocked = {"n1"}
+    cluster.run(15)
+    assert cluster.nodes[0].replica.state.edges["n1 n0 n0.cable:7101"].is_broken
+    assert (ring_hosts(cluster), problems(cluster)) == ({"n0", "n1"}, [])
+
+
+def test_second_subnet_on_a_working_interface_is_not_a_one_way_link():
+    cluster, _ = start(2)
+    state, alias = cluster.nodes[0].replica.state, Endpoint(address="n1.alias:7101", interface="lan")
+    facts = state.nodes["n1"].facts
+    facts = facts.model_copy(update={"endpoints": (*facts.endpoints, alias)})
+    state.nodes["n1"] = state.nodes["n1"].model_copy(update={"facts": facts})
+    state.edges["n0 n1 n1.alias:7101"] = Edge(source="n0", sink="n1", address=alias.address, is_broken=True)
+    assert [link["state"] for link in link_items(state) if link["sink"] == "n1"] == ["up", "up", "unreachable"]
 
 
 def test_one_preference_overrides_speed_in_both_directions():

@@ -15,7 +15,7 @@ def link_items(state: State) -> list[Item]:
     for source, sink in permutations(state.nodes, 2):
         for endpoint in candidate_endpoints(state, source, sink):
             edge = state.edges.get(edge_key(source, sink, endpoint.address))
-            working = edge if edge and not edge.is_broken else None
+            working = _working_edge(state, source, sink, endpoint)
             items.append(
                 {
                     "source": source,
@@ -36,14 +36,24 @@ def link_items(state: State) -> list[Item]:
 
 
 def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
-    """Classify an edge. `unreachable` is normal: an extra address that never worked, such as another pair's cable."""
+    """Classify an edge. `unreachable` is normal: an extra address on a network that the source is not attached to."""
     if not edge.is_broken:
         return "up"
-    for own in state.nodes[edge.source].facts.endpoints:
-        reverse = state.edges.get(edge_key(edge.sink, edge.source, own.address))
-        if reverse and not reverse.is_broken and reverse.interface == endpoint.interface:
-            return "one-way"
-    return "broken" if edge.rtt_seconds or edge.address in state.nodes[edge.sink].facts.addresses else "unreachable"
+    source, sink = state.nodes[edge.source].facts, state.nodes[edge.sink].facts
+    is_advertised = edge.address in sink.addresses
+    if not is_advertised and edge.interface not in {None, *(own.interface for own in source.endpoints)}:
+        return "unreachable"  # the source was unplugged, and the sink kept its address
+    aliases = (other for other in sink.endpoints if other.interface == endpoint.interface)
+    is_interface_reachable = any(_working_edge(state, edge.source, edge.sink, alias) for alias in aliases)
+    reverse_edges = (_working_edge(state, edge.sink, edge.source, own) for own in source.endpoints)
+    if not is_interface_reachable and any(each and each.interface == endpoint.interface for each in reverse_edges):
+        return "one-way"
+    return "broken" if edge.rtt_seconds or is_advertised else "unreachable"
+
+
+def _working_edge(state: State, source: str, sink: str, endpoint: Endpoint) -> Edge | None:
+    edge = state.edges.get(edge_key(source, sink, endpoint.address))
+    return edge if edge and not edge.is_broken else None
 
 
 def link_problem_items(state: State) -> Iterator[Item]:
