@@ -12,11 +12,13 @@ from mlx._distributed_utils import config, launch
 from mlx._distributed_utils.common import Host, Hostfile
 
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.core.placement import choose_plan
+from exo_cli.engine.core.placement import choose_plan, list_plan_options
+from exo_cli.engine.core.placement.explain import suggest_alternative
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
 from exo_cli.engine.core.scheduler.planner import plan_next_action
 from exo_cli.engine.core.tasks import ConnectToGroup
+from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
 from exo_cli.engine.rpc.handlers.instances import require_rdma_support
@@ -102,6 +104,23 @@ def test_placement_uses_only_a_full_mesh():
     assert len(plan(cluster("abcd", [*ring, ("a3", "c3"), ("b3", "d3")]), min_nodes=4).shards) == 4
     with pytest.raises(InfeasibleError, match="tensor strategy"):
         plan(cluster(), strategy="pipeline")
+
+
+@pytest.mark.parametrize(("transport", "strategy"), [("rdma", "tensor"), ("tls", "pipeline")])
+def test_listed_plans_can_use_the_requested_transport(transport, strategy):
+    speed = NodeSpeed(float16=10**12, int8=10**12, int4=10**12)
+    state = make_state(nodes={name: make_node_facts(name, rdma=mac(name).rdma, speed=speed) for name in "ab"})
+    options = list(list_plan_options(state, make_place_command(transport=transport)))
+    assert {option.strategy for option in options if not option.why_not} == {strategy}
+    assert [option.strategy for option in options if option.is_auto] == [strategy]
+
+
+def test_suggested_pipeline_does_not_ask_for_rdma():
+    sizes = {"a": 32_000 * MIB, "b": 1000 * MIB}
+    nodes = {name: make_node_facts(name, memory_bytes=size, rdma=mac(name).rdma) for name, size in sizes.items()}
+    command = require_rdma_support(make_place_command(make_card(layer_bytes=1000 * MIB), transport="rdma"))
+    suggestion = suggest_alternative(make_state(nodes=nodes), command).command
+    assert ("--strategy pipeline" in suggestion, "--transport" in suggestion) == (True, False)
 
 
 def test_drain_falls_back_to_a_smaller_mesh():

@@ -343,7 +343,9 @@ def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInsta
     if command.nodes:
         yield "on {nodes}", _amend_command(command, nodes=(), layers=None)
     if command.strategy not in (None, "pipeline", AUTO_STRATEGY):
-        yield "with the pipeline strategy", _amend_command(command, strategy="pipeline", min_nodes=1)
+        transport = None if command.transport == "rdma" else command.transport
+        pipeline = _amend_command(command, strategy="pipeline", min_nodes=1, transport=transport)
+        yield "with the pipeline strategy", pipeline
 
 
 def _amend_command(command: PlaceInstance, **changes: object) -> PlaceInstance:

@@ -449,8 +449,10 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
     profile, rules, card = engine_profile(command.engine), load_strategy(strategy), command.model_card
     if n_nodes > 1 and not profile.can_shard:
         return f"the {command.engine} engine cannot split a model"
-    if n_nodes > 1 and command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
+    if command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
         return f"RDMA requires the tensor strategy and at most {MAX_RDMA_RANKS} nodes"
+    if command.transport == "tls" and strategy != "pipeline":
+        return "TLS requires the pipeline strategy"
     if n_nodes > 1 and profile.shards_known_architectures_only:
         is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
         if not is_known or card.family not in rules.architectures:

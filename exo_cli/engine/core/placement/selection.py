@@ -70,7 +70,7 @@ def _choose_for_text(state: State, command: PlaceInstance) -> Plan | Rejection:
 
 def _choose_fastest(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Compare the strategies that reach the longest context. If nothing fits, return the pipeline's outcome."""
-    strategies = ["pipeline"] if command.layers or command.transport == "tls" else STRATEGIES
+    strategies = ["pipeline"] if command.layers else STRATEGIES
     outcomes = [_choose_for_text(state, command.model_copy(update={"strategy": strategy})) for strategy in strategies]
     fitting = [plan for plan in outcomes if isinstance(plan, Plan) and not plan.missing_bytes]
     if not fitting or command.layers:
