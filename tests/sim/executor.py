@@ -68,9 +68,10 @@ class SimExecutor:
             case CreateRunner():
                 self._create_runner(action.runner_id or "")
             case DownloadModel():
-                # Like the real executor, silently skip downloads for deleted instances.
                 if action.instance_id in self.node.replica.state.instances:
                     self._download(action.model_id)
+                else:
+                    self._report_pending_download(action.model_id)
             case CancelDownload():
                 self._cancel_download(action.model_id)
             case CancelTask():
@@ -234,10 +235,11 @@ class SimExecutor:
     def _cancel_download(self, model_id: str) -> None:
         """Cancel an active download and report it as Pending with its partial progress."""
         if self.active_downloads.pop(model_id, None) is not None:
-            progress = make_download(self.node.name, model_id, "Pending", downloaded_bytes=50, total_bytes=100)
-            self.world.call_later(
-                0.01, lambda: None if self._is_stopped else self.node.deliver(DownloadChanged(progress))
-            )
+            self._report_pending_download(model_id, downloaded_bytes=50, total_bytes=100)
+
+    def _report_pending_download(self, model_id: str, **fields: object) -> None:
+        progress = make_download(self.node.name, model_id, "Pending", **fields)
+        self.world.call_later(0.01, lambda: None if self._is_stopped else self.node.deliver(DownloadChanged(progress)))
 
     # Tasks
 

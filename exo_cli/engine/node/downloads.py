@@ -110,7 +110,11 @@ class DownloadManager:
         if is_present:
             self.start(instance, nursery)  # completes without fetching anything
         else:
-            await self._enqueue(DownloadChanged(DownloadTracker(self._node_id, card.model_id).pending_progress()))
+            await self.report_pending(card.model_id)
+
+    async def report_pending(self, model_id: str) -> None:
+        """Report that the model is neither present nor downloading."""
+        await self._enqueue(DownloadChanged(DownloadTracker(self._node_id, model_id).pending_progress()))
 
     def cancel(self, model_id: str) -> None:
         """Cancel the model's download if it is running."""

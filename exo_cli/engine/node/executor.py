@@ -282,9 +282,12 @@ class ActionExecutor:
             await self.shut_down(runner_id)
 
     def _start_download(self, instance_id: str, model_id: str) -> None:
-        if (instance := self._state().instances.get(instance_id)) is not None:
-            draft = instance.draft_instance
-            self._downloads.start(draft if draft and draft.model_card.model_id == model_id else instance, self._nursery)
+        if (instance := self._state().instances.get(instance_id)) is None:
+            # The deletion was committed after planning. The planner waits for a final report on every download.
+            self._nursery.start_soon(self._downloads.report_pending, model_id)
+            return
+        draft = instance.draft_instance
+        self._downloads.start(draft if draft and draft.model_card.model_id == model_id else instance, self._nursery)
 
     def _forward_task(self, task: GenerationTask) -> None:
         params = self._requests.params.get(task.task_id)
