@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sim.invariants import check_all
-from tests.sim.scenario import make_world
+from tests.sim.scenario import enable_placements, make_world
 from tests.sim.workload import Clients
 from tests.support.builders import make_card, make_place_command
 
@@ -34,6 +34,22 @@ def test_address_change_keeps_the_instance_and_restarts_its_ring(n_nodes, movers
     after = world.nodes["n0"].replica.state
     assert after.instances == before.instances
     assert [after.runners[key].attempt > runner.attempt for key, runner in before.runners.items()] == [True] * n_nodes
+
+
+def test_strict_cluster_elects_a_master_after_every_node_reboots_at_a_new_address():
+    world = make_world(1, n_nodes=3)
+    enable_placements(world)
+    for node in world.nodes.values():
+        node.facts = node.facts.model_copy(update={"founds_strict": True})
+        node.start()
+    world.run(20.0)
+    for node in world.nodes.values():
+        node.kill()
+        node.change_address(f"new-{node.name}:7101")
+    for node in world.nodes.values():
+        node.start()
+    world.run(60.0)
+    check_all(world, Clients(world))
 
 
 def test_node_that_takes_a_dead_nodes_address_stays_reachable():

@@ -17,6 +17,12 @@ REGRESSIONS = {
     27: "a node that voted in a later term followed the master of an earlier term",
     561: "two wiped nodes bootstrapped a second cluster",
 }
+PLACEMENT_REGRESSIONS = {
+    320: "a delayed rejection stopped a node that had restarted at a new address",
+    575: "a download that was planned just before a deletion blocked all later ones",
+    1162: "an orphaned task stayed active after a crash cut off its last records",
+    1280: "no master was elected after a voter restarted at a new address",
+}
 
 
 @pytest.mark.parametrize("seed", [1, 2, *REGRESSIONS])
@@ -29,8 +35,9 @@ def test_invariants_hold_with_drains_and_leadership_transfers(seed):
     run(seed, admin_operations=True)
 
 
-def test_orphaned_task_ends_when_a_crash_cut_off_its_last_records():
-    run(1162, admin_operations=True)
+@pytest.mark.parametrize("seed", PLACEMENT_REGRESSIONS)
+def test_regressions_with_placements(seed):
+    run(seed, admin_operations=True)
 
 
 def test_same_seed_produces_same_trace():

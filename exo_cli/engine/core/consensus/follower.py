@@ -85,7 +85,7 @@ class Follower:
         self.discovered_addresses: tuple[str, ...] = ()
         self.outbox: list[Submission] = []
         self._inflight: dict[int, SendRequest] = {}
-        self._last_request_id = 0
+        self.last_request_id = 0
         self._next_hello_at = self._next_submit_at = float("-inf")
         self._hello_attempts = 0
         self._submitting = False
@@ -166,9 +166,9 @@ class Follower:
 
     def send_request(self, address: str, message: Message, effects: Effects) -> None:
         """Queue a request to a peer. Its response or failure arrives as `ResponseReceived`."""
-        self._last_request_id += 1
-        request = self._inflight[self._last_request_id] = SendRequest(
-            self._last_request_id, address, message, REQUEST_TIMEOUT_SECONDS
+        self.last_request_id += 1
+        request = self._inflight[self.last_request_id] = SendRequest(
+            self.last_request_id, address, message, REQUEST_TIMEOUT_SECONDS
         )
         effects.messages.append(request)
 

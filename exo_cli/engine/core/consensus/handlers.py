@@ -397,6 +397,9 @@ class PeerRequestHandler:
                 "fresh": context.state.index < 0,
             }
             details["expects"] = context.state.master
+            if context.manages_placements and request.envelope.cluster == context.state.cluster_id != "":
+                # The sender may have restarted at a new address, and an election may need its vote.
+                effects.messages.append(Subscribe(hello.address, "gossip"))
             return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)
         is_other_cluster_master = request.envelope.cluster != context.cluster_id and hello.leads > 0
         if is_other_cluster_master:

@@ -40,6 +40,12 @@ class IdentityGuard:
         self._duplicate_address = ""
         self._context = context
         self._rejected_since: float | None = None
+        self._last_grace_request_id = 0
+
+    def tick(self, now: Now) -> None:
+        """Note the requests sent during the grace period. Their rejections prove nothing, however late they arrive."""
+        if self._rejected_since is None or now.seconds - self._rejected_since <= DUPLICATE_GRACE_SECONDS:
+            self._last_grace_request_id = self._context.follower.last_request_id
 
     def check_duplicate_id(self, request: RequestReceived, hello: Hello, now: Now) -> ErrorResponse | None:
         """Return a rejection if another node is using the sender's ID."""
@@ -72,11 +78,11 @@ class IdentityGuard:
         self._rejected_since = now.seconds if self._rejected_since is None else self._rejected_since
         is_direct = response.envelope is not None and response.envelope.source == context.node_id
         uptime = now.seconds - self.started_at
-        is_copy = (
-            self._started_later(rejection, uptime)
-            if is_direct
-            else now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
+        is_after_grace = (
+            now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
+            and response.request_id > self._last_grace_request_id
         )
+        is_copy = self._started_later(rejection, uptime) if is_direct else is_after_grace
         if is_copy and uptime < STARTUP_WINDOW_SECONDS:
             effects.stop = StopNode(
                 f"{rejection.reason}: this data directory is a copy of that node's", _DUPLICATE_HINT

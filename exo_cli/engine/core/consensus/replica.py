@@ -224,6 +224,7 @@ class Replica:
             self.follower.probe_peers(now, effects)
         else:
             self.follower.tick(now, effects)
+        self.identity.tick(now)
         self.proposals.expire(now, effects)
         if now.seconds >= self.progress.next_heartbeat_at:
             self.progress.publish_heartbeats(now, effects)

@@ -99,6 +99,14 @@ def test_node_stops_after_repeated_duplicate_id_errors_from_third_party():
     assert stopped[-1]
 
 
+def test_delayed_rejection_from_the_grace_period_does_not_stop_the_node():
+    replica = start_replica()
+    for earliest, delay in ((0.0, 0.0), (1.0, 4.0)):
+        request, seconds = tick_until_hello(replica, earliest)
+        replica.step(Tick(), make_now(seconds + delay))
+        assert deliver_response(replica, request, make_duplicate_id_error("z:1"), seconds + delay).stop is None
+
+
 def test_own_address_as_peer_is_logged_and_marked_contacted():
     replica = start_replica(state=make_state(nodes=("a", "x")), peers=("localhost:1",))
     request, seconds = tick_until_hello(replica, 0.5)
