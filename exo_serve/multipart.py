@@ -17,8 +17,10 @@ logging.getLogger("python_multipart").addHandler(logging.NullHandler())
 def parse_multipart_form(data: bytes, content_type: str) -> dict[str, str | bytes]:
     """Parse a multipart form into its fields: bytes for files, strings otherwise.
 
+    The OpenAI SDKs send a list as repeated `name[]` parts, which are read as `name`.
+
     Raises:
-        UsageError: the body is not valid multipart/form-data.
+        UsageError: the body is not valid multipart/form-data, or a field has several files.
     """
     if not content_type.lower().startswith("multipart/form-data"):
         raise UsageError("request body must be multipart/form-data")
@@ -39,11 +41,16 @@ def parse_multipart_form(data: bytes, content_type: str) -> dict[str, str | byte
         raise UsageError(f"invalid multipart form: {error}") from None
     if not is_complete:
         raise UsageError("invalid multipart form: missing or malformed boundary")
-    return dict(_decode_part(part) for part in parts)
+    fields = dict[str, str | bytes]()
+    for name, value in map(_decode_part, parts):
+        if isinstance(fields.get(name), bytes):
+            raise UsageError(f"{name}: only one file is supported", details={"param": name})
+        fields[name] = value
+    return fields
 
 
 def _decode_part(part: Field | File) -> tuple[str, str | bytes]:
-    name = (part.field_name or b"").decode(errors="replace")
+    name = (part.field_name or b"").decode(errors="replace").removesuffix("[]")
     if isinstance(part, File):
         part.file_object.seek(0)
         return name, part.file_object.read()

@@ -451,8 +451,16 @@ class ImageRequest(GenerationRequest):
         )
 
 
+MAX_EDIT_IMAGE_BYTES = 6 << 20
+"""The node's limit, which the node would report in base64 characters."""
+
+
 def _as_base64(value: object) -> object:
-    return base64.b64encode(value).decode() if isinstance(value, bytes) else value
+    if not isinstance(value, bytes):
+        return value
+    if len(value) > MAX_EDIT_IMAGE_BYTES:
+        raise ValueError(f"the file is larger than {MAX_EDIT_IMAGE_BYTES >> 20} MiB")
+    return base64.b64encode(value).decode()
 
 
 class ImageEditRequest(ImageRequest):

@@ -10,6 +10,8 @@ import pytest
 from pydantic import BaseModel
 
 from exo_cli.api import BadStateError, NotFoundError, UnavailableError, UsageError
+from exo_cli.engine.core.images import MAX_IMAGE_CHARS
+from exo_serve.apis.openai import MAX_EDIT_IMAGE_BYTES
 from tests.serve.client import MESSAGES, MODEL_INFO, MODELS, serve_in_thread
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
@@ -244,12 +246,25 @@ def test_image_generation_returns_ordered_images_and_streams_partials(node, open
     assert types == ["image_generation.partial_image", "image_generation.completed", "image_generation.completed"]
 
 
-def test_image_edit_preserves_binary_upload(node, openai_client):
+@pytest.mark.parametrize("is_list", [False, True])
+def test_image_edit_preserves_binary_upload(node, openai_client, is_list):
     fake = node(image=reply_with_events(STARTED, *IMAGE_EVENTS, outcome={"item": CHAT_RESULT}))
     data = b"\x89PNG\r\n\x1a\n\r\r\n--\r\n" + bytes(range(256)) + b"\r\n"
-    openai_client.images.edit(model="m", image=data, prompt="more hats", n=1)
+    openai_client.images.edit(model="m", image=[data] if is_list else data, prompt="more hats", n=1)
     params = fake.requests[0]["params"]
     assert (base64.b64decode(params["image"]), params["prompt"], params["n"]) == (data, "more hats", 1)
+
+
+def test_image_edit_states_its_limits(node, openai_client):
+    import openai
+
+    fake = node(image=reply_with_events(STARTED, *IMAGE_EVENTS, outcome={"item": CHAT_RESULT}))
+    largest = bytes(MAX_IMAGE_CHARS // 4 * 3)
+    for image, reason in (([b"a", b"b"], "only one file"), (largest + b"a", "the file is larger than 6 MiB")):
+        with pytest.raises(openai.BadRequestError, match=f"image: {reason}"):
+            openai_client.images.edit(model="m", image=image, prompt="more hats")
+    assert fake.requests == []
+    assert len(largest) == MAX_EDIT_IMAGE_BYTES
 
 
 @pytest.mark.parametrize("stream", [False, True])
