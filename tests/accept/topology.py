@@ -1,16 +1,21 @@
 """Link selection: three machines on a 10 Mbit/s LAN, of which `desk` and `mini` also share a fast cable.
 
 The machines are network namespaces, so this needs root. `mini` must copy the model, which both others
-have. The tests share one cluster and run in order.
+have. A fourth host on the LAN has no secret. The tests share one cluster and run in order.
 """
 
+import json
 import re
+import subprocess
+import sys
 import time
 from types import SimpleNamespace
 
 import pytest
 
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.node.node import RING_PORTS
+from exo_cli.engine.system.cluster_files import read_secret
 from tests.accept.home_network import CHAT, QUESTION, RECOVERY_SECONDS, STORY, form_cluster, health
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
@@ -23,6 +28,19 @@ pytestmark = pytest.mark.model
 IDLE_SECONDS = 30.0
 PUBLISH_PORT, DATA_PORT = 7102, 7103
 PACKET_HEADER_BYTES = 66
+DIAL_RANK = """
+import sys, pynng
+from exo_cli.engine.core.protocol.secret import parse_secret
+from exo_cli.engine.net.nng import psk_tls_config
+
+key = parse_secret(text) if (text := input()) else None
+try:
+    socket = pynng.Pair0(tls_config=psk_tls_config(key, is_server=False))
+    socket.dial(f"{'tls+tcp' if key else 'tcp'}://{sys.argv[1]}", block=True)
+    print("accepted")
+except pynng.NNGException:
+    print("rejected")
+"""
 
 
 def wait_for(condition, what: str) -> float:
@@ -53,6 +71,15 @@ def ring_hosts(*machines: Machine) -> set[str]:
     return {line.split()[3].split(":")[0] for machine in machines for line in sockets(machine, *query).splitlines()}
 
 
+def can_dial_rank(machine: Machine, address: str, key: Secret | None) -> bool:
+    """Return whether a process on `machine` completes a rank's handshake with `key`, or in plain text."""
+    argv = ("ip", "netns", "exec", machine.namespace, sys.executable, "-c", DIAL_RANK, address)
+    line = f"{key.text if key else ''}\n"
+    return (
+        subprocess.run(argv, input=line, capture_output=True, text=True, timeout=60, check=True).stdout == "accepted\n"
+    )
+
+
 def wait_for_ring(lan, hosts) -> float:
     return wait_for(lambda: ring_hosts(*lan.pair) == set(hosts) and health(lan.desk) == "ok", f"a ring on {hosts}")
 
@@ -80,7 +107,7 @@ def cable_share(lan, action) -> float:
 @pytest.fixture(scope="module")
 def lan(tmp_path_factory):
     root = tmp_path_factory.mktemp("lan")
-    with create_lan(root, "desk", "mini", "laptop", cache=root / "cache") as machines:
+    with create_lan(root, "desk", "mini", "laptop", "guest", cache=root / "cache") as (*machines, guest):
         desk, mini, laptop = machines
         for machine in machines:
             limit_rate(machine, 10)
@@ -90,7 +117,9 @@ def lan(tmp_path_factory):
         mini.hidden_dir = smollm.gguf_file().parent
         form_cluster(machines)
         wait_for(lambda: all(link["state"] != "unmeasured" for link in links(desk).values()), "measured links")
-        yield SimpleNamespace(desk=desk, mini=mini, laptop=laptop, pair=(desk, mini), machines=machines, cable=cable)
+        yield SimpleNamespace(
+            desk=desk, mini=mini, laptop=laptop, guest=guest, pair=(desk, mini), machines=machines, cable=cable
+        )
 
 
 def test_measurements(lan, record_metric):
@@ -155,6 +184,17 @@ def test_response_survives_a_cut_cable(lan, record_metric, fault):
 def test_three_way_split(lan):
     place(lan.desk, "--min-nodes", 3)
     assert len(ring_hosts(*lan.machines) & set(lan.cable.ips)) == 1
+    assert "Paris" in lan.laptop.exo(*CHAT, *QUESTION, seconds=60).ok().out
+    lan.desk.clear()
+
+
+def test_host_without_the_secret_cannot_connect_as_a_rank(lan):
+    place(lan.desk, "--nodes", "desk,laptop", "--min-nodes", 2)
+    state = json.loads(lan.desk.exo("state").ok().out)
+    [instance_id], runners = state["instances"], state["runners"].values()
+    keys = (None, Secret(bytes(32)), read_secret(lan.desk.paths.secret).derive_ring_key(instance_id))
+    outcomes = [[can_dial_rank(lan.guest, runner["ring_endpoint"], key) for key in keys] for runner in runners]
+    assert outcomes == [[False, False, True]] * 2  # the real key shows that only authentication stops the others
     assert "Paris" in lan.laptop.exo(*CHAT, *QUESTION, seconds=60).ok().out
     lan.desk.clear()
 
