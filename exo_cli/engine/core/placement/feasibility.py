@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.capabilities import has_multimodal
@@ -340,6 +341,7 @@ class PlacementProblem:
     _capacities: dict[tuple[int, int], dict[str, NodeCapacity]] = field(
         default_factory=dict[tuple[int, int], dict[str, NodeCapacity]]
     )
+    _bandwidths: dict[tuple[str, str], int] = field(default_factory=dict[tuple[str, str], int])
 
     @property
     def card(self) -> ModelCard:
@@ -376,6 +378,14 @@ class PlacementProblem:
     def on_cpu(self, node_id: str) -> bool:
         """Return whether the engine runs on the node's CPU."""
         return runs_on_cpu(self.command.engine, self.state.nodes[node_id].facts)
+
+    def bandwidths(self) -> dict[tuple[str, str], int]:
+        """Return the bytes per second of each working, measured (source, sink) pair. Cached."""
+        if not self._bandwidths:
+            for pair, edge in best_links(self.state).items():
+                if edge.bytes_per_second and not edge.is_broken:
+                    self._bandwidths[pair] = edge.bytes_per_second
+        return self._bandwidths
 
     def capacities(self, context_tokens: int, n_nodes: int) -> dict[str, NodeCapacity]:
         """Return each node's capacity as one of `n_nodes` ranks. Cached, since hundreds of groups may need it."""
@@ -431,14 +441,14 @@ def build_problem(state: State, command: PlaceInstance) -> PlacementProblem | Re
     groups = find_groups(state, node_ids)
     if command.transport == "rdma":
         nodes = {node_id: state.nodes[node_id].facts for node_id in node_ids}
-        groups = list(_find_rdma_meshes(groups, rdma_links(nodes)))
+        groups = list(find_meshes(groups, rdma_links(nodes)))
         if not any(group.allows_size(sizes[0]) for group in groups) and (reason := explain_incomplete_mesh(nodes)):
             return reject_infeasible(f"cannot use RDMA: {reason}", "exo doctor  # on each Mac")
     return PlacementProblem(command, strategy, node_ids, tuple(groups), memory, sizes, state)
 
 
-def _find_rdma_meshes(groups: Sequence[NodeGroup], links: Mapping[str, Collection[str]]) -> Iterator[NodeGroup]:
-    """Narrow the cliques among `groups` to the sets of nodes that have a cable between every pair."""
+def find_meshes(groups: Sequence[NodeGroup], links: Mapping[str, Collection[str]]) -> Iterator[NodeGroup]:
+    """Narrow the cliques among `groups` to the sets of nodes that have one of the mutual `links` between every pair."""
     for members in (group.node_ids for group in groups if not group.is_ring):
         for mesh in _find_cliques({node_id: {*links[node_id]} & {*members} for node_id in members}):
             yield NodeGroup(tuple(node_id for node_id in members if node_id in mesh))

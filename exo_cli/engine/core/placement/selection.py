@@ -1,7 +1,7 @@
 """Selection of the best placement plan and of the instances to evict for it.
 
 The context is the longest that fits, up to a default. Plans are then ranked by fewest nodes, most files downloaded,
-fewest stranded nodes and most free memory. The search is polynomial in nodes and layers.
+much faster links, fewest stranded nodes and most free memory. The search is polynomial in nodes and layers.
 """
 
 from bisect import bisect_left
@@ -21,6 +21,7 @@ from exo_cli.engine.core.placement.feasibility import (
     candidate_context_lengths,
     count_stranded,
     downloaded_fraction,
+    find_meshes,
     mutual_neighbors,
     reject_unreachable,
     select_preferred_nodes,
@@ -28,10 +29,14 @@ from exo_cli.engine.core.placement.feasibility import (
     split_layers,
 )
 from exo_cli.engine.core.placement.plan import Plan, build_plan
+from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+
+_FASTER_LINK_RATIO = 4
+"""Separates a cable from Wi-Fi, and is well above the measurement error."""
 
 
 def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
@@ -90,7 +95,31 @@ def best_plan(problem: PlacementProblem) -> Plan | Rejection:
     while low + 1 < high:
         middle = high - 1 if high == len(lengths) else (low + high) // 2
         low, high = (middle, high) if _fits_context(problem, lengths[middle]) else (low, middle)
-    return _preferred_plan(problem, lengths[low])
+    return _prefer_faster_links(_preferred_plan(problem, lengths[low]))
+
+
+def _prefer_faster_links(plan: Plan) -> Plan:
+    """Move a split to as many nodes with much faster links between them, unless they must download more."""
+    problem, size = plan.problem, len(plan.shards)
+    if problem.command.nodes or size in (1, len(problem.node_ids)):
+        return plan
+    bandwidths = problem.bandwidths()
+    threshold = _FASTER_LINK_RATIO * min(bandwidths.get(hop, 0) for hop in ring_hops(plan.node_ids))
+    if not 0 < threshold <= max(bandwidths.values(), default=0):
+        return plan
+    fast = {pair for pair, bandwidth in bandwidths.items() if bandwidth >= threshold}
+    links = {a: [b for b in problem.node_ids if (a, b) in fast and (b, a) in fast] for a in problem.node_ids}
+    narrowed = replace(problem, groups=tuple(find_meshes(problem.groups, links)), node_counts=(size,))
+    if not _fits_context(narrowed, plan.context_tokens):
+        return plan
+    faster = replace(_preferred_plan(narrowed, plan.context_tokens), problem=problem)
+    if _count_downloaded(problem, faster.node_ids) < _count_downloaded(problem, plan.node_ids):
+        return plan
+    return _prefer_faster_links(faster)
+
+
+def _count_downloaded(problem: PlacementProblem, node_ids: Sequence[str]) -> float:
+    return sum(downloaded_fraction(problem.state, node_id, problem.card) for node_id in node_ids)
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,11 +162,7 @@ def _preferred_plan(problem: PlacementProblem, context_tokens: int) -> Plan:
             candidate.capacities if is_ring else select_preferred_nodes(candidate.capacities, n_layers, rules, size)
         )
         names = [capacity.node_id for capacity in capacities]
-        downloaded = (
-            0.0
-            if problem.command.nodes
-            else sum(downloaded_fraction(problem.state, node_id, problem.card) for node_id in names)
-        )
+        downloaded = 0.0 if problem.command.nodes else _count_downloaded(problem, names)
         score = (-downloaded, count_stranded(neighbors, names), sorted(position[node_id] for node_id in names))
         options.append((score, assign_ranks(capacities, n_layers, rules, is_ring=is_ring)))
     return _plan_from_ranks(problem, context_tokens, min(options, key=lambda option: option[0])[1])

@@ -12,7 +12,7 @@ from exo_cli.engine.core.placement.fastest import TOLERANCE
 from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.topology import Edge, NodeSpeed
-from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
+from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
 from tests.support.published_configs import PUBLISHED_CONFIGS
 
 CARD = make_card(layer_bytes=1000 * MIB, hidden_size=4096)
@@ -80,6 +80,18 @@ def test_mixture_of_experts_reads_only_its_active_weights():
 def test_pipeline_splits_by_speed_within_memory(rates, memory_mib, counts):
     result = plan(make_cluster(*rates, memory_mib=memory_mib), min_nodes=len(rates))
     assert [len(shard.layers) for shard in result.shards] == counts
+
+
+@pytest.mark.parametrize(
+    ("speedup", "memory_mib", "has_files", "expected"),
+    [(10, LARGE, "", "bc"), (2, LARGE, "", "ab"), (10, 1000, "", "ab"), (10, LARGE, "a", "ab"), (10, LARGE, "b", "bc")],
+)
+def test_default_split_prefers_the_pair_with_a_cable(speedup, memory_mib, has_files, expected):
+    state = make_cluster(1, 1, 1, memory_mib=(2 * LARGE, LARGE, memory_mib), bytes_per_second=10**7)
+    for pair in permutations("bc"):
+        connect(state, *pair, "cable:1", bytes_per_second=speedup * 10**7)
+    state.downloads = {name: {CARD.model_id: make_download(name, CARD.model_id, "Completed")} for name in has_files}
+    assert sorted(plan(state, min_nodes=2).node_ids) == list(expected)
 
 
 def test_speed_does_not_inflate_a_shortfall():
