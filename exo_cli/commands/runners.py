@@ -8,7 +8,7 @@ import typer
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, normalize_model_name
 from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.ui import replay, views
-from exo_cli.ui.console import sanitize
+from exo_cli.ui.console import Format, sanitize
 from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -78,7 +78,10 @@ def why(
         host.console.info("no model is placed")
     else:
         for line in replay.format_planner_reasons(reply["items"]):
-            host.console.data(line)
+            if host.format is Format.TABLE and host.console.on_terminal:
+                host.console.prose(sanitize(host.console.names.substitute_message(line)))
+            else:
+                host.console.data(line)
 
 
 def _normalize_selector(subject: str) -> str:

@@ -154,7 +154,7 @@ class Dashboard:
         snapshot = self._poller.snapshot
         if self._page and self._selected is not None:
             title = f"{self._page}: {self._selected.kind} {self._selected.name}"
-            screen.draw(render_detail_page(console, snapshot, title, lines))
+            screen.draw(render_detail_page(console, snapshot, title, lines, is_prose=self._page == "why"))
         else:
             screen.draw(render_top(console, snapshot, self._selected, lines, self._status_line or KEY_HELP))
 

@@ -67,6 +67,22 @@ def _escape_char(character: str) -> str:
     ).decode()
 
 
+def wrap_prose(line: str, columns: int) -> list[str]:
+    """Wrap a line between words, indenting the continuation past its label or leading columns.
+
+    A line that suggests a command to copy, or has escape codes, is not wrapped.
+    """
+    if not 0 < columns < len(line) or re.search(r"(^ *|: +)exo |\x1b", line):
+        return [line]
+    from textwrap import wrap
+
+    prefix = match[0] if (match := re.match(r" +\S.*  (?=\S)| +(\w+: +)?", line[: columns // 2 + 1])) else ""
+    parts = wrap(
+        line.removeprefix(prefix), max(1, columns - len(prefix)), break_long_words=False, break_on_hyphens=False
+    )
+    return [(" " * len(prefix) if index else prefix) + part for index, part in enumerate(parts)] or [line]
+
+
 def format_json(value: object, *, indent: int | None = None) -> str:
     """Serialize a value as JSON, keeping non-ASCII text but escaping the same characters as `sanitize`."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
@@ -119,14 +135,7 @@ class Console(AliasOverrides):
 
     def prose(self, line: str) -> None:
         """Like `data`, but on a terminal wrap the line between words, unless it suggests a command to copy."""
-        prefix = match[0] if (match := re.match(r" +(\w+: +)?", line)) else ""
-        width = (self.columns or 0) - len(prefix)
-        if 0 < width < len(line) - len(prefix) and not re.search(r"(^ *|: +)exo ", line):
-            from textwrap import wrap
-
-            parts = wrap(line.removeprefix(prefix), width, break_long_words=False, break_on_hyphens=False)
-            line = prefix + ("\n" + " " * len(prefix)).join(parts)
-        self.data(line)
+        self.data("\n".join(wrap_prose(line, self.columns or 0)))
 
     def text(self, piece: str) -> None:
         """Write streamed text to stdout and flush. The text is sanitized only on a terminal."""

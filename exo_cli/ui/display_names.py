@@ -9,6 +9,8 @@ from typing import Any
 from exo_cli.ui.table import Role, Table
 
 _NODE_ID = re.compile(r"(?<![\w/-])n-[a-z0-9]{12}(?![\w/-])")  # not as part of a path
+_LABELED_NODE_ID = re.compile(rf"({_NODE_ID.pattern})( \([^()]*\))?")
+_REPOSITORY = re.compile(r"(?<![\w./@:~-])[\w.-]+/[\w.-]*\w(?![\w/-]|[.:]\w)")  # not as part of a path or URL
 
 
 def shorten_model_name(model: str) -> str:
@@ -19,6 +21,12 @@ def shorten_model_name(model: str) -> str:
     owner, _, name = short_name.partition("/")
     is_taken = name.lower().partition("@")[0].removesuffix(":latest") in catalogue.load_catalog()
     return name if owner and name and "/" not in name and not is_taken else short_name
+
+
+def _find_catalog_name(repository: str) -> str:
+    from exo_cli.engine.store import catalogue
+
+    return catalogue.shorten_model_name(repository)
 
 
 def _drop_ambiguous(names: Mapping[str, str]) -> dict[str, str]:
@@ -35,11 +43,19 @@ class DisplayNames:
         self._hosts: dict[str, str] = {}
 
     def substitute(self, text: str) -> str:
-        """Replace the node IDs in a text with host names."""
+        """Replace the node IDs in a text with host names. `ID (NAME)` becomes `NAME`."""
         if unknown := set(_NODE_ID.findall(text)) - self._hosts.keys():
             names = {str(node.get("node_id")): str(node["name"]) for node in self._list_nodes() if node.get("name")}
             self._hosts = {node_id: node_id for node_id in (*self._hosts, *unknown, *names)} | _drop_ambiguous(names)
-        return _NODE_ID.sub(lambda match: self._hosts[match[0]], text)
+        return _LABELED_NODE_ID.sub(self._format_host, text)
+
+    def _format_host(self, match: re.Match[str]) -> str:
+        name, label = self._hosts[match[1]], match[2] or ""
+        return name if label == f" ({name})" else name + label
+
+    def substitute_message(self, text: str) -> str:
+        """Like `substitute`, and also replace repositories with their catalog names."""
+        return self.substitute(_REPOSITORY.sub(lambda match: _find_catalog_name(match[0]), text))
 
     def apply(self, table: Table) -> Table:
         """Return the table with names in its node, model and message columns."""
@@ -52,4 +68,6 @@ class DisplayNames:
         if role is Role.MODEL:
             names = _drop_ambiguous({cell: shorten_model_name(cell) for cell in cells})
             return [names.get(cell, cell) for cell in cells]
-        return [self.substitute(cell) for cell in cells] if role in {Role.NODE, Role.MESSAGE} else cells
+        if role is Role.MESSAGE:
+            return [self.substitute_message(cell) for cell in cells]
+        return [self.substitute(cell) for cell in cells] if role is Role.NODE else cells

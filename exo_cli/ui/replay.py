@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, UNREPORTED
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.ui.console import sanitize
-from exo_cli.ui.table import Table
+from exo_cli.ui.table import Role, Table
 from exo_cli.ui.views import Column, Item, Kind, field_formatter, format_cell
 
 LOG_ALIGNMENT = Kind(
@@ -278,7 +278,7 @@ def format_planner_reasons(reasons: Sequence[Item]) -> list[str]:
 def _describe_next_action(rules: Sequence[Item]) -> str:
     """Return the reason of the first rule that fires, or else of the first rule that is blocked."""
     actions = (rule["why"] for rule in rules if rule["acts"])
-    blockers = (rule["why"] for rule in rules if "waits for" in rule["why"])
+    blockers = (rule["why"] for rule in rules if re.search("waits for|to clear the failure", rule["why"]))
     return next(actions, None) or next(blockers, "nothing to do")
 
 
@@ -318,6 +318,7 @@ def build_statistics_tables(statistics: Item, labels: Mapping[str, str]) -> list
             tuple(busiest),
             labels=("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST"),
             value_labels={2: labels},
+            roles=dict.fromkeys((1, 6, 7), Role.OPTIONAL),
         ),
     ]
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from rich.text import Text
 
-from exo_cli.ui.console import sanitize, sanitize_table
+from exo_cli.ui.console import sanitize, sanitize_table, wrap_prose
 from exo_cli.ui.display_names import DisplayNames
 from exo_cli.ui.rich_console import RichConsole
 from exo_cli.ui.rich_table import render_table
@@ -29,11 +29,17 @@ def render_top(
     return _fill_screen(console, [*header, *viewport], footer_lines, height)
 
 
-def render_detail_page(console: RichConsole, snapshot: TopSnapshot, title: str, height: int) -> list[str]:
-    """Render one screen with the last lines of the detail page."""
-    header = _render_header(DisplayNames(lambda: snapshot.nodes).substitute(title), snapshot)
+def render_detail_page(
+    console: RichConsole, snapshot: TopSnapshot, title: str, height: int, *, is_prose: bool = False
+) -> list[str]:
+    """Render one screen with the last lines of the detail page. Prose, unlike a log, gets names and hanging indents."""
+    names = DisplayNames(lambda: snapshot.nodes)
+    header = _render_header(names.substitute(title), snapshot)
     body_height = height - len(header) - 1
-    text = "\n".join([sanitize(line) for line in snapshot.page if line][-body_height:])
+    lines = [line for line in snapshot.page if line][-body_height:]
+    if is_prose:
+        lines = [part for line in lines for part in wrap_prose(names.substitute_message(line), console.width)]
+    text = "\n".join(map(sanitize, lines))
     return _fill_screen(console, [*header, *console.to_lines(Text(text))[-body_height:]], [Text(PAGE_KEY_HELP)], height)
 
 

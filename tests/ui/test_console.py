@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from exo_cli.ui.console import PROSE_CONTROLS, Console, format_json, sanitize, should_use_color
+from exo_cli.ui.console import PROSE_CONTROLS, Console, format_json, sanitize, should_use_color, wrap_prose
 from exo_cli.ui.table import Table
 
 HOSTILE = {
@@ -121,3 +121,18 @@ def test_table_printed_without_headers_needs_none() -> None:
     console.out = _FakeTerminal()
     console.table(Table((), (("a", "b"),)), headers=False)
     assert console.out.getvalue() == "a  b\n"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["no indentation in a plain", "sentence"],
+        ["  cause: the heartbeats of a", "         node stopped"],
+        ["  * load    waits for rank 1", "            to connect"],
+        ["   7  noon  node studio joined", "            again  (mini)"],
+        ["  next: exo replay --why i-72colnd35mee --node studio"],
+        ["\x1b[32m=========================\x1b[0m -"],
+    ],
+)
+def test_prose_wraps_under_its_last_leading_column(lines: list[str]) -> None:
+    assert wrap_prose(" ".join([lines[0], *map(str.strip, lines[1:])]), 30) == lines

@@ -48,3 +48,19 @@ def test_model_details_use_the_terms_of_the_table():
 
 def test_released_alignment_function_still_truncates():
     assert columns.aligned([("x" * 20, "end")], frozenset({0}), 15) == ["xxxxxxxxx…  end"]
+
+
+@pytest.mark.parametrize(
+    ("message", "shown"),
+    [
+        ("{node} (desk) is not responding", "desk is not responding"),
+        ("on {node} (layers 0-15)", "on desk (layers 0-15)"),
+        ("i-1 ({model}) lost {model}.", "i-1 (smollm2) lost smollm2."),
+        ("hf.co/{model} /m/{model} {model}/x {model}:Q8_0 {model}.bak org/other 3 tokens/s", None),
+    ],
+)
+def test_messages_name_each_node_once_and_shorten_catalog_models(message, shown):
+    ids = {"node": "n-aaaaaaaaaaaa", "model": "HuggingFaceTB/SmolLM2-135M-Instruct"}
+    names = DisplayNames(lambda: [{"node_id": ids["node"], "name": "desk"}])
+    table = names.apply(Table(("",), ((message.format(**ids),),), roles={0: Role.MESSAGE}))
+    assert table.rows == ((shown or message.format(**ids),),)

@@ -5,6 +5,7 @@ import threading
 
 import pytest
 
+from exo_cli.ui.console import Console
 from tests.support.emulator import EmulatedProcess
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
@@ -138,6 +139,21 @@ def test_tables_show_names_and_the_whole_error(cluster, run, color, command, nam
     assert terminal.has_color == color
 
 
+@pytest.mark.parametrize("command", ["runners why", "top"])
+def test_planner_rules_show_names_and_the_blocker(cluster, run, command):
+    rules = [
+        {"rule": "kill runner", "acts": False, "why": "restart or delete it to clear the failure"},
+        {"rule": "download model", "acts": False, "why": f"{MODEL} is on node {LAPTOP}, {ERROR}"},
+    ]
+    cluster.methods["why"] = reply_with({"items": [RUNNER | {"rules": rules, "stuck": False}]})
+    terminal = run(*command.split())
+    if command == "top":
+        terminal.wait_for("RunnerFailed")
+        terminal.child.send("w")
+    terminal.wait_for(f"smollm2 is on node Annas-MacBook-Pro, {SHOWN_ERROR} restart or delete it")
+    assert LAPTOP not in terminal.text
+
+
 @on_each_terminal
 def test_chat_renders_markdown_if_it_can_be_styled(cluster, run, color):
     terminal = run("chat", "hi")
@@ -191,3 +207,12 @@ def test_only_formatted_output_imports_rich(cluster, run, command):
     assert terminal.wait_for_exit() == 0
     assert ("rich" in modules) == (command == "runners")
     assert "pydantic" not in modules
+
+
+@pytest.mark.parametrize("options", ["--events", "--explain host-b", "--timeline"])
+def test_replay_breaks_lines_between_words(exo, monkeypatch, options):
+    piped = exo("replay", LOG, *options.split()).out
+    monkeypatch.setattr(Console, "columns", 80)
+    lines = exo("replay", LOG, *options.split()).out.splitlines()
+    assert [line for line in lines if len(line) > 80 and "exo replay" not in line] == []
+    assert options == "--timeline" or " ".join(lines).split() == piped.split()

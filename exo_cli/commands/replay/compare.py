@@ -47,8 +47,8 @@ def _print_comparison(args: ReplayArgs, item: Message) -> None:
     console.table(replace(table, value_labels={**table.value_labels, table.headers.index("NODE"): hosts}))
     console.data("")
     for line in replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]):
-        console.data(line)
+        console.prose(line)
     for line in ui_replay.format_alignment(item):
-        console.data(line)
+        console.prose(line)
     for line in ui_replay.format_findings(names.substitute_prose(item["findings"]), args.logs, item["history"]):
-        console.data(line)
+        console.prose(line)

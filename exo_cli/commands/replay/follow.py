@@ -19,10 +19,10 @@ def run_follow(args: ReplayArgs) -> int:
             return
         # A single-record finding is never resolved, so it is printed once, with its remedy.
         state = "finding" if finding["until_index"] in {None, finding["since_index"]} else "over"
-        host.console.data(f"{state:>8}{ui_replay.format_finding(query.names.substitute_prose(finding))}")
+        host.console.prose(f"{state:>8}{ui_replay.format_finding(query.names.substitute_prose(finding))}")
         if state == "finding":
             for line in ui_replay.format_remedy(finding):
-                host.console.data(sanitize(line))
+                host.console.prose(sanitize(line))
 
     query = ReplayQuery(filters=args.filters, first=args.first)
     query.on_event = lambda row: print_event(host, row, output, query.names)

@@ -88,7 +88,7 @@ def warn_of_torn_tail(host: Host, item: Message) -> None:
 def print_event(host: Host, row: Message, output: ReplayFormat, names: Names) -> None:
     """Print an event as one line of text or JSON."""
     if output is ReplayFormat.TEXT:
-        host.console.data(ui_replay.format_event_row(names.substitute_prose(row)))
+        host.console.prose(ui_replay.format_event_row(names.substitute_prose(row)))
     else:
         host.console.json_line(row)
 
@@ -106,7 +106,7 @@ def print_history(host: Host, history: Message) -> None:
     """Print an entity's event trace, then its latest incidents."""
     incidents = list(replay_incidents.format_related_incidents(history["incidents"]))
     for line in (*ui_replay.format_event_trace(history), *(["", *incidents[:-1]] if incidents else [])):
-        host.console.data(line)
+        host.console.prose(line)
 
 
 def _print_text_report(args: ReplayArgs, item: Message) -> None:
@@ -128,7 +128,7 @@ def _print_text_report(args: ReplayArgs, item: Message) -> None:
             console.table(table)
             console.data("")
         for line in ui_replay.format_floods(statistics, args.logs):
-            console.data(line)
+            console.prose(line)
     has_query_output = args.prints_events or bool(item.keys() & {"story", "why", "statistics"})
     if has_query_output and not args.check:
         return

@@ -215,4 +215,4 @@ def _print_timeline(args: ReplayArgs, lanes: Message, findings: list[Message]) -
         color=should_use_color(console.out, console.color, os.environ),
     )
     for line in lines:
-        console.data(line)
+        console.prose(line)
