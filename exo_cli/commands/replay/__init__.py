@@ -1,20 +1,38 @@
 """The `exo replay` command. Its options select a mode, whose module is imported lazily."""
 
 import errno
+import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
+from pathlib import Path
 
 import typer
 
-from exo_cli.api import Host
+from exo_cli.api import Host, normalize_model_name
 from exo_cli.commands.replay import options
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat, select_mode
 from exo_cli.settings import implicit_options, is_option_set
 from exo_cli.ui.console import Console
 
 PROGRESS_DELAY_SECONDS = 1.0
+
+
+def _normalize_subject(host: Host, subject: str, *, use_presets: bool) -> str:
+    """Convert a name that a log does not record: the output of `-o name`, a model's path, or a local preset."""
+    name = normalize_model_name(re.sub("^(instance|runner|task|node)/", "", subject))
+    if use_presets:
+        from exo_cli.engine.store.presets import PresetStore
+
+        if preset := PresetStore(host.config.models / ".presets").get(name):
+            name = preset.model
+    if not name.startswith("/"):
+        return name or subject
+    from exo_cli.engine.store.inventory import model_name_from_path
+    from exo_cli.engine.store.locations import find_sole_gguf
+
+    return model_name_from_path(find_sole_gguf(Path(name)) or Path(name))
 
 
 @contextmanager
@@ -85,6 +103,9 @@ def replay(
     values = dict(locals())
     host = Host.of(values.pop("ctx"))
     values |= {name: tuple(values[name] or ()) for name in ("filters", "without", "added")}
+    for name in ("why", "explain", "node"):
+        if values[name]:
+            values[name] = _normalize_subject(host, values[name], use_presets=not logs and name != "node")
     values["logs"] = tuple(logs or (str(host.config.log),))
     values["output"] = host.resolve_format(output, is_given=is_option_set(ctx, "output"))
     args = ReplayArgs(host=host, implicit_options=frozenset(implicit_options(ctx)), **values)

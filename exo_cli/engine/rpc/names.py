@@ -4,6 +4,7 @@ An exact name or ID always wins over an alias or a prefix, and a name that fits 
 """
 
 import os
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -140,6 +141,7 @@ def serves_model(instance: Instance, model: str | None, context_tokens: int | No
 
 async def resolve_request_target(node: ModelHost, name: str) -> str:
     """Return the placement ID for an instance ID, runner ID or ID prefix, else as `expand_alias`."""
+    name = re.sub("^(instance|runner)/(?=i-)", "", name)  # as printed by `-o name`
     if name.startswith("i-") and (matches := _match_instance_ids(node.state, name)):
         _require_unique(name, (instance.instance_id for instance in matches), "instance", "exo runners")
         return matches[0].placement_id
@@ -181,6 +183,7 @@ def match_runners(query: str, state: State, items: list[Item], *, identity: str 
         or [item for item in items if item["instance_id"] in serving]
         or [item for item in items if item["node_id"] in nodes]
         or [item for item in items if query and str(item["runner_id"]).startswith(query)]
+        or [item for item in items if query.startswith("n-") and str(item["node_id"]).startswith(query)]
     )
     if not matches:
         raise NotFoundError(f"runner {query!a} not found", "exo runners")

@@ -80,13 +80,11 @@ def card_from_path(path: Path) -> ModelCard:
             raise BadDataError(f"{path} is incomplete: missing {', '.join(missing[:3])}", hint, details=_PERMANENT)
         if (file := load_path(path)) != path:
             return card_from_path(file)
-        return card_from_folder(path, _model_name_from_path(path), "folder")
+        return card_from_folder(path, model_name_from_path(path), "folder")
     if not os.path.exists(path):  # noqa: PTH110
-        raise NotFoundError(
-            f"{path} not found", f"ls -l {shlex.quote(str(path.parent))}", MODEL_NAME_HINT, details=_PERMANENT
-        )
+        raise NotFoundError(f"{path} not found", f"ls -l {shlex.quote(str(path.parent))}", details=_PERMANENT)
     if is_gguf_file(path):
-        return card_from_gguf_file(path, _model_name_from_path(path))
+        return card_from_gguf_file(path, model_name_from_path(path))
     raise BadDataError(
         f"{path} is neither a model directory nor a GGUF file", hint, MODEL_NAME_HINT, details=_PERMANENT
     )
@@ -183,7 +181,7 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
     return any(candidate.model_dump(exclude=ignored) == card.model_dump(exclude=ignored) for candidate in candidates)
 
 
-def _model_name_from_path(path: Path) -> str:
+def model_name_from_path(path: Path) -> str:
     """Sanitize the last path component into a model name, falling back to a hash of the path."""
     name = re.sub(r"[^A-Za-z0-9._]+|\.\.+", "-", path.stem if path.suffix == ".gguf" else path.name).strip("-._")[:95]
     return derive_id("m", str(path)) if validate_model_name(name) else name

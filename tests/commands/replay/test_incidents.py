@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from exo_cli.engine.replay.incident_report import describe_incidents
 from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.engine.replay.source import LogSource
 from exo_cli.engine.store.catalogue import resolve_short_name
+from exo_cli.engine.store.presets import Preset, PresetStore
+from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import make_card, make_download, make_instance, make_node_facts, make_status, make_task
 
 MODEL = resolve_short_name("qwen3-4b")
@@ -222,6 +225,26 @@ def test_names_work_like_ids(exo, write_log, options):
     assert (by_name.code, by_name.out) == (0, by_id.out)
     assert "n-b" not in by_name.out
     assert MODEL not in by_name.out
+
+
+@pytest.mark.parametrize("option", ["--why", "--explain"])
+@pytest.mark.parametrize(
+    ("name", "recorded"),
+    [
+        ("instance/i-old", "i-old"),
+        ("node/mini", "mini"),
+        (f"model/{MODEL}", MODEL),
+        ("./models/qwen3-4b.gguf", MODEL),
+        ("brief", MODEL),
+    ],
+)
+def test_resource_names_paths_and_presets_select_what_the_log_records(exo, write_log, option, name, recorded):
+    paths = find_paths()
+    paths.log.mkdir(parents=True)
+    shutil.copytree(write_log(SCENARIOS["failover"][0]), paths.log, dirs_exist_ok=True)
+    PresetStore(paths.models / ".presets").save(Preset(name="brief", model=MODEL))
+    outcome = exo("replay", option, name)
+    assert (outcome.code, outcome.out) == (0, exo("replay", option, recorded).out)
 
 
 def test_shared_host_name_is_ambiguous(exo, write_log):

@@ -8,6 +8,7 @@ from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.protocol.views import instance_items, runner_items
 from exo_cli.engine.rpc import names
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
+from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_node
 from tests.engine.store.test_locations import make_store, write_model
 from tests.support.builders import make_card, make_instance, make_state
@@ -159,3 +160,20 @@ async def test_files_are_never_removed_by_alias_or_path(node, tmp_path):
     with pytest.raises(UsageError, match="is a path"):
         await LocalModelHandlers(node).remove_model({"model": str(folder)}, None)
     assert (folder / "config.json").exists()
+
+
+@pytest.mark.parametrize("query", ["instance/i-aa", "runner/i-aa-1"])
+async def test_requests_accept_resource_names(node, query):
+    assert await names.resolve_request_target(node, query) == await names.resolve_request_target(node, "i-aa")
+
+
+def test_node_id_prefix_selects_runners(node):
+    runners = [item | {"node_id": f"n-{item['node_id']}123"} for item in runner_items(node.state)]
+    assert [item["runner_id"] for item in names.match_runners("n-b1", node.state, runners)] == ["i-aa-1"]
+
+
+@pytest.mark.parametrize(("kind", "name"), [("instance", "tiny"), ("runner", "tiny"), ("model", "Small")])
+async def test_completion_offers_the_names_that_tables_show(node, tmp_path, kind, name):
+    write_model(tmp_path / "models/ann--Small")
+    node.runner_log_dir = tmp_path
+    assert name in (await StatusHandlers(node).complete({"kind": kind}, None))["lines"]

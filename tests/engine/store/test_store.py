@@ -126,6 +126,12 @@ async def test_non_model_path_is_rejected(home, path, error_type, message):
         await make_store(home).resolve(path)
 
 
+async def test_missing_path_does_not_suggest_another_model(home):
+    with pytest.raises(errors.NotFoundError) as caught:
+        await make_store(home).resolve("/nowhere/x.gguf")
+    assert caught.value.hints == ("ls -l /nowhere",)
+
+
 @pytest.mark.parametrize(
     ("name", "message", "hint"),
     [

@@ -205,4 +205,7 @@ class StatusHandlers:
         }
         models = [shorten_model_name(instance.model_card.model_id) for instance in desired_instances(state)]
         names = {"instance": models, "runner": models, "node": [node.facts.name for node in state.nodes.values()]}
-        return {"lines": [*dict.fromkeys(names.get(kind, ())), *lines.get(kind, list)()][:200]}
+        # Tables show the models outside the catalog without their owner.
+        short_names = sorted({*models, *map(shorten_model_name, stored)}) if kind in lines.keys() - {"node"} else []
+        aliases = [name.partition("/")[2] for name in short_names if "/" in name]
+        return {"lines": [*dict.fromkeys([*names.get(kind, ()), *lines.get(kind, list)(), *aliases])][:200]}
