@@ -1,6 +1,5 @@
 """`exo cluster`: init, join, invite, show, topology, promote, rotate and leave."""
 
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -346,7 +345,7 @@ def join(
     with lock_membership(host, "join"):
         build_node_options(listen)
         if secret_file is None:
-            code, address = parse_invitation(sys.stdin.readline() if invitation == "-" else invitation or "")
+            code, address = parse_invitation(_read_first_line() if invitation == "-" else invitation or "")
             _check_can_join(host.config)
             if listen is not None:
                 check_can_listen(listen)
@@ -364,6 +363,13 @@ def join(
         item: Message = reply["item"]
         host.console.info(f"joined a cluster of {format_count(len(item['nodes']), 'node')}")
         host.console.data(views.format_cell(item["cluster_id"]))
+
+
+def _read_first_line() -> str:
+    """Return the first non-blank line of stdin, without waiting for EOF."""
+    from exo_cli.input_files import iter_lines
+
+    return next((line for _, line in iter_lines("-", "")), "")
 
 
 def parse_invitation(text: str) -> tuple[JoinCode, tuple[str, int]]:

@@ -1,8 +1,10 @@
-"""`-` means stdin to `exo embed` and `exo image`, as it does to `exo chat`."""
+"""`-` means stdin to `exo embed`, `exo image` and `exo cluster join`, as it does to `exo chat`."""
+
+import os
 
 import pytest
 
-from exo_cli.commands import embed, image
+from exo_cli.commands import cluster, embed, image
 from exo_cli.engine.core.errors import UsageError
 
 
@@ -22,3 +24,12 @@ def test_image_reads_its_prompt():
     with pytest.raises(UsageError, match="only one"):
         image._read_prompt(None, "-", "-")
     assert image._read_prompt(None, "-", None) == "a fox"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_join_reads_its_code_without_waiting_for_eof(monkeypatch, encoding):
+    reader, writer = os.pipe()
+    with os.fdopen(reader) as stdin, os.fdopen(writer, "wb", buffering=0) as pipe:
+        pipe.write("\r\ncode@host\r\n".encode(encoding))
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert cluster._read_first_line() == "code@host"
