@@ -21,6 +21,8 @@ from exo_cli.engine.system.resources import usable_cpu_count
 from tests.models.model_cache import ModelCache
 
 ROUNDS, MEMORY_CONTEXT_TOKENS = 3, 2048
+PARITY_ROUNDS = 8
+"""For targets within a few percent of the expected ratio, which three rounds cannot resolve."""
 PLAIN = ("--draft", "none")
 WORDS = ("river", "stone", "market", "winter", "engine", "garden", "paper", "signal", "harbor", "window", "forest")
 EDIT = """Change the name Anna to Maria in this text, and reply with the whole text.
@@ -59,12 +61,14 @@ def answer(question: str) -> Workload:
     return lambda server, _: server.complete(prompt, 72, temperature=0).decode_rate
 
 
-def compare(label: str, target: float, workload: Workload, *servers: Server) -> list[Measurement]:
+def compare(label: str, target: float, workload: Workload, *servers: Server, rounds: int = ROUNDS) -> list[Measurement]:
     """Return the first server's rate relative to the second's, then both rates."""
     for server in servers:
         server.complete(make_prompt(random.Random(label), 20), 4)
-    rounds = [[workload(server, random.Random(f"{label} {index}")) for server in servers] for index in range(ROUNDS)]
-    measured, baseline = map(list, zip(*rounds, strict=True))
+    measured, baseline = rates = list[float](), list[float]()
+    for index in range(rounds):
+        for side in (1, 0) if index % 2 else (0, 1):  # Neither side always goes first.
+            rates[side].append(workload(servers[side], random.Random(f"{label} {index}")))
     return [
         Measurement(label, median_ratio(measured, baseline), target, spread=relative_spread(baseline)),
         Measurement("  measured", statistics.median(measured), unit="tok/s"),
@@ -107,16 +111,18 @@ def compare_splits(model: Path) -> Iterator[Measurement]:
         with exo_server(model, *PLAIN, "--strategy", "tensor", pinned_nodes=2) as split:
             yield from compare("1.7B decode, tensor 2 / 1", 1.7, decode, split, single)
         with exo_server(model, *PLAIN, "--strategy", "pipeline", pinned_nodes=2) as split:
-            yield from compare("1.7B decode, pipeline 2 / 1", 0.95, decode, split, single)
+            yield from compare("1.7B decode, pipeline 2 / 1", 0.95, decode, split, single, rounds=PARITY_ROUNDS)
             yield from compare("1.7B prefill, pipeline 2 / 1", 1.7, partial(prefill, words=1000), split, single)
             with exo_server(model, *PLAIN, "--strategy", "pipeline", "--transport", "tcp", pinned_nodes=2) as direct:
-                yield from compare("1.7B pipeline decode, TLS / TCP", 0.95, decode, split, direct)
+                yield from compare("1.7B pipeline decode, TLS / TCP", 0.95, decode, split, direct, rounds=PARITY_ROUNDS)
 
 
 def compare_speculation(model: Path) -> Iterator[Measurement]:
     with exo_server(model) as speculative, exo_server(model, *PLAIN) as plain:
         yield from compare("speculative / plain, editing", 1.4, answer(EDIT), speculative, plain)
-        yield from compare("speculative / plain, free prose", 0.97, answer(PROSE), speculative, plain)
+        yield from compare(
+            "speculative / plain, free prose", 0.97, answer(PROSE), speculative, plain, rounds=PARITY_ROUNDS
+        )
 
 
 def compare_memory(cache: ModelCache, model: Path) -> Measurement:
