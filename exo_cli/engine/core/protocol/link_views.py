@@ -15,7 +15,7 @@ def link_items(state: State) -> list[Item]:
     for source, sink in permutations(state.nodes, 2):
         for endpoint in candidate_endpoints(state, source, sink):
             edge = state.edges.get(edge_key(source, sink, endpoint.address))
-            working = _working_edge(state, source, sink, endpoint)
+            working = edge if edge and not edge.is_broken else None
             items.append(
                 {
                     "source": source,
