@@ -20,11 +20,16 @@ def new_watchdog_home(new_home):
     return make
 
 
-@pytest.mark.long
 def read_task_errors(home):
     return "\n".join(record["event"].get("error_message") or "" for record in home.records())
 
 
+def read_runner_errors(home, runner_id):
+    events = [record["event"] for record in home.records() if record["event"].get("runner_id") == runner_id]
+    return [event.get("runner_status", {}).get("error_message") for event in events]
+
+
+@pytest.mark.long
 def test_runner_stalled_in_prefill_is_reported_and_restarted(new_watchdog_home, script, tmp_path):
     home = new_watchdog_home()
     home.start()
@@ -64,7 +69,11 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("rank", "message"),
-    [(0, f"-0 failed: no progress for {STALL_SECONDS} s"), (1, "group_lost")],
+    [
+        (0, f"no progress for {STALL_SECONDS} s while decoding"),
+        (1, f"no progress for {STALL_SECONDS // 2} s while stopped by a signal"),
+    ],
+    ids=["rank0", "rank1"],
 )
 def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, rank, message):
     homes = new_watchdog_home(), new_watchdog_home()
@@ -72,14 +81,15 @@ def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, r
     homes[1].start(name="second", peer=homes[0], core=1)
     wait_until(lambda: all(len(home.nodes()) == 2 for home in homes), "two connected nodes")
     homes[0].exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline", seconds=100).ok()
-    node_id = next(runner["node_id"] for runner in homes[0].runners() if runner["rank"] == rank)
-    [process] = next(home for home in homes if home.show()["node_id"] == node_id).runner_processes()
+    [suspended] = [runner for runner in homes[0].runners() if runner["rank"] == rank]
+    [process] = next(home for home in homes if home.show()["node_id"] == suspended["node_id"]).runner_processes()
     old_pids = [runner.pid for home in homes for runner in home.runner_processes()]
     # The greedy response is long. A sampled one could finish before the rank is suspended.
     chat = homes[0].spawn("chat", "Tell a long story about a dragon.", "--temperature", 0, *UNLIMITED_TOKENS)
     chat.wait_for_output("dragon", 60)
     process.suspend()
-    wait_until(lambda: message in read_task_errors(homes[0]), "the interruption", 30)
+    # The task's own error depends on what rank 0 learns first: that its connection closed, or that rank 1 failed.
+    wait_until(lambda: message in read_runner_errors(homes[0], suspended["runner_id"]), "the runner failure", 30)
     length = len(chat.out)
     wait_until(lambda: len(chat.out) > length + 10, "more output", 100)
     chat.process.terminate()
