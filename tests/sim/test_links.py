@@ -4,7 +4,9 @@ import pytest
 
 from exo_cli.engine.core.links import best_address
 from exo_cli.engine.core.placement.feasibility import find_broken_links
+from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
 from exo_cli.engine.core.protocol.link_views import link_items, link_problem_items
+from exo_cli.engine.core.protocol.views import instance_status
 from exo_cli.engine.core.scheduler.link_tracker import ProbeStatus
 from exo_cli.engine.core.topology import Edge, Endpoint, address_host
 from tests.sim.links import Links
@@ -94,6 +96,39 @@ def test_one_way_link_is_reported_until_it_heals():
     assert problems(cluster) == ["(n1) cannot reach n2 at n2:7101: one-way link"]
     cluster.settle()
     assert problems(cluster) == []
+
+
+def sever(cluster, first, second):
+    cluster.world.partitions |= {(first, second), (second, first)}
+    cluster.run(60)
+
+
+@pytest.mark.parametrize("pair", [("n0", "n1"), ("n0", "n2"), ("n1", "n2")])
+def test_split_moves_off_nodes_that_cannot_reach_each_other(pair):
+    cluster = Cluster(3)
+    Links(cluster.world)
+    cluster.run(15)
+    [spare] = [node for node in cluster.nodes if node.name not in pair]
+    cluster.submit(CordonNode(node_id=spare.name))
+    placement_id = cluster.place(min_nodes=2, context_tokens=256)
+    cluster.submit(UncordonNode(node_id=spare.name))
+    sever(cluster, *pair)
+    state = spare.replica.state
+    [moved] = state.instances.values()
+    assert (moved.placement_id, moved.context_tokens, len(moved.shards)) == (placement_id, 256, 2)
+    assert spare.name in moved.node_ids
+    assert instance_status(state, moved)[0] == "ready"
+    assert cluster.settle() == [moved]
+
+
+@pytest.mark.parametrize("options", [{"min_nodes": 3}, {"min_nodes": 2, "nodes": ["n1", "n2"]}])
+def test_split_without_an_alternative_waits_for_its_link(options):
+    cluster = Cluster(3)
+    Links(cluster.world)
+    cluster.run(15)
+    instance_id = cluster.place(**options)
+    sever(cluster, "n1", "n2")
+    assert [instance.instance_id for instance in cluster.settle()] == [instance_id]
 
 
 def test_link_heals_although_its_bandwidth_test_fails(monkeypatch):

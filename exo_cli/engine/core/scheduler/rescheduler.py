@@ -1,5 +1,6 @@
 """Rescheduling: give each pending placement a new instance with its original options and the smallest download.
 
+An instance whose nodes cannot reach each other is replaced in the same way, if other nodes can hold it.
 The master submits each step as a `ReconcilePlacement` command. Rescheduling never evicts another instance.
 """
 
@@ -20,7 +21,7 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.capabilities import has_multimodal
 from exo_cli.engine.core.placement.eligibility import is_serving
-from exo_cli.engine.core.placement.feasibility import downloaded_fraction
+from exo_cli.engine.core.placement.feasibility import downloaded_fraction, find_broken_links
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
@@ -45,6 +46,10 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
             replaced = state.instances.get(instance.replaces or "", instance)
             placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
             return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
+        case [instance] if _spans_broken_link(state, instance):
+            others = without_instances(state, [instance])
+            plan = plan_rescheduling(others, instance, allow_download=command.allow_download)
+            return _move_events(state, instance, plan, command_id) if isinstance(plan, Plan) else ()
         case [instance] if _is_stuck_downloading(state, instance):
             return _fail_back(state, instance, command_id)
         case _:
@@ -71,6 +76,12 @@ def _build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
     return copy_with(plan.to_instance(command_id), {"placement": placement})
 
 
+def _spans_broken_link(state: State, instance: Instance) -> bool:
+    """Return whether an instance that may be rescheduled has two nodes without a working link."""
+    may_move = len(instance.shards) > 1 and instance.placement is not None and instance.placement.reschedule
+    return may_move and bool(find_broken_links(state, instance.node_ids))
+
+
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     """Return whether an instance that left its original nodes waits for a failing or large download."""
     original = instance.placement.original_shards if instance.placement else None
@@ -95,6 +106,10 @@ def _fail_back(state: State, instance: Instance, command_id: str) -> tuple[Event
     plan = _plan_layout(without_instances(state, [instance]), instance, shards, [shard.node_id for shard in shards])
     if isinstance(plan, Rejection) or plan.missing_bytes:
         return ()
+    return _move_events(state, instance, plan, command_id)
+
+
+def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) -> tuple[Event, ...]:
     # Create first, so that the placement never ends. After a torn write, the drainer deletes the old instance.
     replacement = copy_with(_build_replacement(instance, plan, command_id), {"replaces": instance.instance_id})
     return (*creation_events(state, replacement), *deletion_events(state, instance.instance_id, DeleteReason.MOVED))
@@ -175,7 +190,7 @@ class RescheduleTracker:
     """Schedules reconciliation on the master. Its timers are not replicated, so a failover restarts them."""
 
     def __init__(self) -> None:
-        """Track when each lost instance was first seen, and the inputs for which a command had no effect."""
+        """Track since when each instance has needed other nodes, and the inputs for which a command had no effect."""
         self._pending_since: dict[str, float] = {}
         self._noop_inputs: dict[ReconcilePlacement, object] = {}
 
@@ -199,6 +214,11 @@ class RescheduleTracker:
             if instance.placement is None or _is_stuck_downloading(state, instance)
         ]
         previous, self._pending_since = self._pending_since, {}
+        for instance_id, instance in state.instances.items():
+            if _spans_broken_link(state, instance):
+                since = self._pending_since[instance_id] = previous.get(instance_id, now)
+                allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
+                commands.append(ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download))
         for placement_id, pending in state.pending_placements.items():
             instance_id, keep_alive = pending.instance.instance_id, pending.instance.keep_alive_seconds
             since = self._pending_since[instance_id] = previous.get(instance_id, now)

@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS, placement_status
 from exo_cli.engine.core.errors import Rejection
-from exo_cli.engine.core.events import DeleteReason, InstanceCreated, RunnerStatusUpdated
+from exo_cli.engine.core.events import DeleteReason, InstanceCreated, RunnerStatusUpdated, TopologyEdgeCreated
 from exo_cli.engine.core.protocol import commands
 from exo_cli.engine.core.protocol.views import instance_items
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
@@ -13,6 +13,7 @@ from exo_cli.engine.core.scheduler.partition_merge import diff_placements
 from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, load
 from exo_cli.engine.core.tasks import TaskStatus
+from exo_cli.engine.core.topology import Edge
 from tests.support.builders import (
     MIB,
     make_card,
@@ -125,6 +126,23 @@ def test_node_with_the_files_is_preferred_over_an_earlier_candidate():
     master.submit(commands.ReportDownload(progress=make_download("c")))
     master.lose("a")
     assert master.instance.node_ids == ("c",)
+
+
+@pytest.mark.parametrize("reschedule", [True, False])
+def test_broken_link_moves_a_large_split_after_the_grace_period(reschedule):
+    master = Master(nodes="")
+    for node_id in "abc":
+        master.submit(commands.ReportNode(node_id=node_id, incarnation=1, facts=make_node_facts(node_id, protocol=3)))
+    instance = master.place(LARGE, min_nodes=2, reschedule=reschedule)
+    source, sink = instance.node_ids
+    master.append(TopologyEdgeCreated(edge=Edge(source=source, sink=sink, address=f"{sink}:7101", is_broken=True)))
+    master.tick(0)
+    master.tick(DOWNLOAD_GRACE_SECONDS - 1)
+    assert list(master.state.instances) == [instance.instance_id]
+    master.tick(DOWNLOAD_GRACE_SECONDS)
+    [current] = master.state.instances.values()
+    assert current.placement_id == instance.placement_id
+    assert ({source, sink} != set(current.node_ids)) == reschedule
 
 
 @pytest.mark.parametrize("by_user", [False, True])
