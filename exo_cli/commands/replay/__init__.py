@@ -25,7 +25,7 @@ def _normalize_subject(host: Host, subject: str, *, use_presets: bool) -> str:
     if use_presets:
         from exo_cli.engine.store.presets import PresetStore
 
-        if preset := PresetStore(host.config.models / ".presets").get(name):
+        if preset := PresetStore.in_model_directory(host.config.models).get(name):
             name = preset.model
     if not name.startswith("/"):
         return name or subject

@@ -88,7 +88,7 @@ class ModelStore:
         """
         self._environment, self._trusts_code = os.environ if environment is None else environment, trusts_code
         self._locations = model_locations(models, self._environment)
-        self.presets = PresetStore(models / ".presets")
+        self.presets = PresetStore.in_model_directory(models)
         self.conversions = ConversionCache(conversions)
         self.checksums = ChecksumCache(models / ".checksums")
         self.pinned = PinnedModels(self._locations, self.checksums)

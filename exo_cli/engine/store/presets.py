@@ -57,6 +57,11 @@ class PresetStore:
         """Use `folder`, which need not exist yet."""
         self._folder = folder
 
+    @classmethod
+    def in_model_directory(cls, models: Path) -> "PresetStore":
+        """Return the presets that belong to a model directory."""
+        return cls(models / ".presets")
+
     def get(self, name: str) -> Preset | None:
         """Load a preset by name, or return None if it does not exist.
 
