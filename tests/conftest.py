@@ -3,9 +3,12 @@
 import itertools
 import os
 import signal
+import tempfile
 
 import hypothesis
 import pytest
+
+from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
 
 pytest_plugins = ["tests.support.cli_fixtures"]
 
@@ -25,9 +28,14 @@ def pytest_addoption(parser):
     )
 
 
-def pytest_configure():
-    """Restore the SIGINT handler: background shell jobs ignore SIGINT, and subprocesses would inherit that."""
+def pytest_configure(config):
+    # Background shell jobs ignore SIGINT, and subprocesses would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if not hasattr(config, "workerinput"):
+        # All workers and their subprocesses share one cache, so each run compiles each CPU kernel once.
+        kernels = tempfile.TemporaryDirectory(prefix="exo-kernels-", ignore_cleanup_errors=True)
+        config.add_cleanup(kernels.cleanup)
+        os.environ[KERNEL_CACHE_VARIABLE] = kernels.name
 
 
 def pytest_collection_modifyitems(items):
@@ -47,7 +55,7 @@ def isolated_home(homes_root, monkeypatch):
     """Point HOME and EXO_HOME at a per-test directory, without creating it."""
     home = homes_root / str(next(_HOME_IDS))
     for name in [name for name in os.environ if name.startswith(("EXO_", "XDG_"))]:
-        if name != "EXO_TEST_NEED_ALL":
+        if name not in {"EXO_TEST_NEED_ALL", KERNEL_CACHE_VARIABLE}:
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("OLLAMA_MODELS", str(home / ".ollama/models"))

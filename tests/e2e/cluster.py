@@ -23,7 +23,7 @@ import psutil
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
 from tests.engine.inference import smollm
 
 PROGRAM = Path(sys.executable).with_name("exo")
@@ -46,6 +46,11 @@ def free_port() -> int:
                     probe.bind(("127.0.0.1", number))
             return port
     raise AssertionError
+
+
+def shared_kernel_cache() -> dict[str, str]:
+    """Return the environment that lets a node use the test run's compiled kernels."""
+    return {name: value for name, value in os.environ.items() if name == KERNEL_CACHE_VARIABLE}
 
 
 def wait_until(probe: Callable[[], Any], description: str, seconds: float = 10.0) -> Any:
@@ -143,7 +148,7 @@ class Home:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
         models = smollm.link_model(scratch / "local-models")
         overrides = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
-        self.environment = inherited | overrides | {"TERM": "dumb"}
+        self.environment = inherited | shared_kernel_cache() | overrides | {"TERM": "dumb"}
         self.paths = find_paths(self.environment)
         self.program = PROGRAM
         self.port = free_port()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.e2e.cluster import free_port
+from tests.e2e.cluster import free_port, shared_kernel_cache
 
 _USER_SETTINGS = ("EXO_", "XDG_", "HF_HOME", "HF_HUB_CACHE", "PYTHONPATH")
 
@@ -25,7 +25,7 @@ class Node:
         self.address = f"127.0.0.1:{free_port()}"
         self._program, self._home, self._peer = program, home, peer
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(_USER_SETTINGS)}
-        self._env = inherited | {"HOME": str(home), "EXO_HOME": str(home / "exo")} | env
+        self._env = inherited | shared_kernel_cache() | {"HOME": str(home), "EXO_HOME": str(home / "exo")} | env
 
     def __enter__(self):
         join = ["--peer", self._peer.address] if self._peer else []

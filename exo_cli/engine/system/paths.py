@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExoError
 
 
+KERNEL_CACHE_VARIABLE = "EXO_KERNEL_CACHE"
 _SET_HOME_HINT = "export EXO_HOME=$HOME/exo"
 
 
@@ -198,6 +199,11 @@ class Paths:
     def converted(self) -> Path:
         """The directory of models converted from other formats."""
         return self.cache / "converted"
+
+    @property
+    def kernels(self) -> Path:
+        """The directory of compiled CPU kernels."""
+        return self.cache / "kernels"
 
     @property
     def blas(self) -> Path:

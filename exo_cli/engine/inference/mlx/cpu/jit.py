@@ -12,11 +12,15 @@ import llvmlite.binding  # type: ignore[import-untyped]
 import llvmlite.ir  # type: ignore[import-untyped]
 import numpy as np
 
+from exo_cli.engine.inference.mlx.cpu.object_cache import ObjectCacheEntry
+
 llvm: Any = llvmlite.binding  # llvmlite has no type annotations.
 ir: Any = llvmlite.ir
 Array = np.ndarray[Any, Any]
 _POINTER, _LONG = ir.PointerType(), ir.IntType(64)
 _CACHE_LINE_BYTES = 64
+_CODEGEN_LEVEL, _SPEED_LEVEL = 3, 2
+_DISABLED_PASSES = ("loop_unrolling", "loop_vectorization")  # The emitters do both; LLVM's only slow the JIT.
 _engines: list[Any] = []
 """Keeps compiled code alive for the life of the process, because callers hold raw function addresses."""
 
@@ -101,14 +105,24 @@ def _compile_for_host(source: str) -> Any:
     module = llvm.parse_assembly(source)
     features = llvm.get_host_cpu_features()
     features.update(dict.fromkeys(host_features(), True))
-    machine = llvm.Target.from_default_triple().create_target_machine(llvm.get_host_cpu_name(), features.flatten(), 3)
-    options = llvm.create_pipeline_tuning_options(speed_level=2)
-    options.loop_unrolling = options.loop_vectorization = False  # The emitters do both; LLVM's only slow the JIT.
-    passes = llvm.create_pass_builder(machine, options)
-    passes.getModulePassManager().run(module, passes)
+    target, cpu = llvm.Target.from_default_triple(), (llvm.get_host_cpu_name(), features.flatten())
+    machine = target.create_target_machine(*cpu, _CODEGEN_LEVEL)
+    compiler = (llvmlite.__version__, llvm.llvm_version_info, _CODEGEN_LEVEL, _SPEED_LEVEL, _DISABLED_PASSES)
+    entry = ObjectCacheEntry(source, repr(compiler), target.triple, *cpu)
+    if (cached := entry.load()) is None:
+        _optimize(module, machine)
     engine = llvm.create_mcjit_compiler(module, machine)
+    engine.set_object_cache(notify_func=lambda _, code: entry.save(code), getbuffer_func=lambda _: cached)
     engine.finalize_object()
     return engine
+
+
+def _optimize(module: Any, machine: Any) -> None:
+    options = llvm.create_pipeline_tuning_options(speed_level=_SPEED_LEVEL)
+    for name in _DISABLED_PASSES:
+        setattr(options, name, False)
+    passes = llvm.create_pass_builder(machine, options)
+    passes.getModulePassManager().run(module, passes)
 
 
 LANES = 8

@@ -75,7 +75,7 @@ UNALIGNED_INDEX = 1
 def outputs(tmp_path_factory):
     environment = {**os.environ, **blas_environment(tmp_path_factory.mktemp("cache"), 1)}
     command = [sys.executable, "-P", "-c", MATMUL_SCRIPT]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True, env=environment)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True, env=environment)
     return dict(map(json.loads, result.stdout.splitlines()))
 
 

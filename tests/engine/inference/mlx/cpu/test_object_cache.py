@@ -1,0 +1,62 @@
+"""The disk cache of compiled kernels."""
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
+from exo_cli.engine.inference.mlx.cpu import jit
+from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
+
+
+@pytest.fixture
+def directory(tmp_path, monkeypatch):
+    monkeypatch.setenv(KERNEL_CACHE_VARIABLE, str(tmp_path / "kernels"))
+    return tmp_path / "kernels"
+
+
+def compile_and_run(value):
+    source = f"define void @store(ptr %out) {{\n  store i64 {value}, ptr %out\n  ret void\n}}"
+    [store], out = jit.compile_functions(source, store=1), np.zeros(1, np.int64)
+    store(jit.buffer_address(out))
+    return out[0]
+
+
+def test_stored_code_is_run_without_compiling_again(directory, monkeypatch):
+    assert [compile_and_run(value) for value in (7, 8)] == [7, 8]
+    inodes = {file: file.stat().st_ino for file in directory.iterdir()}
+    monkeypatch.setattr(jit, "_optimize", lambda *_: pytest.fail("compiled again"))
+    assert [compile_and_run(value) for value in (7, 8)] == [7, 8]
+    assert len(inodes) == 2
+    assert {file: file.stat().st_ino for file in directory.iterdir()} == inodes
+
+
+def test_home_that_is_shared_with_another_cpu_gets_separate_entries(directory, monkeypatch):
+    compile_and_run(7)
+    monkeypatch.setattr(jit.llvm, "get_host_cpu_name", lambda: "generic")
+    compile_and_run(7)
+    assert len(list(directory.iterdir())) == 2
+
+
+@pytest.mark.parametrize("damage", ["empty", "truncated", "zeroed", "swapped"])
+def test_damaged_entry_is_replaced(directory, damage):
+    compile_and_run(7)
+    [file] = directory.iterdir()
+    compile_and_run(8)
+    [other] = set(directory.iterdir()) - {file}
+    intact = file.read_bytes()
+    contents = {"empty": b"", "truncated": intact[:-40], "zeroed": bytes(len(intact)), "swapped": other.read_bytes()}
+    file.write_bytes(contents[damage])
+    assert compile_and_run(7) == 7
+    assert file.read_bytes() == intact
+
+
+def test_unusable_directory_is_not_an_error(directory):
+    directory.write_text("a file")
+    assert compile_and_run(7) == 7
+
+
+def test_empty_variable_disables_the_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv(KERNEL_CACHE_VARIABLE, "")
+    monkeypatch.chdir(tmp_path)
+    assert compile_and_run(7) == 7
+    assert not list(tmp_path.iterdir())
