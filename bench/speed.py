@@ -1,4 +1,4 @@
-"""Predicted against measured decode rates, and `--strategy auto` against the best plan, on four two-node set-ups.
+"""Predicted against measured decode rates, and `--strategy auto` against the best plan, on five two-node set-ups.
 
 The nodes run in network namespaces with one core each, so this needs Linux and root. The model is SmolLM2-1.7B at
 4 bits, kept in MODEL_CACHE as for `make test-models`.
@@ -24,15 +24,17 @@ from tests.models.model_cache import ModelCache
 
 MAX_ERROR_PERCENT, MIN_SHARE_OF_BEST = 30.0, 0.9
 ROUNDS, DECODE_SECONDS = 3, 1.2
+QUOTA_PERIOD_MICROSECONDS = 10_000
 OPTIONS = {"context_tokens": 512, "draft": "none", "engine": "mlx", "new": True}
 
 
 @dataclass(frozen=True)
 class Setup:
-    """`first_node_flags` apply to the node that placement prefers by default."""
+    """The first node is the one that placement prefers by default."""
 
     name: str
     first_node_flags: tuple[str, ...] = ()
+    first_node_cpu_share: float | None = None
     megabits: float | None = None
     one_way_seconds: float | None = None
 
@@ -41,14 +43,47 @@ SETUPS = (
     Setup("equal nodes"),
     Setup("slow link", megabits=10),
     Setup("high latency", one_way_seconds=0.01),
-    Setup("slow node", first_node_flags=("--cpu-dtype", "stored")),  # Without the int8 kernels.
+    Setup("slow node", first_node_cpu_share=0.4),
+    Setup("no int8 kernels", first_node_flags=("--cpu-dtype", "stored")),
 )
+
+
+@contextmanager
+def create_cpu_quota(share: float) -> Iterator[Path]:
+    """Create a child cgroup that may use `share` of one core, and yield its process list."""
+    entries = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
+    paths = {controller: path for _, controllers, path in entries for controller in controllers.split(",")}
+    is_v1, quota = "cpu" in paths, round(share * QUOTA_PERIOD_MICROSECONDS)
+    parent = f"/sys/fs/cgroup/cpu{paths['cpu']}" if is_v1 else f"/sys/fs/cgroup{paths['']}"
+    group = Path(parent, f"exo-bench-{os.getpid()}")
+    group.mkdir()
+    try:
+        if is_v1:
+            (group / "cpu.cfs_period_us").write_text(str(QUOTA_PERIOD_MICROSECONDS))
+            (group / "cpu.cfs_quota_us").write_text(str(quota))
+        else:
+            (group / "cpu.max").write_text(f"{quota} {QUOTA_PERIOD_MICROSECONDS}")
+        yield group / "cgroup.procs"
+    finally:
+        wait_until(lambda: not (group / "cgroup.procs").read_text(), "the throttled processes to exit")
+        group.rmdir()
+
+
+def supports_cpu_quota() -> bool:
+    """Return whether `create_cpu_quota` works. Under cgroup v2, it needs the root cgroup's CPU controller."""
+    try:
+        with create_cpu_quota(1.0):
+            return True
+    except OSError:
+        return False
 
 
 @contextmanager
 def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
     """Boot two machines on a shaped network, and yield the first."""
     with ExitStack() as stack:
+        share = setup.first_node_cpu_share
+        throttled = stack.enter_context(create_cpu_quota(share)) if share else None
         first, second = machines = stack.enter_context(create_lan(root, "a", "b"))
         if setup.one_way_seconds:
             stack.enter_context(add_latency(second, setup.one_way_seconds))
@@ -63,8 +98,11 @@ def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
             flags = setup.first_node_flags if machine is first else ()
             with pin_to_core(core):
                 machine.node = machine.spawn("node", "start", "--name", machine.name, *flags)
+        if throttled:
+            throttled.write_text(str(first.pid))
         wait_until(first.show, "the first node", 60)
-        first.exo("wait", "node/b", seconds=60).ok()
+        # If the first node adopts the other's log, it sees the other node before it sees itself.
+        wait_until(lambda: len(first.nodes()) == 2, "both nodes", 60)
         yield first
 
 
@@ -122,6 +160,9 @@ def run(setups: tuple[Setup, ...] = SETUPS) -> list[Measurement]:
         quantize_model(cache.checkpoint("1.7b"), model, 4)
     rows: list[Measurement] = []
     for setup in setups:
+        if setup.first_node_cpu_share and not supports_cpu_quota():
+            print(f"speed: {setup.name} not run, because this process cannot create a cgroup with a CPU quota")
+            continue
         with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
             rows += compare_plans(machine, model, setup.name)
     return rows
