@@ -4,7 +4,7 @@ An instance whose nodes cannot reach each other is replaced in the same way, if 
 The master submits each step as a `ReconcilePlacement` command. Rescheduling never evicts another instance.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import replace
 
 from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS, describe_pending_reason, placement_instances
@@ -22,6 +22,7 @@ from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.capabilities import has_multimodal
 from exo_cli.engine.core.placement.eligibility import is_serving
 from exo_cli.engine.core.placement.feasibility import downloaded_fraction, find_broken_links
+from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
@@ -46,7 +47,7 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
             replaced = state.instances.get(instance.replaces or "", instance)
             placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
             return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
-        case [instance] if _spans_broken_link(state, instance):
+        case [instance] if _must_leave_broken_link(instance, {*find_broken_links(state, state.nodes)}):
             others = without_instances(state, [instance])
             plan = plan_rescheduling(others, instance, allow_download=command.allow_download)
             return _move_events(state, instance, plan, command_id) if isinstance(plan, Plan) else ()
@@ -76,10 +77,14 @@ def _build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
     return copy_with(plan.to_instance(command_id), {"placement": placement})
 
 
-def _spans_broken_link(state: State, instance: Instance) -> bool:
-    """Return whether an instance that may be rescheduled has two nodes without a working link."""
-    may_move = len(instance.shards) > 1 and instance.placement is not None and instance.placement.reschedule
-    return may_move and bool(find_broken_links(state, instance.node_ids))
+def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) -> bool:
+    """Return whether an instance may be rescheduled and needs one of the `broken` (source, sink) pairs."""
+    if not broken or instance.placement is None or not instance.placement.reschedule:
+        return False
+    first, *others = instance.node_ids
+    hops = [] if instance.transport == "rdma" else ring_hops(instance.node_ids)
+    # Rank 0 also sends each task to every other rank.
+    return not broken.isdisjoint([*hops, *((first, other) for other in others)])
 
 
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
@@ -192,6 +197,7 @@ class RescheduleTracker:
     def __init__(self) -> None:
         """Track since when each instance has needed other nodes, and the inputs for which a command had no effect."""
         self._pending_since: dict[str, float] = {}
+        self._broken_since: dict[str, float] = {}
         self._noop_inputs: dict[ReconcilePlacement, object] = {}
 
     def due_commands(
@@ -213,12 +219,14 @@ class RescheduleTracker:
             for instance in state.instances.values()
             if instance.placement is None or _is_stuck_downloading(state, instance)
         ]
-        previous, self._pending_since = self._pending_since, {}
+        broken = {*find_broken_links(state, state.nodes)}
+        previous, self._broken_since = self._broken_since, {}
         for instance_id, instance in state.instances.items():
-            if _spans_broken_link(state, instance):
-                since = self._pending_since[instance_id] = previous.get(instance_id, now)
+            if _must_leave_broken_link(instance, broken):
+                since = self._broken_since[instance_id] = previous.get(instance_id, now)
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
                 commands.append(ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download))
+        previous, self._pending_since = self._pending_since, {}
         for placement_id, pending in state.pending_placements.items():
             instance_id, keep_alive = pending.instance.instance_id, pending.instance.keep_alive_seconds
             since = self._pending_since[instance_id] = previous.get(instance_id, now)

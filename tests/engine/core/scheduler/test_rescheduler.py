@@ -128,14 +128,45 @@ def test_node_with_the_files_is_preferred_over_an_earlier_candidate():
     assert master.instance.node_ids == ("c",)
 
 
+def make_master_with_links(nodes):
+    master = Master(nodes="")
+    for node_id in nodes:
+        master.submit(commands.ReportNode(node_id=node_id, incarnation=1, facts=make_node_facts(node_id, protocol=3)))
+    return master
+
+
+def break_link(master, source, sink):
+    master.append(TopologyEdgeCreated(edge=Edge(source=source, sink=sink, address=f"{sink}:7101", is_broken=True)))
+
+
+@pytest.mark.parametrize(
+    ("source", "sink", "is_used"), [(1, 2, True), (3, 0, True), (0, 2, True), (1, 3, False), (2, 1, False)]
+)
+def test_split_moves_only_if_it_uses_the_broken_link(source, sink, is_used):
+    master = make_master_with_links("abcde")
+    instance = master.place(make_card(n_layers=8), min_nodes=4)
+    break_link(master, instance.node_ids[source], instance.node_ids[sink])
+    master.tick()
+    [current] = master.state.instances.values()
+    assert (current != instance) == is_used
+
+
+def test_time_on_a_broken_link_does_not_expire_a_pending_placement():
+    master = make_master_with_links("abc")
+    instance = master.place(LARGE, min_nodes=2, keep_alive_seconds=300)
+    break_link(master, *instance.node_ids)
+    master.tick(0)
+    master.submit(commands.ReportNodeLost(node_id=instance.node_ids[1]))
+    master.tick(400)
+    assert list(master.state.pending_placements) == [instance.placement_id]
+
+
 @pytest.mark.parametrize("reschedule", [True, False])
 def test_broken_link_moves_a_large_split_after_the_grace_period(reschedule):
-    master = Master(nodes="")
-    for node_id in "abc":
-        master.submit(commands.ReportNode(node_id=node_id, incarnation=1, facts=make_node_facts(node_id, protocol=3)))
+    master = make_master_with_links("abc")
     instance = master.place(LARGE, min_nodes=2, reschedule=reschedule)
     source, sink = instance.node_ids
-    master.append(TopologyEdgeCreated(edge=Edge(source=source, sink=sink, address=f"{sink}:7101", is_broken=True)))
+    break_link(master, source, sink)
     master.tick(0)
     master.tick(DOWNLOAD_GRACE_SECONDS - 1)
     assert list(master.state.instances) == [instance.instance_id]
