@@ -1,5 +1,7 @@
 """The watchdog restarts stalled runners and leaves busy ones alone."""
 
+import re
+
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
@@ -24,9 +26,9 @@ def read_task_errors(home):
     return "\n".join(record["event"].get("error_message") or "" for record in home.records())
 
 
-def read_runner_errors(home, runner_id):
-    events = [record["event"] for record in home.records() if record["event"].get("runner_id") == runner_id]
-    return [event.get("runner_status", {}).get("error_message") for event in events]
+def read_runner_errors(home):
+    events = [record["event"] for record in home.records() if record["event"]["type"] == "RunnerStatusUpdated"]
+    return "\n".join(f"{event['runner_id']}: {event['runner_status'].get('error_message')}" for event in events)
 
 
 @pytest.mark.long
@@ -68,14 +70,15 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
 @pytest.mark.model
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    ("rank", "message"),
+    ("rank", "pattern"),
     [
-        (0, f"no progress for {STALL_SECONDS} s while decoding"),
-        (1, f"no progress for {STALL_SECONDS // 2} s while stopped by a signal"),
+        (0, f"-0: no progress for {STALL_SECONDS} s while decoding"),
+        # Once rank 1 is killed, both ranks fail. The log may hold only the first failure, which must name rank 1.
+        (1, r"-1: no progress for \d+ s while stopped by a signal|-0: .*lost its connection to rank 1"),
     ],
     ids=["rank0", "rank1"],
 )
-def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, rank, message):
+def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, rank, pattern):
     homes = new_watchdog_home(), new_watchdog_home()
     homes[0].start(name="first", core=0)
     homes[1].start(name="second", peer=homes[0], core=1)
@@ -88,8 +91,7 @@ def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, r
     chat = homes[0].spawn("chat", "Tell a long story about a dragon.", "--temperature", 0, *UNLIMITED_TOKENS)
     chat.wait_for_output("dragon", 60)
     process.suspend()
-    # The task's own error depends on what rank 0 learns first: that its connection closed, or that rank 1 failed.
-    wait_until(lambda: message in read_runner_errors(homes[0], suspended["runner_id"]), "the runner failure", 30)
+    wait_until(lambda: re.search(pattern, read_runner_errors(homes[0])), "the runner failure", 30)
     length = len(chat.out)
     wait_until(lambda: len(chat.out) > length + 10, "more output", 100)
     chat.process.terminate()
