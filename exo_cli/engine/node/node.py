@@ -73,7 +73,6 @@ from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.cluster_files import read_secret
 from exo_cli.engine.system.log_files import NodeLogFile
 from exo_cli.engine.system.paths import (
-    KERNEL_CACHE_VARIABLE,
     HomeLock,
     Paths,
     ensure_private_dir,
@@ -195,7 +194,7 @@ class Node:
     async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
         environment = await trio.to_thread.run_sync(blas_environment, self.paths.blas, usable_cpu_count())
         environment["EXO_RUNNER_CACHE"] = str(self.paths.converted)
-        environment[KERNEL_CACHE_VARIABLE] = os.environ.get(KERNEL_CACHE_VARIABLE, str(self.paths.kernels))
+        environment |= self.paths.kernel_cache_environment()
         command = await trio.to_thread.run_sync(runner_command, self.options, self.paths)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery

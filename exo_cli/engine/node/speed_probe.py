@@ -35,6 +35,7 @@ class SpeedProbe:
         threads = 2 if cores == 2 else threads_per_runner(cores, 1)  # as for an unsplit model
         self._command, self._arguments = command, (str(threads), cpu_dtype or "auto")
         self._file, self._blas_dir = paths.cache / "speed.json", paths.blas
+        self._kernel_cache = paths.kernel_cache_environment()
         self._is_started = self._has_failed = False
         self.speed: NodeSpeed | None = None
         with suppress(OSError, ValueError):
@@ -61,6 +62,7 @@ class SpeedProbe:
 
     async def _measure(self) -> NodeSpeed:
         environment = os.environ | await trio.to_thread.run_sync(blas_environment, self._blas_dir, 1)
+        environment |= self._kernel_cache
         argv = [*self._command, "--measure-speed", *self._arguments]
         with trio.fail_after(_TIMEOUT_SECONDS):
             process = await trio.run_process(

@@ -200,10 +200,10 @@ class Paths:
         """The directory of models converted from other formats."""
         return self.cache / "converted"
 
-    @property
-    def kernels(self) -> Path:
-        """The directory of compiled CPU kernels."""
-        return self.cache / "kernels"
+    def kernel_cache_environment(self) -> dict[str, str]:
+        """Return the variable that tells a runner where to cache compiled kernels. An override must be absolute."""
+        override = Path(os.environ.get(KERNEL_CACHE_VARIABLE, ""))
+        return {KERNEL_CACHE_VARIABLE: str(override if override.is_absolute() else self.cache / "kernels")}
 
     @property
     def blas(self) -> Path:

@@ -1,11 +1,13 @@
 """The disk cache of compiled kernels."""
 
+import os
+
 import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference.mlx.cpu import jit
-from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
+from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
 
 
 @pytest.fixture
@@ -55,8 +57,15 @@ def test_unusable_directory_is_not_an_error(directory):
     assert compile_and_run(7) == 7
 
 
-def test_empty_variable_disables_the_cache(tmp_path, monkeypatch):
-    monkeypatch.setenv(KERNEL_CACHE_VARIABLE, "")
+def test_nothing_is_stored_without_a_directory(tmp_path, monkeypatch):
+    monkeypatch.delenv(KERNEL_CACHE_VARIABLE)
     monkeypatch.chdir(tmp_path)
     assert compile_and_run(7) == 7
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("override", "expected"), [("/kernels", "/kernels"), ("kernels", None), ("", None)])
+def test_only_an_absolute_path_overrides_the_default_directory(monkeypatch, override, expected):
+    monkeypatch.setenv(KERNEL_CACHE_VARIABLE, override)
+    paths = find_paths(os.environ)
+    assert paths.kernel_cache_environment() == {KERNEL_CACHE_VARIABLE: expected or str(paths.cache / "kernels")}
