@@ -1,6 +1,7 @@
 """Memory estimates compared with a runner's peak RSS at full context."""
 
 import json
+import os
 import sys
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 
 from exo_cli.engine.core.placement.memory import RUNNER_MARGIN_BYTES
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
+from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
 from tests.engine.inference.tiny_models import write_model
 
 pytestmark = [
@@ -46,6 +48,8 @@ def unused_kv_bytes(model, context_tokens):
 @pytest.fixture(scope="module")
 def home(new_home):
     home = new_home()
+    # The estimate must cover a first load, in which LLVM compiles every kernel. Nothing can be cached at this path.
+    home.environment[KERNEL_CACHE_VARIABLE] = os.devnull
     home.start()
     return home
 
