@@ -9,6 +9,7 @@ import trio
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.node.speed_probe import SpeedProbe
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, unmeasured_nodes
+from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 
 SPEED = NodeSpeed(float16=1, int8=2, int4=3)
@@ -17,7 +18,7 @@ SPEED = NodeSpeed(float16=1, int8=2, int4=3)
 @pytest.fixture
 def paths(tmp_path, monkeypatch):
     monkeypatch.setattr("exo_cli.engine.node.speed_probe.blas_environment", lambda *_: {})
-    return SimpleNamespace(cache=tmp_path, blas=tmp_path)
+    return find_paths({"EXO_HOME": str(tmp_path)})
 
 
 async def start_twice(paths, program):
