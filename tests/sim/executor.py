@@ -264,7 +264,8 @@ class SimExecutor:
         elif remaining_seconds <= 0:
             for member in members:
                 if member is not None and member is not process:
-                    self.world.nodes[member.endpoint.partition(":")[0]].end_chat(task.task_id, TaskStatus.COMPLETE)
+                    node_id = member.instance.shards[member.rank].node_id
+                    self.world.nodes[node_id].end_chat(task.task_id, TaskStatus.COMPLETE)
             self.node.end_chat(task.task_id, TaskStatus.COMPLETE)
         else:
             self.world.call_later(

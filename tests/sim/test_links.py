@@ -1,5 +1,7 @@
 """Link probing and ring failover in the simulator."""
 
+from itertools import permutations
+
 import pytest
 
 from exo_cli.engine.core.links import best_address
@@ -173,7 +175,13 @@ def test_links_converge_after_random_faults(seed):
     def change_cable():
         links.cable = world.rng.choice(["up", "up", "dropping", "pulled"])
 
+    def break_one_link():
+        pairs = set(permutations(world.rng.sample(sorted(world.nodes), 2)))
+        world.partitions |= pairs
+        world.call_later(12, lambda: world.partitions.difference_update(pairs))
+
     for _ in range(4):
         world.call_later(world.rng.uniform(0, FAULTS_SECONDS), change_cable)
+    world.call_later(world.rng.uniform(0, FAULTS_SECONDS - 12), break_one_link)
     run_faults_then_recovery(world)
     links.check_converged()
