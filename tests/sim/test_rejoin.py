@@ -2,8 +2,10 @@
 
 import pytest
 
+from exo_cli.engine.core.protocol.commands import ReportNode
 from tests.sim.invariants import check_all
 from tests.sim.scenario import enable_placements, make_world
+from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients
 from tests.support.builders import make_card, make_place_command
 
@@ -77,3 +79,29 @@ def test_losing_side_of_a_partition_keeps_the_shared_history():
     check_all(world, clients)
     assert divergent_line not in loser.disk.lines
     assert loser.disk.lines[: len(shared_lines)] == shared_lines
+
+
+def test_master_is_elected_when_the_newest_log_is_on_a_sole_member_that_waits_for_its_seed():
+    cluster = Cluster(3)
+    cluster.run(15)
+    old_master, survivor, _ = cluster.nodes
+    for node in cluster.nodes[::2]:
+        node.kill()
+    cluster.run(25)
+    assert survivor.replica.state.is_sole_member(survivor.name)
+    survivor.kill()
+    for node in (old_master, survivor):
+        node.start()
+    cluster.run(20)
+    assert [node.replica.is_member for node in (old_master, survivor)] == [True, True]
+    assert old_master.replica.state.master == survivor.replica.state.master
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_facts_are_reported_again_if_the_log_lost_them(index):
+    cluster = Cluster(2)
+    node = cluster.nodes[index]
+    stale = node.facts.model_copy(update={"cores": node.facts.cores + 1})
+    cluster.submit(ReportNode(node_id=node.name, incarnation=node.incarnation, facts=stale))
+    cluster.settle()
+    assert node.replica.state.nodes[node.name].facts == node.facts

@@ -12,7 +12,7 @@ from exo_cli.engine.core.consensus.log import ReplicaLog
 from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.consensus.reconciler import Reconciler, ReportTracker
 from exo_cli.engine.core.events import By, Event, Record
-from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner
+from exo_cli.engine.core.protocol.commands import ReportDownload, ReportNode, ReportRunner
 from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentHeader
 from exo_cli.engine.core.protocol.messages import Message
 from exo_cli.engine.core.reducer import apply
@@ -87,6 +87,12 @@ class ReplicaContext:
         """Whether the log contains this incarnation of the node. The planner does not run until it does."""
         node = self.state.nodes.get(self.node_id)
         return node is not None and node.incarnation == self.incarnation
+
+    @property
+    def has_queued_node_report(self) -> bool:
+        """Whether a report of this node's facts is on its way to the log."""
+        queued = (*self.follower.outbox, *self.reports.postponed)
+        return any(isinstance(submission.command, ReportNode) for submission in queued)
 
     @property
     def manages_placements(self) -> bool:

@@ -66,7 +66,7 @@ class Election:
         self._transitions = transitions
         self._progress = progress
         self._highest_voter_term = -1
-        self.is_expected_master = False
+        self.is_expected_master = self.has_masterless_peer = False
         self._current_campaign: _Campaign | None = None
         self._last_tick: Now | None = None
 
@@ -95,9 +95,9 @@ class Election:
             self._check_quorum(now, effects, was_suspended=was_suspended)
             return
         state, elapsed = context.state, now.seconds - context.last_master_contact
-        if context.node_id not in state.nodes or (
-            state.is_sole_member(context.node_id) and not self.is_expected_master
-        ):
+        # A former member that has no master either may be waiting for this node, whose log is newer.
+        is_needed = self.is_expected_master or (self.has_masterless_peer and elapsed > LOST_SECONDS)
+        if context.node_id not in state.nodes or (state.is_sole_member(context.node_id) and not is_needed):
             return  # not a member yet, or leaving its single-node cluster
         if self._identity.is_suspected_duplicate:
             return

@@ -169,11 +169,13 @@ class PeerMessageHandler:
     ) -> None:
         """Choose which of two masterless nodes bootstraps the cluster, preferring one with an existing log.
 
-        If the peer expects this node to be master, allow it to campaign even though it was told to join elsewhere.
+        If the peer is in this node's cluster, allow this node to campaign even though it was told to join elsewhere:
+        at once if the peer expects it to be master, otherwise after a timeout.
         """
         self._identity.clear_rejection()
         if response.envelope is not None and response.envelope.cluster == self._context.state.cluster_id:
             self._election.is_expected_master |= rejection.details.get("expects") == self._context.node_id
+            self._election.has_masterless_peer = self._context.manages_placements
         peer_can_bootstrap = rejection.details.get("seeks") is True
         if (
             self._context.is_master

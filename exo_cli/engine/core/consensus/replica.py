@@ -50,6 +50,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts, is_significant_change
 
 APPEND_RETRY_SECONDS = 1.0
+FACTS_CHECK_SECONDS = 5.0
 
 
 class Replica:
@@ -83,7 +84,7 @@ class Replica:
         self.message_handler = PeerMessageHandler(
             context, self.election, self.identity, self.merger, self.transitions, self.master_role, self.proposals
         )
-        self._next_retry_at = float("-inf")
+        self._next_retry_at = self._next_facts_check_at = float("-inf")
 
     @property
     def node_id(self) -> str:
@@ -217,6 +218,7 @@ class Replica:
         self.election.tick(now, slept_seconds, effects)
         self.merger.tick(now, effects)
         self.announcer.tick(now, effects)
+        self._repair_logged_facts(now, effects)
         self.master_role.submit_reports(self.reconciler.tick(now.seconds), now, effects)
         if self.is_master:
             self._retry_failed_appends(now, effects)
@@ -228,6 +230,18 @@ class Replica:
         self.proposals.expire(now, effects)
         if now.seconds >= self.progress.next_heartbeat_at:
             self.progress.publish_heartbeats(now, effects)
+
+    def _repair_logged_facts(self, now: Now, effects: Effects) -> None:
+        """Report this node's facts again if the log has other ones, as it can after a partition heals."""
+        context = self.context
+        if now.seconds < self._next_facts_check_at or not context.manages_placements:
+            return
+        self._next_facts_check_at = now.seconds + FACTS_CHECK_SECONDS
+        is_current = context.term_started if self.is_master else self.follower.link.phase == "following"
+        if not is_current or not self.is_member or context.has_queued_node_report:
+            return
+        if is_significant_change(self.state.nodes[self.node_id].facts, self.facts):
+            self.master_role.report_node(now, effects)
 
     def _retry_failed_appends(self, now: Now, effects: Effects) -> None:
         """Propose the start of the term and the postponed reports again, once the retry delay has passed."""

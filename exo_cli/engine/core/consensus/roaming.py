@@ -7,7 +7,6 @@ stay the same, and so do its instances if the peers hear it again within the fai
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Subscribe
 from exo_cli.engine.core.consensus.master import MasterRole
-from exo_cli.engine.core.protocol.commands import ReportNode
 from exo_cli.engine.core.protocol.messages import AddressUpdate, Envelope
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.tasks import Shutdown
@@ -83,13 +82,9 @@ class AddressAnnouncer:
     def _needs_report(self) -> bool:
         """Whether the log has a stale address for this node, and no report is on its way."""
         context = self._context
-        is_queued = any(
-            isinstance(submission.command, ReportNode)
-            for submission in (*context.follower.outbox, *context.reports.postponed)
-        )
         return (
             context.is_member
-            and not is_queued
+            and not context.has_queued_node_report
             and context.state.nodes[context.node_id].facts.addresses != context.facts.addresses
         )
 
