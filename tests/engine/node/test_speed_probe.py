@@ -18,7 +18,9 @@ SPEED = NodeSpeed(float16=1, int8=2, int4=3)
 @pytest.fixture
 def paths(tmp_path, monkeypatch):
     monkeypatch.setattr("exo_cli.engine.node.speed_probe.blas_environment", lambda *_: {})
-    return find_paths({"EXO_HOME": str(tmp_path)})
+    paths = find_paths({"EXO_HOME": str(tmp_path)})
+    paths.cache.mkdir()
+    return paths
 
 
 async def start_twice(paths, program):
