@@ -256,8 +256,9 @@ async def test_incompatible_pynng_fails_at_startup(monkeypatch: pytest.MonkeyPat
                 super().__del__()
 
     monkeypatch.setattr(pynng, "TLSConfig", IncompatibleTLSConfig)
+    secret = Secret(b"incompatible pynng".ljust(32))  # TLS configs are cached per secret, so no other test may use it.
     with pytest.raises(FailedError, match=r"pynng .* is incompatible") as caught:
-        await NngTransport.listen("127.0.0.1", find_free_port(), secret=Secret(bytes(32)))
+        await NngTransport.listen("127.0.0.1", find_free_port(), secret=secret)
     assert caught.value.hints
 
 
