@@ -72,13 +72,7 @@ from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.cluster_files import read_secret
 from exo_cli.engine.system.log_files import NodeLogFile
-from exo_cli.engine.system.paths import (
-    HomeLock,
-    Paths,
-    ensure_private_dir,
-    find_paths,
-    load_or_create_node_id,
-)
+from exo_cli.engine.system.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.resources import usable_cpu_count
 
 TICK_SECONDS = 0.25

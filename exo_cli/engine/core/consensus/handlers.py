@@ -169,7 +169,7 @@ class PeerMessageHandler:
     ) -> None:
         """Choose which of two masterless nodes bootstraps the cluster, preferring one with an existing log.
 
-        If the peer is in this node's cluster, allow this node to campaign even though it was told to join elsewhere:
+        If the peer is in this node's cluster, allow this node to campaign even though it was started with seed peers:
         at once if the peer expects it to be master, otherwise after a timeout.
         """
         self._identity.clear_rejection()
