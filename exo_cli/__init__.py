@@ -1,3 +1,3 @@
 """exo: run large language models on the machines you have, from the shell."""
 
-__version__ = "0.1.0"
+__version__ = "0.3.0.dev0"

@@ -15,7 +15,7 @@ from exo_cli.app import BUILTIN_COMMANDS, app, load_builtin_command
 from exo_cli.plugins.loader import load_bundled_plugins
 from exo_cli.settings import env_var_name, setting_name
 
-FLAGS_FILE = Path(__file__).resolve().parents[1] / "data" / "compat" / "579156e" / "surface" / "flags.json"
+FIXTURES = Path(__file__).resolve().parents[1] / "data" / "compat"
 
 
 def describe_command(command, path):
@@ -52,12 +52,12 @@ def installed_flags():
 
 
 def main():
-    released = set(json.loads(FLAGS_FILE.read_text()))
+    released = {entry for path in FIXTURES.glob("*/surface/flags.json") for entry in json.loads(path.read_text())}
     missing = sorted(released - installed_flags())
     for entry in missing:
         print(f"missing: {entry}", file=sys.stderr)
     print(f"{len(released) - len(missing)} of {len(released)} released CLI entries found")
-    return 1 if missing else 0
+    return 1 if missing or not released else 0
 
 
 if __name__ == "__main__":

@@ -6,18 +6,21 @@ import subprocess
 import sys
 from pathlib import Path
 
-RELEASE = Path(__file__).parents[1] / "data" / "compat" / "579156e"
+RELEASES = V0_1, V0_2 = [Path(__file__).parents[1] / "data" / "compat" / commit for commit in ("579156e", "f07effbc")]
+RELEASE = V0_1
 PROGRAMS = RELEASE / "programs"
 EXO = Path(sys.executable).with_name("exo")
 
 
-def read_fixture(name):
-    return json.loads((RELEASE / name).read_text("utf-8"))
+def read_fixture(name, release=V0_1):
+    return json.loads((release / name).read_text("utf-8"))
 
 
-def assert_superset(name, entries):
-    """Assert that `entries` includes everything that the release produced, as listed in `surface/NAME.json`."""
-    missing = sorted(set(read_fixture(f"surface/{name}.json")) - set(entries))
+def assert_superset(name, entries, releases=RELEASES):
+    """Assert that `entries` includes everything that the releases produced, as listed in `surface/NAME.json`."""
+    paths = [path for release in releases for path in release.glob(f"surface/{name}.json")]
+    assert paths, name
+    missing = sorted({entry for path in paths for entry in json.loads(path.read_text("utf-8"))} - set(entries))
     assert not missing, "\n".join([f"missing from {name}:", *missing])
 
 

@@ -10,9 +10,9 @@ import pytest
 from exo_cli import api
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.ui.table import Table
-from tests.compat.fixtures import assert_superset, read_fixture
+from tests.compat.fixtures import RELEASES, assert_superset, read_fixture
 
-SURFACE = read_fixture("surface/python.json")
+SURFACES = {release.name: read_fixture("surface/python.json", release) for release in RELEASES}
 # Types in public signatures that had no public import path.
 UNEXPORTED = {"AsyncClient": AsyncClient, "Table": Table}
 
@@ -54,9 +54,9 @@ def api_problems(name, value, released):
             yield f"{name}.{member} is missing"
 
 
-@pytest.mark.parametrize("name", SURFACE)
-def test_names_members_and_parameters(name):
-    problems = list(api_problems(name, UNEXPORTED.get(name) or resolve_name(name), SURFACE[name]))
+@pytest.mark.parametrize(("release", "name"), [(release, name) for release in SURFACES for name in SURFACES[release]])
+def test_names_members_and_parameters(release, name):
+    problems = list(api_problems(name, UNEXPORTED.get(name) or resolve_name(name), SURFACES[release][name]))
     assert not problems, "\n".join(problems)
 
 

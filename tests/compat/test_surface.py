@@ -14,7 +14,7 @@ import exo_cli
 import exo_serve
 from exo_cli import api
 from exo_cli.schemas import list_kinds, read_schema
-from tests.compat.fixtures import assert_superset, read_fixture, schema_entries
+from tests.compat.fixtures import RELEASES, assert_superset, read_fixture, schema_entries
 
 
 def test_commands_flags_and_config_keys(tmp_path):
@@ -48,6 +48,7 @@ def string_literals():
     return {text for path in files for text in re.findall(r"""["']([\w ]+)(?=["'])""", path.read_text("utf-8"))}
 
 
-@pytest.mark.parametrize("category", read_fixture("surface/literals.json"))
-def test_identifiers_without_a_registry_remain_in_the_source(string_literals, category):
-    assert not set(read_fixture("surface/literals.json")[category]) - string_literals
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_identifiers_without_a_registry_remain_in_the_source(string_literals, release):
+    for category, identifiers in read_fixture("surface/literals.json", release).items():
+        assert not set(identifiers) - string_literals, category
