@@ -15,8 +15,8 @@ from pathlib import Path
 from bench.inference import make_model_without_eos
 from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
 from bench.serve import convert_to_float32, place_and_wait
-from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import Home
 

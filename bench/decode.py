@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from bench.measure import Measurement, median_ratio, relative_spread
-from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
 
 CONTEXTS = (128, 512, 1024, 2048, 4096, 8000)
@@ -56,7 +56,8 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
 
     from exo_cli.engine.core.cards import card_from_config
     from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
-    from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+    from exo_cli.engine.core.sampling import Sampling
+    from exo_cli.engine.core.tasks import ChatMessage, ChatParams
     from exo_cli.engine.inference import TextDelta
     from exo_cli.engine.inference.mlx import device
     from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels

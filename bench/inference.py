@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 
 from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
-from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done, Step
+from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import free_port
 from tests.engine.inference.rank_groups import RunnerGroup

@@ -19,9 +19,9 @@ from typing import Any
 import psutil
 
 from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
-from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done
+from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.engine.inference.smollm import LAYERS, gguf_file

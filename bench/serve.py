@@ -25,8 +25,8 @@ import psutil
 from bench.inference import make_model_without_eos
 from bench.llamacpp import start_llamacpp_server
 from bench.measure import Measurement, median_ratio, relative_spread
-from exo_cli.engine.probe import threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import PROGRAM, Home, free_port, wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR

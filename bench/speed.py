@@ -15,7 +15,7 @@ from pathlib import Path
 
 from bench.measure import Measurement, pin_to_core
 from exo_cli.engine.client.placement import call_place
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.inference.mlx.quantize import quantize_model
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan

@@ -29,6 +29,7 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
     TermStarted,
 )
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol.log_format import (
     SegmentFooter,
     SegmentHeader,
@@ -51,9 +52,9 @@ from exo_cli.engine.core.runners import (
     RunnerStatus,
     RunnerWarmingUp,
 )
-from exo_cli.engine.core.shards import Instance, Shard
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import Sampling, TaskStatus, TextGeneration
+from exo_cli.engine.core.tasks import TaskStatus, TextGeneration
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.segment import LogLimits, compact_segments
 

@@ -8,7 +8,7 @@ def main() -> int:
     _open_missing_stdio()
     argv = sys.argv[1:]
     if argv[:1] == ["__complete"]:
-        from exo_cli.complete import run_completion
+        from exo_cli.completion.candidates import run_completion
 
         return run_completion(argv[1:], _list_plugin_commands)
     if argv == ["--version"]:

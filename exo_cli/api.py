@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol
 import typer
 
 from exo_cli import __version__
+from exo_cli.config.settings import option_source
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint, Message, ResponseStream, local_endpoint
-from exo_cli.engine.client.watch import ReconnectingClient
+from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.errors import (
     AuthError,
     BadDataError,
@@ -36,7 +37,6 @@ from exo_cli.engine.core.lib.units import format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.paths import Paths, find_paths
-from exo_cli.settings import option_source
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
@@ -403,6 +403,6 @@ keep_alive_seconds = parse_keep_alive
 
 def decode_text_file(content: bytes, path: Path) -> str:
     """Decode the content of a user's file as exo does. Raises BadDataError if it is not text or exceeds 4 MiB."""
-    from exo_cli.input_files import decode_input
+    from exo_cli.config.input_files import decode_input
 
     return decode_input(content, str(path))

@@ -25,10 +25,7 @@ from typer.core import TyperCommand, TyperGroup
 from exo_cli import __version__
 from exo_cli.api import EndpointOption, FieldsOption, HeadersOption, Host, OutputOption, PluginFacts
 from exo_cli.commands import COMMANDS
-from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, UsageError
-from exo_cli.engine.core.lib.units import parse_duration
-from exo_cli.engine.system.paths import find_paths
-from exo_cli.settings import (
+from exo_cli.config.settings import (
     CONFIG_EXEMPT_COMMANDS,
     apply_settings,
     check_settings,
@@ -36,6 +33,9 @@ from exo_cli.settings import (
     get_settings,
     option_source,
 )
+from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, UsageError
+from exo_cli.engine.core.lib.units import parse_duration
+from exo_cli.engine.system.paths import find_paths
 from exo_cli.ui.console import Console
 from exo_cli.ui.help import install_help
 
@@ -253,7 +253,7 @@ def _active_plugins(ctx: Any) -> list[PluginFacts]:
 def _unknown_command_error(name: str, rest: Sequence[str], commands: Sequence[str]) -> UsageError:
     from difflib import get_close_matches
 
-    from exo_cli._command_table import TABLE as TREE
+    from exo_cli.completion.command_table import TABLE as TREE
 
     similar = [f"exo {command} --help" for command in get_close_matches(name, commands, n=2)]
     subcommands = [
@@ -423,7 +423,7 @@ def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
 
 def _find_command_path(argv: Sequence[str]) -> str:
     """Derive the command path from argv, for parse errors that carry no context."""
-    from exo_cli._command_table import TABLE as TREE
+    from exo_cli.completion.command_table import TABLE as TREE
 
     path, node = "exo", TREE
     for arg in argv:

@@ -7,7 +7,14 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import Client, EndpointOption, Host, InfeasibleError, NotFoundError, OutputOption
-from exo_cli.desired_state import CHANGE, FileOption, InstanceChange, PruneOption, load_model_specs, plan_changes
+from exo_cli.cmdutil.placement_file import (
+    CHANGE,
+    FileOption,
+    InstanceChange,
+    PruneOption,
+    load_model_specs,
+    plan_changes,
+)
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize

@@ -29,8 +29,8 @@ from exo_cli.engine.client.endpoint import Message, local_endpoint
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
-from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.system.cluster_files import archive_cluster_files, generate_secret, read_secret, write_secret
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import HomeLock, Paths, PidLock
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
@@ -367,7 +367,7 @@ def join(
 
 def _read_first_line() -> str:
     """Return the first non-blank line of stdin, without waiting for EOF."""
-    from exo_cli.input_files import iter_lines
+    from exo_cli.config.input_files import iter_lines
 
     return next((line for _, line in iter_lines("-", "")), "")
 

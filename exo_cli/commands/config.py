@@ -12,13 +12,9 @@ from typing import Annotated, Any, cast
 
 import typer
 
-from exo_cli._command_table import TABLE
 from exo_cli.api import HeadersOption, Host, NotFoundError, OutputOption, UsageError
-from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.system.files import open_atomic, quote_path
-from exo_cli.engine.system.paths import ensure_dir
-from exo_cli.engine.system.text import decode_text, detect_encoding
-from exo_cli.settings import (
+from exo_cli.completion.command_table import TABLE
+from exo_cli.config.settings import (
     Settings,
     SettingValue,
     config_files,
@@ -28,6 +24,10 @@ from exo_cli.settings import (
     lookup_key,
     read_config,
 )
+from exo_cli.engine.core.errors import BadDataError
+from exo_cli.engine.system.files import open_atomic, quote_path
+from exo_cli.engine.system.paths import ensure_dir
+from exo_cli.engine.system.text import decode_text, detect_encoding
 from exo_cli.ui import views
 from exo_cli.ui.console import format_json, sanitize
 

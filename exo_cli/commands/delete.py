@@ -6,10 +6,10 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import EndpointOption, Host, OutputOption, normalize_model_name
+from exo_cli.config.input_files import read_text
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
-from exo_cli.input_files import read_text
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, error_to_dict, sanitize
 

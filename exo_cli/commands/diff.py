@@ -3,7 +3,7 @@
 import typer
 
 from exo_cli.api import EndpointOption, ExitCode, HeadersOption, Host, OutputOption
-from exo_cli.desired_state import CHANGE, FileOption, PruneOption, load_model_specs, plan_changes
+from exo_cli.cmdutil.placement_file import CHANGE, FileOption, PruneOption, load_model_specs, plan_changes
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 

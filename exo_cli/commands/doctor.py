@@ -19,12 +19,12 @@ import typer
 
 from exo_cli import __version__
 from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, OutputOption, UsageError
+from exo_cli.config.settings import get_settings
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.net.local_network import PRIVACY_NOTE
 from exo_cli.engine.system.installation import backend_install_command, upgrade_command
-from exo_cli.settings import get_settings
 from exo_cli.ui import views
 from exo_cli.ui.table import Role
 
@@ -255,7 +255,7 @@ def _is_exo_cli(file: Path) -> bool:
 def check_engines(host: Host) -> Iterator[CheckResult]:
     """Report the available inference engines and backends."""
     from exo_cli.engine.core.placement.engines import ENGINES
-    from exo_cli.engine.probe import probe_backends
+    from exo_cli.engine.system.hardware import probe_backends
 
     available = probe_backends(host.config.cache)
     if available.fault:
@@ -285,7 +285,7 @@ def check_memory() -> Iterator[CheckResult]:
 
 def check_disk(host: Host) -> Iterator[CheckResult]:
     """Check that the model and event log directories are writable and have free space."""
-    from exo_cli.engine.probe import free_disk_bytes
+    from exo_cli.engine.system.hardware import free_disk_bytes
 
     for name, directory in (("models", host.config.models), ("log", host.config.log)):
         existing = next(path for path in (directory, *directory.parents) if path.exists())
@@ -385,7 +385,7 @@ def write_report(host: Host, file: str, results: Sequence[CheckResult]) -> None:
 def _build_report(host: Host, results: Sequence[CheckResult]) -> Message:
     from exo_cli.engine.core.replay.redaction import Redactor
     from exo_cli.engine.core.state import load
-    from exo_cli.engine.probe import install_fingerprint
+    from exo_cli.engine.system.hardware import install_fingerprint
 
     redaction, state = Redactor(), _load_state(host)
     redacted_state = None if state is None else redaction.redact_state(load(state)).dump()
@@ -551,7 +551,7 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
     """Check this machine's Thunderbolt ports and the RDMA mesh, if the node was started with --rdma."""
     from exo_cli.engine.core.rdma import JACCL_BACKEND, explain_incomplete_mesh
     from exo_cli.engine.core.topology import NodeFacts
-    from exo_cli.engine.probe import probe_backends
+    from exo_cli.engine.system.hardware import probe_backends
     from exo_cli.engine.system.thunderbolt import detect_rdma
 
     if "rdma_devices" not in (local := client.call("node")["item"]):

@@ -92,7 +92,7 @@ def embed(
 
 def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line]:
     """Start reading, so that a missing file or empty input is reported before a node starts."""
-    from exo_cli.input_files import iter_lines
+    from exo_cli.config.input_files import iter_lines
 
     if texts == ["-"] and file is None:
         texts, file = [], "-"

@@ -9,10 +9,10 @@ from typing import Annotated, Literal, get_args
 import typer
 
 from exo_cli.api import EndpointOption, FailedError, Host, NotFoundError, UsageError
+from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.client.watch import ReconnectingClient
+from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.lib.units import format_count
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 

@@ -12,12 +12,12 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import Column, EndpointOption, HeadersOption, Host, Kind, OutputOption, normalize_model_name
+from exo_cli.config.input_files import read_input_bytes, read_text
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.files import quote_path
 from exo_cli.engine.system.text import replace_invalid_utf8
-from exo_cli.input_files import read_input_bytes, read_text
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.views import field_formatter
 

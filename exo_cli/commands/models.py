@@ -18,12 +18,12 @@ from exo_cli.api import (
     UsageError,
     normalize_model_name,
 )
+from exo_cli.cmdutil.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
+from exo_cli.config.input_files import load_json
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_count, parse_logit_bias
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.rpc import STREAMING_METHODS
-from exo_cli.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
-from exo_cli.input_files import load_json
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
 

@@ -25,6 +25,8 @@ from exo_cli.api import (
     UsageError,
     parse_keep_alive,
 )
+from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
+from exo_cli.config.settings import NO_CONFIG_ENV
 from exo_cli.engine.client.daemon import check_no_node_running, start_detached_node, stop_node
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.service import (
@@ -36,12 +38,10 @@ from exo_cli.engine.client.service import (
     withheld_variables,
 )
 from exo_cli.engine.core.lib.units import parse_bytes
-from exo_cli.engine.options import CPU_DTYPES, NodeOptions
+from exo_cli.engine.system.node_options import CPU_DTYPES, NodeOptions
 from exo_cli.engine.system.paths import path_error
-from exo_cli.settings import NO_CONFIG_ENV
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.")]
 
@@ -310,7 +310,7 @@ def check_node_options(options: NodeOptions) -> None:
     """Raise UsageError if a node cannot start with these options."""
     from exo_cli.engine.net.addresses import DEFAULT_BASE_PORTS, parse_address_option, parse_advertised_address
     from exo_cli.engine.net.faults import parse_chaos_spec
-    from exo_cli.engine.plugins import validate_engine
+    from exo_cli.engine.system.engine_plugins import validate_engine
 
     if options.listen is not None:
         parse_address_option(options.listen, "--listen")

@@ -17,13 +17,19 @@ from exo_cli.api import (
     normalize_model_name,
     parse_keep_alive,
 )
+from exo_cli.cmdutil.engine_options import (
+    DraftOption,
+    KvBitsOption,
+    TransportOption,
+    normalize_draft,
+    require_option_support,
+)
+from exo_cli.config.input_files import load_json
+from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
-from exo_cli.engine_options import DraftOption, KvBitsOption, TransportOption, normalize_draft, require_option_support
-from exo_cli.input_files import load_json
-from exo_cli.settings import implicit_options
 from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS
 from exo_cli.ui.output import TABLE_FORMATS

@@ -6,10 +6,10 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, normalize_model_name
+from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.ui import replay, views
 from exo_cli.ui.console import Format, sanitize
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 

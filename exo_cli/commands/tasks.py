@@ -5,9 +5,9 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, UsageError
+from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 

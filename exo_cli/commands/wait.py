@@ -5,11 +5,11 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import EndpointOption, Format, HeadersOption, Host, OutputOption, normalize_model_name
-from exo_cli.engine.client.watch import ReconnectingClient
+from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption
+from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role
-from exo_cli.watch import RECONNECT_SECONDS, ReconnectOption
 
 IDLE_TIMEOUT_SECONDS = 300.0
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 import typer
 
 from exo_cli.api import Host, PluginFacts
+from exo_cli.config.settings import apply_settings
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError
 from exo_cli.engine.system.installation import PACKAGE, pip_command
 from exo_cli.plugins import (
@@ -26,7 +27,6 @@ from exo_cli.plugins import (
     scan_entry_points,
     trusted_path_dirs,
 )
-from exo_cli.settings import apply_settings
 from exo_cli.ui.help import install_help
 
 if TYPE_CHECKING:

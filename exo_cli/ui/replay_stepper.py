@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.protocol.views import runner_items
+from exo_cli.engine.core.protocol.instance_json import runner_items
 from exo_cli.engine.core.replay.cursor import CursorView
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from exo_cli.ui.console import sanitize

@@ -7,7 +7,8 @@ import pytest
 
 import bench.chat
 import bench.inference
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Warmup
 from tests.e2e.cluster import wait_until

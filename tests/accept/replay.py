@@ -15,7 +15,7 @@ from exo_cli.engine.core.events import InstanceDeleted, RunnerStatusUpdated
 from exo_cli.engine.core.runners import RunnerShutdown
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.experiments import rerun_recording, shrink_log
+from exo_cli.engine.replay.debug_modes import rerun_recording, shrink_log
 from tests.e2e.cluster import wait_until
 from tests.engine.replay.test_upstream_recordings import RECORDINGS, encode_frames, load_events
 from tests.sim.scenario import run

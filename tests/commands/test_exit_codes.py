@@ -13,7 +13,7 @@ from itertools import islice
 
 import pytest
 
-from exo_cli._command_table import TABLE
+from exo_cli.completion.command_table import TABLE
 from exo_cli.engine.core.errors import (
     BadStateError,
     ConflictError,

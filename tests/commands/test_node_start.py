@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from exo_cli.commands.node import MAX_NAME_LENGTH
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.options import NodeOptions
+from exo_cli.engine.system.node_options import NodeOptions
 from tests.support.fake_rpc_server import reply_with
 
 PORT_ERROR = "port must be 1 to 65533 (a node uses three consecutive ports)"

@@ -10,10 +10,10 @@ import sys
 from pathlib import Path
 
 import typer
+from exo_cli.settings import env_var_name, setting_name
 
 from exo_cli.app import BUILTIN_COMMANDS, app, load_builtin_command
 from exo_cli.plugins.loader import load_bundled_plugins
-from exo_cli.settings import env_var_name, setting_name
 
 FIXTURES = Path(__file__).resolve().parents[1] / "data" / "compat"
 

@@ -7,7 +7,8 @@ import psutil
 import pytest
 
 from exo_cli.engine.core.chunks import CallChunk, PromptChunk, TokenChunk
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop

@@ -19,10 +19,10 @@ from trio.testing import MockClock
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import find_free_base_port
 from exo_cli.engine.net.chaos import FaultyTransport
+from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.faults import NetworkFaults
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.net.transport import NngTransport
-from exo_cli.engine.ports import Transport
 
 # Avoid the default node ports and the ephemeral range. The PID offset separates concurrent test runs.
 _FIRST_PORT = 10001 + os.getpid() % 2000 * 3

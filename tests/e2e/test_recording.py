@@ -7,7 +7,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.scheduler import planner
-from exo_cli.engine.replay.experiments import rerun_recording
+from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.e2e.cluster import wait_until
 
 CANARY = "xylophone-canary-4711"

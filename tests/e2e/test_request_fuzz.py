@@ -17,7 +17,8 @@ from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import ExitCode, ExoError, UsageError
 from exo_cli.engine.core.protocol import messages
-from exo_cli.engine.core.tasks import ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.net.blocking import BlockingRequester
 from tests.e2e.cluster import wait_until
 from tests.engine.inference import tiny_models

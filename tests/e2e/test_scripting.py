@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli._command_table import TABLE
+from exo_cli.completion.command_table import TABLE
 from tests.e2e.cluster import wait_until
 from tests.support.system_requirements import require_programs
 

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.protocol.instance_json import runner_items
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
-from exo_cli.engine.core.protocol.views import runner_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import load
 from exo_cli.engine.log.reader import scan_log

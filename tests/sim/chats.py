@@ -1,7 +1,13 @@
 """A simulated client request that migrates as it does on the accepting node."""
 
-from exo_cli.engine.core.scheduler.migration import CAUSE_BY_ERROR_CODE, MAX_MIGRATIONS, MigrationPolicy, Resume, Wait
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.scheduler.request_migration import (
+    CAUSE_BY_ERROR_CODE,
+    MAX_MIGRATIONS,
+    MigrationPolicy,
+    Resume,
+    Wait,
+)
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from tests.sim.node import SimNode
 from tests.support.builders import make_task

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import DownloadChanged, RunnerChanged
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.tasks import (
     CancelTask,
     ConnectToGroup,

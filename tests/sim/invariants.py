@@ -12,11 +12,11 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
     TermStarted,
 )
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PlaceInstance, RestartInstance
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from tests.sim.node import SimNode

@@ -7,8 +7,8 @@ import pytest
 from exo_cli.engine.core.links import best_address
 from exo_cli.engine.core.placement.feasibility import find_broken_links
 from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
-from exo_cli.engine.core.protocol.link_views import link_items, link_problem_items
-from exo_cli.engine.core.protocol.views import instance_status
+from exo_cli.engine.core.protocol.instance_json import instance_status
+from exo_cli.engine.core.protocol.link_json import link_items, link_problem_items
 from exo_cli.engine.core.scheduler.link_tracker import ProbeStatus
 from exo_cli.engine.core.topology import Edge, Endpoint, address_host
 from tests.sim.links import Links

@@ -10,7 +10,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.scheduler import planner
-from exo_cli.engine.replay.experiments import rerun_recording
+from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.scenario import run
 
 pytestmark = pytest.mark.long
@@ -60,7 +60,7 @@ def test_rerun_reproduces_recorded_effects(recordings):
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
 def test_rerun_is_independent_of_hash_seed(recordings, hash_seed):
-    script = "import sys; from exo_cli.engine.replay.experiments import rerun_recording\n"
+    script = "import sys; from exo_cli.engine.replay.debug_modes import rerun_recording\n"
     script += "sys.exit(sum(rerun_recording(file)['exit_code'] for file in sys.argv[1:]))"
     result = subprocess.run(
         [sys.executable, "-c", script, *map(str, recordings)],

@@ -6,10 +6,10 @@ from datetime import UTC, datetime, timedelta
 from exo_cli.engine.core import runners
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, Record
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import LocalRunner, LocalState
-from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.state import Node, Runner, State
 from exo_cli.engine.core.tasks import TaskStatus, TextGeneration
 from exo_cli.engine.core.topology import NodeFacts

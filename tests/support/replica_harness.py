@@ -12,7 +12,7 @@ from exo_cli.engine.core.consensus.effects import (
     SendRequest,
     Tick,
 )
-from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS
+from exo_cli.engine.core.consensus.failure_detector import SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.events import By, Record
 from exo_cli.engine.core.protocol.commands import Command, Submission

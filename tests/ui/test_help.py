@@ -5,8 +5,8 @@ import shlex
 
 import pytest
 
-from exo_cli._command_table import TABLE
 from exo_cli.commands import COMMANDS
+from exo_cli.completion.command_table import TABLE
 from exo_cli.ui.help import COMMAND_GROUPS, EXAMPLES, OPTION_GROUPS
 
 

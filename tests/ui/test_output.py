@@ -85,7 +85,7 @@ def test_field_error_cites_only_the_responsible_variable(exo, runners, monkeypat
 
 def test_every_command_with_structured_output_declares_its_kinds():
     """`exo schema` and `--fields` depend on KINDS_BY_COMMAND."""
-    from exo_cli._command_table import TABLE
+    from exo_cli.completion.command_table import TABLE
 
     def iter_output_commands(node, path):
         if (

@@ -23,10 +23,10 @@ from exo_cli.commands.chat.request import (
     read_stdin_text,
 )
 from exo_cli.commands.chat.session import Conversation, load_last_model, preload_model, stream_response
+from exo_cli.config.settings import is_option_set
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.engine.system.text import replace_invalid_utf8
-from exo_cli.settings import is_option_set
 
 DEFAULT_MAX_TOKENS = 512
 """Small models may never emit a stop token. smollm2 generates 512 tokens in a minute on two CPU cores."""

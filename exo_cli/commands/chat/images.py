@@ -4,11 +4,11 @@ import base64
 import re
 
 from exo_cli.api import BadDataError
+from exo_cli.config.input_files import read_input_bytes
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
 from exo_cli.engine.system.files import quote_path
-from exo_cli.input_files import read_input_bytes
 
 _SIGNATURE = re.compile(rb"\x89PNG\r\n|\xff\xd8\xff|GIF8|RIFF....WEBP", re.DOTALL)
 

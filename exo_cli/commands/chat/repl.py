@@ -278,7 +278,7 @@ def parse_path_argument(argument: str, hint: str) -> Path:
 def _set_parameter(repl: Repl, argument: str) -> str:
     from pydantic import ValidationError
 
-    from exo_cli.engine.core.tasks import Sampling
+    from exo_cli.engine.core.sampling import Sampling
 
     name, value = _split_word(argument)
     name, hint = _OLLAMA_PARAMETERS.get(name, name.replace("-", "_")), "/set parameter temperature 0.2"

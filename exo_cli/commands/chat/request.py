@@ -6,10 +6,10 @@ from mimetypes import guess_type
 from typing import Any, cast
 
 from exo_cli.api import AnswerFormat, BadDataError, Host, UsageError
+from exo_cli.config.input_files import decode_input, format_unknown_keys, load_json, read_input_bytes
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_bytes, parse_logit_bias
 from exo_cli.engine.system.files import quote_path
-from exo_cli.input_files import decode_input, format_unknown_keys, load_json, read_input_bytes
 
 MAX_PROMPT_BYTES = 4 << 20
 """About a million tokens, more than any model accepts. The node enforces the actual context length."""

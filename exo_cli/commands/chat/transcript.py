@@ -5,10 +5,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from exo_cli.api import BadDataError
+from exo_cli.config.input_files import format_unknown_keys, parse_json, read_text
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.system.files import open_atomic, quote_path
-from exo_cli.input_files import format_unknown_keys, parse_json, read_text
 
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
 _MESSAGE_KEYS = ("role", "content", "images")

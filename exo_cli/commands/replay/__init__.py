@@ -13,7 +13,7 @@ import typer
 from exo_cli.api import Host, normalize_model_name
 from exo_cli.commands.replay import options
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat, select_mode
-from exo_cli.settings import implicit_options, is_option_set
+from exo_cli.config.settings import implicit_options, is_option_set
 from exo_cli.ui.console import Console
 
 PROGRESS_DELAY_SECONDS = 1.0

@@ -7,8 +7,8 @@ from exo_cli.commands.replay.report import warn_of_torn_tail
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.units import format_count
-from exo_cli.engine.replay import experiments
-from exo_cli.engine.replay.experiments import compare_reducer, rerun_recording
+from exo_cli.engine.replay import debug_modes
+from exo_cli.engine.replay.debug_modes import compare_reducer, rerun_recording
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.source import SkipPolicy
 from exo_cli.ui import replay, views
@@ -47,7 +47,7 @@ def run_rerun(args: ReplayArgs) -> int:
 
 def run_shrink(args: ReplayArgs) -> int:
     """Print a test that reproduces a finding with a minimal set of events."""
-    finding, events, test = experiments.shrink_log(args.path, args.shrink or "")
+    finding, events, test = debug_modes.shrink_log(args.path, args.shrink or "")
     args.host.console.info(f"{finding.kind} of {finding.id}: reduced to {format_count(len(events), 'event')}")
     args.host.console.text(test)
     return 0
@@ -55,14 +55,14 @@ def run_shrink(args: ReplayArgs) -> int:
 
 def run_bisect(args: ReplayArgs) -> int:
     """Print the index of the first record at which the --bisect condition holds."""
-    args.host.console.data(str(experiments.bisect_log(args.path, args.bisect or "")))
+    args.host.console.data(str(debug_modes.bisect_log(args.path, args.bisect or "")))
     return 0
 
 
 def run_edit(args: ReplayArgs) -> int:
     """Apply --with and --without, then print the removed, new and remaining findings."""
     console = args.host.console
-    result: Message = experiments.check_edited_log(
+    result: Message = debug_modes.check_edited_log(
         args.path, args.without, [_parse_insertion(spec) for spec in args.added]
     )
     if args.output is ReplayFormat.TEXT:

@@ -10,7 +10,7 @@ from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.replay.cursor import LogCursor
 from exo_cli.engine.log.reader import check_outside_log_dir
-from exo_cli.engine.replay import experiments, replay
+from exo_cli.engine.replay import debug_modes, replay
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.query import ReplayQuery, resolve_negative_indexes
 from exo_cli.engine.replay.source import STANDARD_INPUT, is_url
@@ -70,7 +70,7 @@ def run_stepper(args: ReplayArgs) -> int:
     index, _, _ = resolve_negative_indexes(args.path, args.stop_point, None, None)
     if isinstance(index, str):
         raise UsageError("--step requires --at to be an index, not a timestamp", "exo replay LOG --step --at 97")
-    log, names = experiments.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
+    log, names = debug_modes.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
     if not log.placed:
         raise BadDataError(f"{args.path} contains no records", "exo replay --help")
     cursor = LogCursor(log, log.check_invariants(log.placed).sorted_by_index())

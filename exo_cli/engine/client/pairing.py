@@ -6,6 +6,7 @@ import time
 from typing import TypeVar
 
 from exo_cli.engine.core.errors import AuthError, UnavailableError
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.protocol.invitation import (
     ClusterCredentials,
     EncryptedCredentials,
@@ -15,7 +16,6 @@ from exo_cli.engine.core.protocol.invitation import (
     PairingRejection,
     PairingRequest,
 )
-from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.net.addresses import join_address
 from exo_cli.engine.net.pake import KeyExchange
 

@@ -10,6 +10,7 @@ from typing import Self
 from pydantic import Field, model_validator
 
 from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.models.capabilities import (
     MAX_EMBEDDING_CONTEXT,
     TEXT_ONLY,
@@ -20,7 +21,6 @@ from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
 from exo_cli.engine.core.models.weight_files import get_text_config
-from exo_cli.engine.core.runners import FrozenModel
 
 
 class ModelCard(FrozenModel):

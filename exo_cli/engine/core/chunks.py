@@ -9,7 +9,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.tools import ToolCall
 
 MAX_STREAMS_PER_POLL = 1024

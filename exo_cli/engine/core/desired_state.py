@@ -6,8 +6,8 @@ A placement is carried by its instance (by two during a drain), or is in `State.
 from dataclasses import dataclass
 
 from exo_cli.engine.core.events import DeleteReason, PendingReason
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import PendingPlacement, State
 
 DOWNLOAD_GRACE_SECONDS = 600.0

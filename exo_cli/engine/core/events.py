@@ -7,9 +7,10 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.instance import Instance, Placement
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
-from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Instance, Placement
+from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import Task, TaskStatus
 from exo_cli.engine.core.topology import Edge, NodeFacts
 

@@ -5,7 +5,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 MAX_IMAGE_CHARS = 8 << 20
 """Fits the largest image size uncompressed, and is half the size limit of a runner command."""

@@ -4,7 +4,7 @@ A pair of nodes has one edge per direction and address. A pair without edges is 
 connected at the advertised address.
 """
 
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge, Endpoint, address_host, edge_key
 

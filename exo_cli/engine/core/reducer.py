@@ -37,6 +37,8 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
     VotersChanged,
 )
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.runners import (
     SERVING,
     RunnerConnected,
@@ -50,9 +52,7 @@ from exo_cli.engine.core.runners import (
     RunnerShuttingDown,
     RunnerStatus,
     RunnerWarmingUp,
-    copy_with,
 )
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import (
     MAX_ENDED_PLACEMENTS,
     MAX_OUTCOMES,

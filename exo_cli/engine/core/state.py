@@ -14,8 +14,9 @@ from pydantic import ConfigDict, Field, TypeAdapter
 
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
-from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Instance, Shard
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
 

@@ -13,9 +13,10 @@ from pydantic import Field
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
 from exo_cli.engine.core.tools import ToolCall, ToolParams
 
 
@@ -34,44 +35,6 @@ class TaskStatus(StrEnum):
 
 
 ACTIVE_TASK_STATUSES = frozenset({TaskStatus.PENDING, TaskStatus.RUNNING})
-
-
-class Sampling(FrozenModel):
-    """Sampling parameters. Unset values fall back to the model's recommended settings, then to built-in defaults.
-
-    Without `seed`, a random one is drawn and returned with the response. `repetition_penalty` applies to the last
-    `repetition_context` tokens, including the prompt. The presence and frequency penalties count only generated tokens.
-    """
-
-    temperature: float | None = Field(default=None, ge=0, le=10)
-    top_p: float | None = Field(default=None, gt=0, le=1)
-    top_k: int | None = Field(default=None, ge=0)
-    min_p: float | None = Field(default=None, ge=0, le=1)
-    repetition_penalty: float | None = Field(default=None, gt=0, le=10)
-    repetition_context: int | None = Field(default=None, ge=1)
-    presence_penalty: float | None = Field(default=None, ge=-2, le=2)
-    frequency_penalty: float | None = Field(default=None, ge=-2, le=2)
-    max_tokens: int | None = Field(default=None, ge=1)
-    seed: int | None = Field(default=None, ge=0, lt=2**32)
-
-    def with_defaults(self, other: "Sampling") -> "Sampling":
-        """Return these parameters with unset values filled in from `other`."""
-        return other.model_copy(update=self.model_dump(exclude_none=True))
-
-    # Aliases for the names released in 0.1.0.
-    or_else = with_defaults  # type: ignore[pydantic-field]
-
-
-DEFAULT_SAMPLING = Sampling(
-    temperature=0.7,
-    top_p=1.0,
-    top_k=0,
-    min_p=0.0,
-    repetition_penalty=1.0,
-    repetition_context=64,
-    presence_penalty=0.0,
-    frequency_penalty=0.0,
-)
 
 
 MigrationCause = Literal["node_lost", "runner_failed", "instance_deleted"]
@@ -244,7 +207,7 @@ Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100
 MAX_STOP_STRINGS, MAX_STOP_CHARS = 256, 1024
 
 
-class Checkpoint(FrozenModel):
+class PartialResponse(FrozenModel):
     """The state from which an engine resumes a response. It is empty on the first attempt, and never logged.
 
     The engine replays `tokens` through its parser and grammar, emits their output again, and reports every new token.
@@ -302,7 +265,7 @@ class ChatParams(ToolParams):
     report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     benchmark: Literal[True] | None = Field(default=None, exclude_if=_is_none)
-    checkpoint: Checkpoint | None = Field(default=None, exclude_if=_is_none)
+    checkpoint: PartialResponse | None = Field(default=None, exclude_if=_is_none)
 
     @property
     def kind(self) -> GenerationKind:
@@ -385,3 +348,4 @@ KINDS = GENERATION_TYPES_BY_KIND
 GENERATIONS = GENERATION_TYPES
 runner_of = get_task_runner_id
 SCHEMA_CHARACTERS = MAX_SCHEMA_CHARS
+Checkpoint = PartialResponse

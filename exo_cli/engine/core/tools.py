@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 ToolName = Annotated[str, Field(min_length=1, max_length=256)]
 

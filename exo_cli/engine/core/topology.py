@@ -6,7 +6,7 @@ All attributes of a node are nested in one `NodeFacts`, so that they are removed
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 
 def address_host(address: str) -> str:

@@ -12,6 +12,7 @@ import trio
 from exo_cli.engine.core.chunks import Finish, FinishReason, Frame
 from exo_cli.engine.core.consensus.effects import EndTask, Input, TaskAdmitted, TaskCancelled, TaskEnded
 from exo_cli.engine.core.errors import BadStateError
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.messages import (
     Ack,
     AdmitTask,
@@ -23,7 +24,6 @@ from exo_cli.engine.core.protocol.messages import (
     StartGeneration,
 )
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, Migration, TaskStatus
 from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests

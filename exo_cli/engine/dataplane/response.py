@@ -13,9 +13,9 @@ from exo_cli.engine.core.chunks import (
     Usage,
 )
 from exo_cli.engine.core.errors import BadStateError
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name
-from exo_cli.engine.core.runners import copy_with
-from exo_cli.engine.core.tasks import ChatParams, Checkpoint, GenerationParams
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams, PartialResponse
 from exo_cli.engine.system.random_ids import random_id, random_seed
 
 
@@ -59,7 +59,7 @@ class ResponseTracker:
             if self._n_logprobs and token.logprob is not None:
                 self._tokens[index] = token._replace(logprob=None)
                 self._n_logprobs -= 1
-        checkpoint = Checkpoint(
+        checkpoint = PartialResponse(
             request_id=self._request_id,
             seed=self._seed,
             prompt_tokens=self._prompt_usage.prompt_tokens if self._prompt_usage else 0,

@@ -27,7 +27,7 @@ from exo_cli.engine.core.chunks import (
     Usage,
 )
 from exo_cli.engine.core.images import Image, ImageProgress
-from exo_cli.engine.core.runners import copy_with
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.tools import ToolCall
 
 # The worst case for JSON-escaped text. Base64 needs no escaping.

@@ -12,12 +12,12 @@ from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image, ImageProgress
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import DeviceMatrix
-from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.plugins import discover_engine_plugins
+from exo_cli.engine.system.engine_plugins import discover_engine_plugins
 
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.core.gguf import Header
+from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.weight_files import format_remote_code_error
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.store.gguf_reader import read_headers

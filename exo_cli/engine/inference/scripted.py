@@ -59,8 +59,8 @@ from exo_cli.engine.inference import (
     Progress,
     TextDelta,
 )
-from exo_cli.engine.inference.text.checkpoint import attach_tokens, merge_replayed
 from exo_cli.engine.inference.text.output_parser import OutputParser, ReasoningMarkers
+from exo_cli.engine.inference.text.partial_response import attach_tokens, merge_replayed
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 

@@ -7,8 +7,8 @@ to each fault once, as in a `MemoryNetwork`.
 import trio
 
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.net.contract import Handler, TopicMessage, Transport
 from exo_cli.engine.net.faults import DelayQueue, FaultSampler, NetworkFaults
-from exo_cli.engine.ports import Handler, TopicMessage, Transport
 
 
 class FaultyTransport:

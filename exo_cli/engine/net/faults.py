@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.ports import TopicMessage
+from exo_cli.engine.net.contract import TopicMessage
 
 MAX_QUEUED_MESSAGES = 8192  # overflow drops the oldest, as in a real socket
 _EXAMPLE = "exo node start --chaos drop=5%,lose=1%,delay=10ms-200ms,seed=7"

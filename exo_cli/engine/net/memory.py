@@ -21,10 +21,11 @@ from exo_cli.engine.net.contract import (
     FAILED_RESPONSE,
     SECRET_MISMATCH,
     TOPICS,
+    Handler,
+    TopicMessage,
     invoke_handler,
 )
 from exo_cli.engine.net.faults import DelayQueue, FaultSampler, NetworkFaults
-from exo_cli.engine.ports import Handler, TopicMessage
 
 
 class MemoryNetwork:

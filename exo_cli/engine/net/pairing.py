@@ -14,6 +14,7 @@ from typing import TypeVar
 import trio
 from pydantic import ValidationError
 
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.protocol.invitation import (
     INVITATION_TTL_SECONDS,
     JOIN_CODE_ALPHABET,
@@ -28,7 +29,6 @@ from exo_cli.engine.core.protocol.invitation import (
     PairingRejection,
     PairingRequest,
 )
-from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.net.pake import KeyExchange, SessionKey
 
 PAIRING_PORTS = (PAIRING_PORT, *range(7190, 7200), 0)

@@ -35,6 +35,8 @@ from exo_cli.engine.net.contract import (
     DIAL_TIMEOUT_SECONDS,
     FAILED_RESPONSE,
     SECRET_MISMATCH,
+    Handler,
+    TopicMessage,
     invoke_handler,
 )
 from exo_cli.engine.net.handshakes import HandshakeReaper
@@ -49,7 +51,6 @@ from exo_cli.engine.net.nng import (
     open_reply_socket,
     open_request_socket,
 )
-from exo_cli.engine.ports import Handler, TopicMessage
 from exo_cli.engine.system.installation import pip_command
 
 WaitReadable = Callable[[int], Awaitable[None]]

@@ -20,15 +20,16 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.net.addresses import find_free_base_port, join_address, parse_advertised_address
 from exo_cli.engine.net.addresses import parse_address_option as parse_address_option
+from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
-from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.ports import EventLog, Transport
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.files import atomic_write
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import Paths
 
 SOLO_ADDRESS = "127.0.0.1:1"

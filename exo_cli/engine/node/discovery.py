@@ -15,17 +15,17 @@ from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError, ExoError, NotFoundError
 from exo_cli.engine.core.events import NodeTimedOut
 from exo_cli.engine.core.protocol.beacon import decode_beacon, derive_beacon_key, encode_beacon
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.messages import InvalidMessageError
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.net.addresses import is_local_ip, split_address
 from exo_cli.engine.net.contract import SECRET_MISMATCH
 from exo_cli.engine.net.interfaces import Interface, is_loopback_address, list_interfaces
 from exo_cli.engine.net.multicast import BEACON_PORT, Beacon
 from exo_cli.engine.node.event_loop import EventLoop
-from exo_cli.engine.options import NodeOptions
 from exo_cli.engine.system.cluster_files import read_secret
 from exo_cli.engine.system.known_peers import MAX_KNOWN_PEERS, KnownPeers, peers_file, read_peers, write_peers
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import Paths
 from exo_cli.engine.system.random_ids import random_id
 

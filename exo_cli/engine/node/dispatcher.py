@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from exo_cli.engine.core.consensus.effects import JournalEntry
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.limits import check_generation, check_size
 from exo_cli.engine.core.protocol.messages import (
     PROTOCOL_VERSION,
@@ -26,7 +27,6 @@ from exo_cli.engine.core.protocol.messages import (
     decode_envelope,
     encode_envelope,
 )
-from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.node.event_loop import EventLoop

@@ -13,9 +13,9 @@ from exo_cli.engine.core.consensus.effects import DownloadChanged, Input
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.ports import Store
+from exo_cli.engine.node.contracts import Store
 from exo_cli.engine.system.concurrency import run_with_background
 
 if TYPE_CHECKING:

@@ -31,6 +31,7 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_record
 from exo_cli.engine.core.protocol.messages import (
     CommandResult,
@@ -47,12 +48,12 @@ from exo_cli.engine.core.protocol.messages import (
     decode_peer_envelope,
     encode_envelope,
 )
-from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
+from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request, verify_repair
+from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.node.recorder import Recorder
-from exo_cli.engine.ports import EventLog, Transport
 
 # Journal entry kinds that are also logged as warnings. `{address}` and `{why}` are fields of the entry.
 WARNINGS = {

@@ -9,12 +9,12 @@ from typing import Literal
 import trio
 
 from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
     CancelTask,
@@ -29,8 +29,8 @@ from exo_cli.engine.core.tasks import (
 from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.net.addresses import choose_bind_host, is_local_ip, reserve_port
+from exo_cli.engine.node.contracts import RunnerHandle, RunnerHost
 from exo_cli.engine.node.downloads import DownloadManager
-from exo_cli.engine.ports import RunnerHandle, RunnerHost
 from exo_cli.engine.runner.protocol import (
     Assign,
     Cancel,

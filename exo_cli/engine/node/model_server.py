@@ -14,6 +14,7 @@ import trio
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import best_link
 from exo_cli.engine.core.protocol.messages import (
     MAX_THROTTLE_SECONDS,
@@ -29,7 +30,6 @@ from exo_cli.engine.core.protocol.messages import (
     ModelRequest,
 )
 from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store import integrity
 from exo_cli.engine.store.catalogue import resolve_short_name

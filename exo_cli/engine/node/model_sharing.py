@@ -12,8 +12,9 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, ExoError
-from exo_cli.engine.core.gguf import Header
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import best_link
+from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.protocol.messages import (
     Checksums,
     GetChecksums,
@@ -25,7 +26,6 @@ from exo_cli.engine.core.protocol.messages import (
     ModelRequest,
 )
 from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.model_server import ModelKey, ModelServer
 from exo_cli.engine.node.peer_download import (

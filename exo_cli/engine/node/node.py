@@ -27,18 +27,20 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol.commands import Submission
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Endpoint, NodeFacts
 from exo_cli.engine.dataplane.requests import RequestManager
+from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.net.addresses import split_address
 from exo_cli.engine.net.bandwidth import BandwidthServer
+from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.interfaces import list_endpoints
 from exo_cli.engine.node.bootstrap import (
     build_log_footer,
@@ -60,18 +62,17 @@ from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.node.speed_probe import SpeedProbe
-from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.ports import EventLog, Transport
-from exo_cli.engine.probe import probe_node, threads_per_runner
 from exo_cli.engine.rpc.methods import build_method_table
+from exo_cli.engine.rpc.node_json import local_node_item
 from exo_cli.engine.rpc.server import ControlServer, RpcRelay
-from exo_cli.engine.rpc.views import local_node_item
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.cluster_files import read_secret
+from exo_cli.engine.system.hardware import probe_node, threads_per_runner
 from exo_cli.engine.system.log_files import NodeLogFile
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.resources import usable_cpu_count
 

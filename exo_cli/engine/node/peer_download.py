@@ -13,7 +13,7 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import FailedError
-from exo_cli.engine.core.gguf import Header, ShortHeaderError, parse_header
+from exo_cli.engine.core.models.gguf_header import Header, ShortHeaderError, parse_header
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file
 from exo_cli.engine.core.protocol.messages import (
     FileChunk,

@@ -8,12 +8,12 @@ from contextlib import suppress
 
 import trio
 
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.topology import NodeSpeed
-from exo_cli.engine.probe import install_fingerprint, threads_per_runner
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.files import atomic_write
+from exo_cli.engine.system.hardware import install_fingerprint, threads_per_runner
 from exo_cli.engine.system.paths import Paths
 from exo_cli.engine.system.resources import usable_cpu_count
 

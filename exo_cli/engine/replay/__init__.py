@@ -11,7 +11,7 @@ from pathlib import Path
 import zstandard
 
 from exo_cli.engine.core.errors import ExitCode, NotFoundError
-from exo_cli.engine.core.protocol.views import format_rfc3339
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
 from exo_cli.engine.core.state import load

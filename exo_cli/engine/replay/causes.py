@@ -5,13 +5,13 @@ from typing import Final
 
 from exo_cli.engine.core.desired_state import describe_pending, placement_instances
 from exo_cli.engine.core.events import DeleteReason, DownloadKind
-from exo_cli.engine.core.protocol.views import format_rfc3339
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import InstanceInfo
 from exo_cli.engine.core.replay.signals import is_serving, summarize_error
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.replay.incident_report import Item, incident_mentions
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name

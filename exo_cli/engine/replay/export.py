@@ -17,7 +17,6 @@ import zstandard
 from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.events import Record, VotersChanged
-from exo_cli.engine.core.history import UNKNOWN_AUTHOR, IndexedEvent
 from exo_cli.engine.core.protocol.log_format import (
     SegmentFooter,
     SegmentHeader,
@@ -27,6 +26,7 @@ from exo_cli.engine.core.protocol.log_format import (
     encode_record,
 )
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
+from exo_cli.engine.core.replay.history import UNKNOWN_AUTHOR, IndexedEvent
 from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import check_outside_log_dir

@@ -6,7 +6,7 @@ from typing import Any
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
-from exo_cli.engine.core.protocol.views import format_rfc3339
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import MAX_REQUESTS, RUNNER_KINDS, Incident, Outage, Position
 from exo_cli.engine.core.replay.signals import summarize_error

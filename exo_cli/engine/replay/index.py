@@ -22,9 +22,9 @@ import zstandard
 from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.history import EntityKey, IndexedEvent, build_event_row, iter_related_entities
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.history import EntityKey, IndexedEvent, build_event_row, iter_related_entities
 from exo_cli.engine.core.replay.incidents import IncidentTracker
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import ScannedLine, ScanPosition
@@ -45,7 +45,7 @@ CREATE TABLE posting (sort TEXT, name TEXT, records BLOB);
 """
 
 
-class Checkpoint(NamedTuple):
+class SeekPoint(NamedTuple):
     """A resumable replay position: file offset, latest timestamp, fold metadata, state and incidents."""
 
     start: ScanPosition
@@ -104,7 +104,7 @@ class Sidecar:
         db_row = self._db.execute("SELECT value FROM fact WHERE name = ?", (name,)).fetchone()
         return None if db_row is None else json.loads(db_row[0])
 
-    def add_checkpoint(self, checkpoint: Checkpoint) -> None:
+    def add_checkpoint(self, checkpoint: SeekPoint) -> None:
         """Store a checkpoint with its state compressed."""
         start, state = checkpoint.start, self._compress_json(checkpoint.state)
         path = os.fsencode(start.path)  # paths need not be valid UTF-8
@@ -135,7 +135,7 @@ class Sidecar:
         self._db.execute("CREATE INDEX of_sort ON posting (sort)")
         self._db.execute("COMMIT")
 
-    def find_checkpoint(self, *, record: int | None = None, time: str | None = None) -> Checkpoint | None:
+    def find_checkpoint(self, *, record: int | None = None, time: str | None = None) -> SeekPoint | None:
         """Return the last checkpoint at or before `record` or `time`, or the last overall if neither is given."""
         query = "SELECT record, latest, path, start, line, mark, state, incidents FROM checkpoint"
         order = " ORDER BY record DESC LIMIT 1"
@@ -149,7 +149,7 @@ class Sidecar:
             return None
         start = ScanPosition(os.fsdecode(db_row[2]), db_row[3], db_row[4], db_row[0])
         incidents = IncidentTracker.load(self._decompressor.decompress(db_row[7]))
-        return Checkpoint(start, db_row[1], json.loads(db_row[5]), self._decompress_json(db_row[6]), incidents)
+        return SeekPoint(start, db_row[1], json.loads(db_row[5]), self._decompress_json(db_row[6]), incidents)
 
     def list_entities(self, entity_type: str) -> list[EntityKey]:
         """Return all entities of one type, in order of first appearance."""
@@ -251,7 +251,7 @@ class _Indexer:
         path = str(Path(entry.path).resolve())
         start = ScanPosition(path, entry.offset + entry.size, entry.number, fold.state.index)
         self.sidecar.add_checkpoint(
-            Checkpoint(start, self.latest_time, fold.checkpoint(), fold.state.dump(), fold.incidents)
+            SeekPoint(start, self.latest_time, fold.checkpoint(), fold.state.dump(), fold.incidents)
         )
 
 
@@ -280,7 +280,7 @@ def open_or_build_sidecar(source: LogSource, cache: Path) -> Sidecar | None:
     return _open_if_current(sidecar_path, fingerprint)
 
 
-def locate_checkpoint(source: LogSource, checkpoint: Checkpoint) -> ScanPosition:
+def locate_checkpoint(source: LogSource, checkpoint: SeekPoint) -> ScanPosition:
     """Return a checkpoint's position using the source's own file path. Raise ValueError if the file is missing."""
     [path] = [file for file in source.files if str(file.resolve()) == checkpoint.start.path]
     return checkpoint.start._replace(path=str(path))

@@ -5,8 +5,8 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import Any, TypeVar, cast
 
-from exo_cli.engine.core.history import EntityKey
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.history import EntityKey
 from exo_cli.engine.store.catalogue import is_model_alias, resolve_short_name, shorten_model_name
 
 NAMED_TYPES = ("node", "model", "download")

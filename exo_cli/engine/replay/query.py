@@ -6,7 +6,9 @@ from datetime import UTC, datetime
 from typing import cast
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
-from exo_cli.engine.core.history import (
+from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
+from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
+from exo_cli.engine.core.replay.history import (
     EntityHistory,
     EntityKey,
     IndexedEvent,
@@ -14,8 +16,6 @@ from exo_cli.engine.core.history import (
     describe_final_state,
     iter_related_entities,
 )
-from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
-from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
 from exo_cli.engine.core.replay.statistics import LogStatistics
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import State

@@ -10,15 +10,15 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExoError
     from exo_cli.engine.core.events import Record
     from exo_cli.engine.core.protocol.commands import Submission
+    from exo_cli.engine.core.protocol.instance_json import Item
     from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
     from exo_cli.engine.core.protocol.secret import Secret
-    from exo_cli.engine.core.protocol.views import Item
     from exo_cli.engine.core.state import State
     from exo_cli.engine.dataplane.requests import RequestManager
-    from exo_cli.engine.options import NodeOptions
-    from exo_cli.engine.ports import EventLog
+    from exo_cli.engine.log.contract import EventLog
     from exo_cli.engine.runner.protocol import Memory
     from exo_cli.engine.store.models import ModelStore
+    from exo_cli.engine.system.node_options import NodeOptions
     from exo_cli.engine.system.paths import Paths
 
 

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 import trio
 
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.runners import RunnerLoading
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.server import Params
 

@@ -13,9 +13,9 @@ import trio
 
 from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
-from exo_cli.engine.core.protocol.views import Item, instance_items, runner_items
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.protocol.instance_json import Item, instance_items, runner_items
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.store.catalogue import is_model_alias, resolve_short_name

@@ -7,8 +7,8 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.messages import ControlRequest, ControlResponse, ErrorResponse, InvalidMessageError
-from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.rpc.context import PeerClient, StateReader
 from exo_cli.engine.rpc.server import Params, RpcMethod, discard_event
 

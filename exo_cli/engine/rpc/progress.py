@@ -1,9 +1,9 @@
 """The startup progress of an instance on each of its nodes, for progress bars."""
 
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.runners import RunnerLoading
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store.models import is_hub_model
 

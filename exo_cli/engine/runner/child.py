@@ -47,7 +47,6 @@ from exo_cli.engine.inference import (
     SupportsRdma,
     create_engine,
 )
-from exo_cli.engine.options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
 from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.protocol import Assign, Connect, Done, Generate, Load, Memory, StatusReport, Stop, Warmup
 from exo_cli.engine.runner.worker import (
@@ -61,6 +60,7 @@ from exo_cli.engine.runner.worker import (
     detach_stdio_pipes,
     format_exception,
 )
+from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
 
 CACHE_VARIABLE = "EXO_RUNNER_CACHE"
 

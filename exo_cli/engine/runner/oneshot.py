@@ -19,7 +19,7 @@ from exo_cli.engine.inference import EngineError
 
 def run_probe() -> int:
     """Print the available backends and engines as one JSON line, or print the error and return 1."""
-    from exo_cli.engine.inference.capabilities import probe_capabilities
+    from exo_cli.engine.inference.backend_probe import probe_capabilities
 
     try:
         result = probe_capabilities()

@@ -13,10 +13,11 @@ from pydantic import Field, TypeAdapter
 from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.core.rdma import DeviceMatrix
-from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 

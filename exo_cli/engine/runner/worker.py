@@ -14,7 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import Engine, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta

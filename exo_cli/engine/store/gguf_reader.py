@@ -5,7 +5,7 @@ from collections.abc import Collection
 from functools import lru_cache
 from pathlib import Path
 
-from exo_cli.engine.core.gguf import Header, ShortHeaderError, parse_header
+from exo_cli.engine.core.models.gguf_header import Header, ShortHeaderError, parse_header
 
 _FIRST_READ_BYTES, MAX_HEADER_BYTES = 1 << 22, 1 << 26
 

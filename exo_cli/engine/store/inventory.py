@@ -15,10 +15,10 @@ from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, NotFoundError
-from exo_cli.engine.core.gguf import Header, card_from_headers, parse_header
 from exo_cli.engine.core.ids import derive_id, validate_model_name
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, read_pooling_settings
 from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
+from exo_cli.engine.core.models.gguf_header import Header, card_from_headers, parse_header
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports

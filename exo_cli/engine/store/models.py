@@ -23,8 +23,9 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     UsageError,
 )
-from exo_cli.engine.core.gguf import Header
 from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.hub_names import normalize_hub_name, parse_hub_name
 from exo_cli.engine.core.models.weight_files import (
     TRUST_REMOTE_CODE_FLAG,
@@ -32,7 +33,6 @@ from exo_cli.engine.core.models.weight_files import (
     LayerRanges,
     format_remote_code_error,
 )
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.store import integrity, inventory, legacy_imports
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name, suggest_model_names
 from exo_cli.engine.store.checksums import ChecksumCache

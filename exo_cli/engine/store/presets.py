@@ -14,8 +14,9 @@ from pydantic import Field, ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, UsageError, format_validation_error
 from exo_cli.engine.core.ids import ModelName, validate_model_name
-from exo_cli.engine.core.runners import FrozenModel
-from exo_cli.engine.core.tasks import Bias, ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import Bias, ChatMessage, ChatParams
 from exo_cli.engine.system.paths import ensure_dir
 
 _MAX_FILE_BYTES = 1 << 20

@@ -5,7 +5,7 @@ from pathlib import Path
 from pydantic import Field, ValidationError
 
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.paths import Paths
 

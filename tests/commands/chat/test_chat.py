@@ -12,7 +12,7 @@ import pytest
 from exo_cli.api import PRODUCT
 from exo_cli.commands.chat import session
 from exo_cli.engine.core.errors import BadStateError, InfeasibleError, NotFoundError, UsageError, WaitTimeoutError
-from exo_cli.engine.core.tasks import DEFAULT_SAMPLING
+from exo_cli.engine.core.sampling import DEFAULT_SAMPLING
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
     HELLO,

@@ -9,8 +9,8 @@ import pytest
 
 from bench.synthetic_logs import write_segments
 from exo_cli.engine.core import events
+from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay import incidents
-from exo_cli.engine.core.shards import Placement
 from exo_cli.engine.core.tasks import Migration, TaskStatus
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, parallel, replay

@@ -150,7 +150,7 @@ def test_newer_recording_format_suggests_upgrade(exo, write_recording, lines):
 
 
 def test_rerun_rejects_oversized_line(exo, write_recording, lines, monkeypatch):
-    monkeypatch.setattr("exo_cli.engine.replay.experiments.MAX_RECORDING_LINE_BYTES", 50_000)
+    monkeypatch.setattr("exo_cli.engine.replay.debug_modes.MAX_RECORDING_LINE_BYTES", 50_000)
     outcome = exo("replay", write_recording(*lines[:2], b"[" * 60_000), "--rerun")
     assert (outcome.code, outcome.out) == (12, "")
     assert "longer than 50000 bytes" in outcome.err

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.events import RunnerStatusUpdated
-from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.core.invariants.checker import REMOVED_ENTITIES, is_routine_status_update
 from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES, INDEX_UPDATERS, ReverseIndex
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.replay import timeline
+from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.state import State

@@ -8,7 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.gguf import ShortHeaderError, card_from_headers, parse_gguf_metadata, parse_header
+from exo_cli.engine.core.models.gguf_header import (
+    ShortHeaderError,
+    card_from_headers,
+    parse_gguf_metadata,
+    parse_header,
+)
 
 UINT32, STRING, ARRAY, UINT64 = 4, 8, 9, 10
 

@@ -65,7 +65,7 @@ COMMANDS = st.one_of(
     st.builds(protocol_commands.CordonNode, node_id=NODE, ends_after_seconds=st.sampled_from([None, 30.0])),
     st.builds(protocol_commands.UncordonNode, node_id=NODE),
     st.builds(
-        protocol_commands.MigrateInstance, instance_id=INSTANCE, at=st.sampled_from([wall_time(0), wall_time(2000)])
+        protocol_commands.MoveInstance, instance_id=INSTANCE, at=st.sampled_from([wall_time(0), wall_time(2000)])
     ),
     st.builds(protocol_commands.PromoteNode, node_id=NODE),
     st.builds(protocol_commands.RestartInstance, instance_id=INSTANCE),
@@ -248,7 +248,7 @@ def test_repeated_command_produces_no_events(records, command, pick):
         protocol_commands.PlaceInstance
         | protocol_commands.ReportTask
         | protocol_commands.RestartInstance
-        | protocol_commands.MigrateInstance,
+        | protocol_commands.MoveInstance,
     ):
         return  # deduplicated by command ID instead
     decision = decide(state, command, "c")

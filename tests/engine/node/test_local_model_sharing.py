@@ -12,8 +12,8 @@ import trio
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UnavailableError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol import model_sharing as rules
+from exo_cli.engine.core.protocol.instance_json import needed_downloads
 from exo_cli.engine.core.protocol.messages import ErrorResponse, GetFileChunk
-from exo_cli.engine.core.protocol.views import needed_downloads
 from exo_cli.engine.node import model_server, model_sharing, peer_download
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers

@@ -6,8 +6,8 @@ import trio
 
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.node import Node
-from exo_cli.engine.options import NodeOptions
-from exo_cli.engine.rpc.views import local_node_item
+from exo_cli.engine.rpc.node_json import local_node_item
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import make_node_facts
 

@@ -21,7 +21,7 @@ from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.scheduler import planner
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.recorder import Recorder
-from exo_cli.engine.replay.experiments import rerun_recording
+from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.support.builders import make_node_facts, make_place_command, wall_time
 
 ROOT = Path(__file__).parents[3]

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.core import history
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.events import (
     InstanceCreated,
@@ -17,6 +16,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_header, encode_record
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.replay import history
 from exo_cli.engine.core.state import State
 from exo_cli.engine.replay.compare import compare_logs, explain_across_logs
 from exo_cli.engine.replay.source import SkipPolicy

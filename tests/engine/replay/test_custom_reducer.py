@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.errors import FailedError, UsageError
-from exo_cli.engine.replay.experiments import compare_reducer
+from exo_cli.engine.replay.debug_modes import compare_reducer
 from exo_cli.engine.replay.source import SkipPolicy
 
 STALE = "tests/data/recordings/stale-after-crash.bin"

@@ -9,7 +9,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageError
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.experiments import load_log
+from exo_cli.engine.replay.debug_modes import load_log
 from exo_cli.engine.replay.export import export_log
 from tests.e2e.cluster import free_port
 from tests.engine.replay.test_export import STRICT

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.state import State

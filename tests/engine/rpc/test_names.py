@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.core.errors import NotFoundError, UsageError
-from exo_cli.engine.core.protocol.views import instance_items, runner_items
+from exo_cli.engine.core.protocol.instance_json import instance_items, runner_items
 from exo_cli.engine.rpc import names
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.rpc.handlers.status import StatusHandlers

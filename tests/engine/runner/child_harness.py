@@ -10,9 +10,10 @@ import time
 from itertools import pairwise
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.shards import Instance, Shard
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import load_strategy
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import (
     REPORT_ADAPTER,
     Assign,

@@ -14,8 +14,8 @@ import pytest
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown
-from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Memory, StatusReport, Step, Stop
 from exo_cli.engine.runner.supervisor import (

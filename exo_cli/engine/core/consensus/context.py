@@ -7,9 +7,9 @@ from exo_cli.engine.core.consensus.effects import (
     Now,
     SendResponse,
 )
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.follower import Follower
 from exo_cli.engine.core.consensus.log import ReplicaLog
-from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.consensus.reconciler import Reconciler, ReportTracker
 from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.protocol.commands import ReportDownload, ReportNode, ReportRunner

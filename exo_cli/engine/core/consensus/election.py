@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, RequestReceived
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS, SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.identity import IdentityGuard
-from exo_cli.engine.core.consensus.membership import LOST_SECONDS, SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
 from exo_cli.engine.core.consensus.transitions import RoleTransitions

@@ -14,7 +14,7 @@ from exo_cli.engine.core.consensus.effects import (
     StopNode,
     Subscribe,
 )
-from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS
+from exo_cli.engine.core.consensus.failure_detector import SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.protocol.messages import ErrorResponse, Hello, Welcome
 

@@ -18,7 +18,7 @@ from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
     Command,
     MergePlacements,
-    MigrateInstance,
+    MoveInstance,
     PlaceInstance,
     PromoteNode,
     ReconcilePlacement,
@@ -34,7 +34,7 @@ from exo_cli.engine.core.protocol.commands import (
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
 from exo_cli.engine.core.scheduler.decider import decide, orphan_cleanup_commands, reject_no_quorum
-from exo_cli.engine.core.scheduler.drainer import MigrationTracker
+from exo_cli.engine.core.scheduler.drainer import DrainTracker
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
 from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker, with_reachable_nodes
 
@@ -60,7 +60,7 @@ class MasterRole:
         self._replication_deadlines: dict[str, float] = {}
         self._unsettled_since: dict[str, float] = {}
         self.reported_facts = context.facts
-        self._drainer = MigrationTracker()
+        self._drainer = DrainTracker()
         self._rescheduler = RescheduleTracker()
 
     def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
@@ -155,7 +155,7 @@ class MasterRole:
             return reject_no_quorum(unreachable)
         if isinstance(command, ReconcilePlacement):
             return decide(with_reachable_nodes(state, partial(self._is_reachable, now)), command, command_id)
-        if not isinstance(command, PlaceInstance | MigrateInstance):
+        if not isinstance(command, PlaceInstance | MoveInstance):
             return decide(
                 state, command, command_id, self._busy_instances() if isinstance(command, UnloadInstance) else ()
             )
@@ -340,7 +340,7 @@ _IDEMPOTENT_COMMANDS = (
     | ReportDownload
     | ReportLinks
     | UnloadInstance
-    | MigrateInstance
+    | MoveInstance
     | ReconcilePlacement
     | MergePlacements
 )

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, Now, Publish
-from exo_cli.engine.core.consensus.membership import HEARTBEAT_INTERVAL_SECONDS
+from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS
 from exo_cli.engine.core.events import VotersChanged
 from exo_cli.engine.core.protocol.messages import MAX_REPORTED_BUSY, MAX_REPORTED_UNREACHABLE, Heartbeat, PeerHeartbeat
 from exo_cli.engine.core.state import State

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.effects import EndTask, JournalEntry
 from exo_cli.engine.core.events import By, DeleteReason, DownloadKind, DownloadProgress
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask, Submission
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner, LocalState, plan_next_action
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
     ACTIVE_TASK_STATUSES,

@@ -32,11 +32,11 @@ from exo_cli.engine.core.consensus.effects import (
     Tick,
 )
 from exo_cli.engine.core.consensus.election import Election
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.follower import Follower
 from exo_cli.engine.core.consensus.handlers import PeerMessageHandler, PeerRequestHandler
 from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
-from exo_cli.engine.core.consensus.membership import FailureDetector
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals
 from exo_cli.engine.core.consensus.reconciler import Reconciler

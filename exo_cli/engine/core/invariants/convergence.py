@@ -24,9 +24,9 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
 )
 from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.findings import Key
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
 

@@ -7,12 +7,12 @@ import shlex
 from collections.abc import Iterator
 from datetime import datetime
 
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.checker import CONVERGENCE_TIMEOUT
 from exo_cli.engine.core.invariants.convergence import format_failure
 from exo_cli.engine.core.invariants.findings import Finding, Findings
 from exo_cli.engine.core.runners import RunnerIdle
 from exo_cli.engine.core.scheduler.explain import explain_runner, is_stuck
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 
 NO_PROGRESS = "no_progress"

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.gguf import EMBEDDING_PREFIXES, GROUP_SIZE, Header, Tensor
+from exo_cli.engine.core.models.gguf_header import EMBEDDING_PREFIXES, GROUP_SIZE, Header, Tensor
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention, mlp_activation_size
 
 ROPE_FREQS = "rope_freqs.weight"

@@ -4,7 +4,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 Size = Annotated[int, Field(ge=0, lt=1 << 60)]
 

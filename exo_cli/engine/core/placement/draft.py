@@ -1,8 +1,8 @@
 """Compatibility of a draft source with the model and engine that it drafts for."""
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.instance import Draft
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
-from exo_cli.engine.core.shards import Draft
 
 _MAX_VOCABULARY_PADDING = 128
 """Models with one tokenizer may pad their embeddings differently, as the sizes of Qwen2.5 do."""

@@ -7,8 +7,8 @@ a second are logged only when they finish; `busy` has the instances for which no
 from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime
 
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 

@@ -8,6 +8,8 @@ from pydantic import Field
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.instance import Draft, Instance
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.units import format_bytes, format_duration
 from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
@@ -18,8 +20,6 @@ from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.placement.throughput import DecodeModel, ring_hops
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.runners import FrozenModel
-from exo_cli.engine.core.shards import Draft, Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 from exo_cli.engine.core.topology import Edge

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise, permutations
 
-from exo_cli.engine.core.placement.capabilities import has_multimodal
+from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.eligibility import is_draining
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,

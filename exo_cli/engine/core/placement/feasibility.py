@@ -11,10 +11,11 @@ from dataclasses import dataclass, field, replace
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.instance import Precision, StrategyName
 from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
-from exo_cli.engine.core.placement.capabilities import has_multimodal
+from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name, engine_profile, runs_on, runs_on_cpu
 from exo_cli.engine.core.placement.memory import (
@@ -27,7 +28,6 @@ from exo_cli.engine.core.placement.memory import (
 )
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.rdma import MAX_RDMA_RANKS, explain_incomplete_mesh, rdma_links
-from exo_cli.engine.core.shards import Precision, StrategyName
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import Strategy, load_strategy
 from exo_cli.engine.core.topology import edge_key

@@ -12,12 +12,12 @@ from operator import sub
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu, runs_on_cpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.shards import Instance, Precision, Shard
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.core.topology import NodeFacts

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from exo_cli.engine.core.ids import derive_instance_id, make_runner_id
+from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.placement.feasibility import PlacementProblem
 from exo_cli.engine.core.placement.memory import weight_bytes_per_token
-from exo_cli.engine.core.shards import Instance, Precision, Shard
 
 
 @dataclass(frozen=True, slots=True)

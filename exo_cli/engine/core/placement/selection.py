@@ -9,7 +9,8 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.placement.capabilities import has_multimodal
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.fastest import fastest_plan
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,
@@ -31,7 +32,6 @@ from exo_cli.engine.core.placement.feasibility import (
 from exo_cli.engine.core.placement.plan import Plan, build_plan
 from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 

@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.chunks import RankTime, Usage
-from exo_cli.engine.core.runners import FrozenModel
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 Phase = Literal["prefill", "decode"]
 

@@ -12,8 +12,9 @@ from pydantic import Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.runners import FrozenModel, RunnerStatus
-from exo_cli.engine.core.shards import Draft, Instance, RequestedStrategy, Transport
+from exo_cli.engine.core.instance import Draft, Instance, RequestedStrategy, Transport
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
@@ -95,7 +96,7 @@ class PromoteNode(FrozenModel):
     node_id: Identifier
 
 
-class MigrateInstance(FrozenModel):
+class MoveInstance(FrozenModel):
     """Advance an instance's migration off a cordoned node by one step. `at` is the master's clock."""
 
     type: Literal["MoveInstance"] = "MoveInstance"
@@ -195,7 +196,7 @@ Command = Annotated[
     | UnloadInstance
     | CordonNode
     | UncordonNode
-    | MigrateInstance
+    | MoveInstance
     | ReconcilePlacement
     | MergePlacements
     | PromoteNode

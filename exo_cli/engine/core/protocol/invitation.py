@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 PAIRING_PORT = 7100
 INVITATION_TTL_SECONDS = 600.0

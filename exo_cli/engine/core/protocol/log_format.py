@@ -15,7 +15,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.events import By, Event, Record
-from exo_cli.engine.core.runners import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 LOG_FORMAT_VERSION = 3
 MAX_LOG_LINE_BYTES = 64 << 20

@@ -13,9 +13,9 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Frame
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.model_sharing import FetchStatus
-from exo_cli.engine.core.runners import FrozenModel, copy_with
 from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration
 from exo_cli.engine.core.topology import NodeFacts
 

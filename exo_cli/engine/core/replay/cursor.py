@@ -6,9 +6,9 @@ The state is checkpointed every CHECKPOINT_INTERVAL records, so a step costs the
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from exo_cli.engine.core.experiments import InMemoryLog
-from exo_cli.engine.core.history import build_event_row, iter_related_entities
 from exo_cli.engine.core.invariants.findings import Finding
+from exo_cli.engine.core.replay.history import build_event_row, iter_related_entities
+from exo_cli.engine.core.replay.log_editing import InMemoryLog
 from exo_cli.engine.core.state import State
 
 CHECKPOINT_INTERVAL = 512

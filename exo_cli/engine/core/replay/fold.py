@@ -7,14 +7,14 @@ from datetime import datetime
 from typing import Any
 
 from exo_cli.engine.core.events import Event, Record, RunnerStatusUpdated
-from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.core.invariants.checker import InvariantChecker
 from exo_cli.engine.core.invariants.deadlock import check_deadlocks
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, Finding, Findings, get_finding_key
 from exo_cli.engine.core.invariants.safety import check_record_order, make_gap_finding, make_log_finding
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader, SegmentLine
-from exo_cli.engine.core.protocol.views import format_rfc3339
 from exo_cli.engine.core.reducer import apply, fold_event
+from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.incidents import IncidentTracker
 from exo_cli.engine.core.replay.signals import SIGNAL_EXTRACTORS, SignalSink, iter_snapshot_signals
 from exo_cli.engine.core.replay.upstream import Fields, UpstreamTranslator

@@ -11,7 +11,7 @@ from datetime import datetime
 
 from exo_cli.engine.core.events import DownloadKind, Event, NodeDownloadProgress, RunnerStatusUpdated
 from exo_cli.engine.core.invariants.findings import UNREPORTED, Finding
-from exo_cli.engine.core.protocol.views import format_rfc3339
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.state import State
 

@@ -47,6 +47,7 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.json_values import JsonChange
 from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
 from exo_cli.engine.core.protocol.messages import (
@@ -59,7 +60,6 @@ from exo_cli.engine.core.protocol.messages import (
     Vote,
 )
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
-from exo_cli.engine.core.runners import FrozenModel
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.topology import NodeFacts

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.history import IndexedEvent, build_event_row
 from exo_cli.engine.core.lib.json_values import diff_json
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.replay.history import IndexedEvent, build_event_row
 from exo_cli.engine.core.state import State, strip_unhashed_fields
 
 MAX_DIFF_PATHS = 20

@@ -27,8 +27,8 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
     TermStarted,
 )
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
 from exo_cli.engine.core.topology import NodeFacts

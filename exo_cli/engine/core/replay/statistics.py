@@ -3,8 +3,8 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from exo_cli.engine.core.history import IndexedEvent, iter_related_entities
-from exo_cli.engine.core.protocol.views import format_rfc3339
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.replay.history import IndexedEvent, iter_related_entities
 from exo_cli.engine.core.state import State
 
 MAX_BUSIEST_ENTITIES = 10

@@ -14,10 +14,10 @@ from exo_cli.engine.core.events import (
     NodeTimedOut,
     RunnerStatusUpdated,
 )
-from exo_cli.engine.core.history import IndexedEvent, build_event_row
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.findings import get_exclusive_end
-from exo_cli.engine.core.protocol.views import format_rfc3339
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.replay.history import IndexedEvent, build_event_row
 from exo_cli.engine.core.state import State
 
 MAX_CLOSED_SPANS = 4000

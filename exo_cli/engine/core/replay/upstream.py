@@ -32,8 +32,8 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.runners import TRANSITIONS, RunnerShutdown
-from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.core.topology import Edge, NodeFacts

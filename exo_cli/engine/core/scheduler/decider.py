@@ -28,7 +28,7 @@ from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
     ForgetRunner,
     MergePlacements,
-    MigrateInstance,
+    MoveInstance,
     PlaceInstance,
     PromoteNode,
     ReconcilePlacement,
@@ -88,7 +88,7 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
             return drainer.decide_cordon(state, command)
         case UncordonNode():
             return drainer.decide_uncordon(state, command)
-        case MigrateInstance():
+        case MoveInstance():
             return drainer.decide_migration_step(state, command, command_id, busy)
         case PromoteNode():
             return decide_promote(state, command)

@@ -1,7 +1,7 @@
 """Node draining: start a replacement for each instance on a cordoned node, then delete the original once it is idle.
 
 Cordons are in the log, so a drain survives master failover and client disconnects. The master submits each step as a
-`MigrateInstance` command, which is validated like any other.
+`MoveInstance` command, which is validated like any other.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -10,6 +10,8 @@ from datetime import datetime
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DeleteReason, NodeCordoned, NodeUncordoned
+from exo_cli.engine.core.instance import Instance, Placement
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_plan
 from exo_cli.engine.core.placement.eligibility import (
     find_replacement,
@@ -19,11 +21,9 @@ from exo_cli.engine.core.placement.eligibility import (
     is_serving,
 )
 from exo_cli.engine.core.placement.memory import has_failed_permanently
-from exo_cli.engine.core.protocol.commands import CordonNode, MigrateInstance, UncordonNode
-from exo_cli.engine.core.protocol.views import instance_status
-from exo_cli.engine.core.runners import copy_with
+from exo_cli.engine.core.protocol.commands import CordonNode, MoveInstance, UncordonNode
+from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
-from exo_cli.engine.core.shards import Instance, Placement
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
@@ -68,7 +68,7 @@ def _reject_unknown_node(node_id: str) -> Rejection:
     return Rejection("not_found", f"node {node_id!a} not found", "exo node list", ExitCode.NOT_FOUND)
 
 
-def decide_migration_step(state: State, command: MigrateInstance, command_id: str, busy: Collection[str]) -> Decision:
+def decide_migration_step(state: State, command: MoveInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Advance a migration: place a replacement, delete the original instance, or return no events to wait."""
     instance = state.instances.get(command.instance_id)
     if instance is None or not is_draining(state, instance):
@@ -163,7 +163,7 @@ def _find_blocker(state: State, instance: Instance) -> DrainBlocker:
     return DrainBlocker(instance, f"waiting for {requests}; new requests go to {target}")
 
 
-class MigrationTracker:
+class DrainTracker:
     """Schedules migration steps on the master. Its state is not replicated; failover only restarts the grace period."""
 
     def __init__(self) -> None:
@@ -173,7 +173,7 @@ class MigrationTracker:
 
     def due_commands(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
-    ) -> Iterator[MigrateInstance]:
+    ) -> Iterator[MoveInstance]:
         """Yield the migration steps that are due. `now` is monotonic seconds; `at` is the master's wall-clock time."""
         draining = (
             [instance for instance in state.instances.values() if is_draining(state, instance)]
@@ -200,7 +200,7 @@ class MigrationTracker:
                 idle_since[instance_id] = self._idle_since.get(instance_id, now)
                 is_due |= now - idle_since[instance_id] >= DRAIN_GRACE_SECONDS
             if is_due:
-                yield MigrateInstance(instance_id=instance_id, at=at)
+                yield MoveInstance(instance_id=instance_id, at=at)
         self._idle_since = idle_since
 
     def _may_have_migrations(self, state: State) -> bool:

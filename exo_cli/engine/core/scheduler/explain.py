@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.scheduler.planner import RULES, LocalRunner, LocalState, PlannerView
-from exo_cli.engine.core.shards import Instance, Shard
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
 

@@ -17,6 +17,8 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
 )
 from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
+from exo_cli.engine.core.instance import Instance, Placement, draft_name
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import (
     Plan,
     add_blocking_instances,
@@ -36,8 +38,7 @@ from exo_cli.engine.core.protocol.commands import (
     SetKeepAlive,
     UnloadInstance,
 )
-from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown, copy_with
-from exo_cli.engine.core.shards import Instance, Placement, draft_name
+from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus

@@ -8,9 +8,9 @@ from collections import Counter
 
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.events import DeleteReason, Event, PlacementDeleted, PlacementRestored
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.commands import MergePlacements
 from exo_cli.engine.core.scheduler.instances import placement_deletion_events
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State
 
 

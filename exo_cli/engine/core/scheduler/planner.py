@@ -10,9 +10,10 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Literal
 
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.links import should_move_ring
-from exo_cli.engine.core.runners import SERVING, FrozenModel, RunnerFailed, RunnerStatus
-from exo_cli.engine.core.shards import Instance, Shard
+from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerStatus
 from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import (
     ACTIVE_TASK_STATUSES,

@@ -18,15 +18,15 @@ from exo_cli.engine.core.events import (
     PlacementBlocked,
     PlacementDeleted,
 )
+from exo_cli.engine.core.instance import Instance, Placement, Shard
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
-from exo_cli.engine.core.placement.capabilities import has_multimodal
+from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.eligibility import is_serving
 from exo_cli.engine.core.placement.feasibility import downloaded_fraction, find_broken_links
 from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
-from exo_cli.engine.core.runners import copy_with
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
-from exo_cli.engine.core.shards import Instance, Placement, Shard
 from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.strategies import load_strategy
 

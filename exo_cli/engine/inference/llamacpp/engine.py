@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.placement.engines import ENGINES
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams
 from exo_cli.engine.inference import (
     Cancelled,
     EngineConfig,

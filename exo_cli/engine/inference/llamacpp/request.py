@@ -12,7 +12,8 @@ from typing import Any
 
 from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TokenLogprob, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MIN_SAMPLING_VALUE
-from exo_cli.engine.core.tasks import DEFAULT_SAMPLING, ChatParams, Sampling
+from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import (
     Cancelled,
     ContextOverflowError,
@@ -23,9 +24,9 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
-from exo_cli.engine.inference.text.checkpoint import attach_tokens, is_visible, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
+from exo_cli.engine.inference.text.partial_response import attach_tokens, is_visible, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import Grammar, create_byte_grammar, to_llamacpp_grammar
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools

@@ -4,7 +4,7 @@ import mmap
 from pathlib import Path
 from typing import Any, cast
 
-from exo_cli.engine.core.gguf import CONTROL, USER_DEFINED, parse_gguf_metadata
+from exo_cli.engine.core.models.gguf_header import CONTROL, USER_DEFINED, parse_gguf_metadata
 from exo_cli.engine.inference import (
     EngineError,
 )

@@ -16,8 +16,9 @@ from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams, Sampling
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.inference import (
     Cancelled,
     EngineConfig,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.core.gguf import CONTROL, GROUP_SIZE, USER_DEFINED, Header
+from exo_cli.engine.core.models.gguf_header import CONTROL, GROUP_SIZE, USER_DEFINED, Header
 from exo_cli.engine.core.models.gguf_mlx import (
     ROPE_FREQS,
     affine_bits,

@@ -16,7 +16,7 @@ from gguf import GGMLQuantizationType
 from gguf.quants import IQ4_NL, Q4_K, dequantize
 from numpy.typing import NDArray
 
-from exo_cli.engine.core.gguf import GROUP_SIZE, Header, Tensor
+from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Header, Tensor
 from exo_cli.engine.core.models.gguf_mlx import affine_bits, parameters
 from exo_cli.engine.inference import Progress
 

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import has_native_weights, is_known_architecture
-from exo_cli.engine.core.tasks import Sampling
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import Cancelled, EngineError, OperationCancelledError, Progress, model_files
 from exo_cli.engine.inference.mlx.checkpoint import open_checkpoint
 from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu

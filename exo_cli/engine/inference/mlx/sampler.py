@@ -12,7 +12,8 @@ import mlx.core as mx
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
 from exo_cli.engine.core.limits import MIN_SAMPLING_VALUE
-from exo_cli.engine.core.tasks import DEFAULT_SAMPLING, Bias, Sampling
+from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
+from exo_cli.engine.core.tasks import Bias
 from exo_cli.engine.inference import check_tokens
 from exo_cli.engine.inference.mlx import sampling_ops
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer

@@ -16,10 +16,11 @@ import mlx.core as mx
 
 from exo_cli.engine.core.chunks import FinishReason, Usage
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, CacheBudget
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
+from exo_cli.engine.inference.mlx.kv_cache_manager import KVCacheManager
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
-from exo_cli.engine.inference.mlx.prefix_cache import KVCacheManager
 from exo_cli.engine.inference.mlx.request import Request
 from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs

@@ -7,21 +7,22 @@ import trio
 
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.errors import BadStateError, ExoError, NotFoundError, UsageError
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_count
-from exo_cli.engine.core.placement.capabilities import instance_capabilities
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol.benchmark import Benchmark, BenchmarkParams, Phase, RequestTiming, Run, summarize_runs
-from exo_cli.engine.core.protocol.views import Item, instance_items
-from exo_cli.engine.core.shards import Instance
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.protocol.instance_json import Item, instance_items
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import RequestHost
-from exo_cli.engine.rpc.handlers.capabilities import missing_capability_error
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.model_kind import missing_capability_error
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.names import resolve_instance_or_host, resolve_model_name
+from exo_cli.engine.rpc.node_json import no_master_error
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, discard_event
-from exo_cli.engine.rpc.views import no_master_error
 
 DEFAULT_PROMPT_TOKENS, DEFAULT_OUTPUT_TOKENS = 512, 64
 _SHORT_PROMPT_WORDS, _PROBE_WORDS = 1, 9

@@ -8,17 +8,17 @@ import trio
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, ReportNodeLost, UncordonNode
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.invitation import ClusterCredentials
-from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.core.scheduler.drainer import DrainBlocker, find_drain_blockers
 from exo_cli.engine.net.addresses import join_address, split_address
 from exo_cli.engine.net.pairing import PairingServer
 from exo_cli.engine.rpc.context import ClusterView, NodeAdmin
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.names import resolve_item, resolve_node
+from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, node_items
 from exo_cli.engine.rpc.params import str_param, timeout_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.rpc.views import master_link_item, no_master_error, node_items
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.protocol.messages import CommandResult

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from typing import cast
 
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
-from exo_cli.engine.core.protocol.views import Item, needed_downloads
+from exo_cli.engine.core.protocol.instance_json import Item, needed_downloads
 from exo_cli.engine.rpc.context import ClusterModelContext
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
+from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import gather_items
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.rpc.views import node_items
 
 _WITHOUT_PRESETS: Params = {"presets": False}
 _MODEL_FIELD_TYPES: Mapping[str, type] = {

@@ -22,11 +22,12 @@ from exo_cli.engine.core.errors import (
     rejection_to_error,
 )
 from exo_cli.engine.core.events import By, DeleteReason
-from exo_cli.engine.core.gguf import Header
 from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.instance import DRAFT_KEYWORDS, Draft, Instance
+from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
-from exo_cli.engine.core.placement.capabilities import dedicated_engine
+from exo_cli.engine.core.placement.capability_match import dedicated_engine
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
 from exo_cli.engine.core.placement.explain import explain_speed, format_model_argument, format_place_command
@@ -39,14 +40,14 @@ from exo_cli.engine.core.protocol.commands import (
     SetKeepAlive,
     Submission,
 )
-from exo_cli.engine.core.protocol.messages import CommandResult
-from exo_cli.engine.core.protocol.views import (
+from exo_cli.engine.core.protocol.instance_json import (
     Item,
     deleting_instance_items,
     instance_item,
     instance_items,
     runner_items,
 )
+from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.scheduler.instances import (
     find_existing_instance,
     matching_instances,
@@ -54,12 +55,10 @@ from exo_cli.engine.core.scheduler.instances import (
     select_context,
     select_engine,
 )
-from exo_cli.engine.core.shards import DRAFT_KEYWORDS, Draft, Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
-from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.rpc.context import CommandSubmitter
-from exo_cli.engine.rpc.handlers.capabilities import check_capabilities
+from exo_cli.engine.rpc.handlers.model_kind import check_capabilities
 from exo_cli.engine.rpc.handlers.presets import check_kv_quantization, warning_field
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, unmeasured_nodes
 from exo_cli.engine.rpc.names import (
@@ -74,10 +73,11 @@ from exo_cli.engine.rpc.names import (
     resolve_node,
     serves_model,
 )
+from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error, node_items
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params
-from exo_cli.engine.rpc.views import master_link_item, no_master_error, no_quorum_error, node_items
 from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.random_ids import random_id
 

@@ -10,13 +10,13 @@ import trio
 
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.protocol.views import Item, runner_items
+from exo_cli.engine.core.protocol.instance_json import Item, runner_items
 from exo_cli.engine.rpc.context import LogFileContext
 from exo_cli.engine.rpc.names import match_runners, resolve_model_name, resolve_node
+from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.rpc.views import node_items
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.system.log_files import LogCursor, read_lines_after
 

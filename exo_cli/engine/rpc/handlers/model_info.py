@@ -8,16 +8,16 @@ import trio
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError, NotFoundError
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY
-from exo_cli.engine.core.placement.capabilities import instance_capabilities
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
-from exo_cli.engine.core.protocol.views import Item
-from exo_cli.engine.probe import PROBE_TIMEOUT_SECONDS
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.rpc.context import ClusterModelContext
 from exo_cli.engine.rpc.names import resolve_model_name, serves_model
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
+from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
 
 
 class ModelInfoHandlers:

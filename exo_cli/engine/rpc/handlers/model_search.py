@@ -16,7 +16,7 @@ from exo_cli.engine.core.placement import Plan, choose_plan, estimate_tokens_per
 from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.params import str_param

@@ -20,9 +20,8 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.state import Node, State
-from exo_cli.engine.probe import probe_node
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.rpc.handlers.presets import PresetHandlers, preset_items, stored_model_item
@@ -38,6 +37,7 @@ from exo_cli.engine.store.models import ModelStore, file_selection, is_hub_model
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.concurrency import run_with_background
 from exo_cli.engine.system.files import clean_up_partial
+from exo_cli.engine.system.hardware import probe_node
 from exo_cli.engine.system.paths import find_paths
 from exo_cli.engine.system.power import prevent_idle_sleep
 

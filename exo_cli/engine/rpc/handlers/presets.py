@@ -10,8 +10,8 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UsageError, format_validation_error
-from exo_cli.engine.core.protocol.views import Item
-from exo_cli.engine.core.shards import DRAFT_KEYWORDS
+from exo_cli.engine.core.instance import DRAFT_KEYWORDS
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
 from exo_cli.engine.rpc.params import str_param

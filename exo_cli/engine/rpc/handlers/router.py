@@ -19,23 +19,23 @@ from exo_cli.engine.core.errors import (
     UsageError,
 )
 from exo_cli.engine.core.events import PendingReason
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
-from exo_cli.engine.core.placement.capabilities import instance_capabilities
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
-from exo_cli.engine.core.protocol.views import Item, instance_item, instance_status
-from exo_cli.engine.core.scheduler.migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
-from exo_cli.engine.core.shards import Instance
+from exo_cli.engine.core.protocol.instance_json import Item, instance_item, instance_status
+from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.capabilities import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.model_kind import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.rpc.names import serves_model
+from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
 from exo_cli.engine.rpc.server import Emit, discard_event
-from exo_cli.engine.rpc.views import no_master_error, no_quorum_error
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25

@@ -14,13 +14,13 @@ import trio
 from exo_cli import __version__
 from exo_cli.engine.client.port_probe import PORT_HEALTHY, probe_node_ports
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
-from exo_cli.engine.core.protocol.views import Item
 from exo_cli.engine.rpc.context import NodeAdmin
+from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.rpc.views import node_items
 from exo_cli.engine.system.cluster_files import generate_secret, read_secret, write_secret
 from exo_cli.engine.system.known_peers import peers_file, read_peers
 

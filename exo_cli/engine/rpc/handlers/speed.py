@@ -9,7 +9,7 @@ from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.placement.engines import runs_on
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY

@@ -8,16 +8,22 @@ import trio
 from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.placement.capabilities import instance_capabilities
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
+from exo_cli.engine.core.protocol.instance_json import (
+    Item,
+    instance_items,
+    instance_status,
+    pending_runner_items,
+    runner_items,
+)
 from exo_cli.engine.core.protocol.log_format import encode_record
-from exo_cli.engine.core.protocol.views import Item, instance_items, instance_status, pending_runner_items, runner_items
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import EventLogReader, RunnerView, StatusContext
 from exo_cli.engine.rpc.names import resolve_model_name, resolve_node, resolve_request_target, serves_model
+from exo_cli.engine.rpc.node_json import cluster_status_item, local_node_item, node_items
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.rpc.views import cluster_status_item, local_node_item, node_items
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import resolve_short_name, short_names, shorten_model_name
 

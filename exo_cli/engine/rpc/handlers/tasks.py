@@ -8,15 +8,15 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.dataplane.streams import Stream
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.names import resolve_item
+from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import gather_items, peer_address
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.rpc.views import node_items
 
 _TASK_FIELD_TYPES: Mapping[str, type] = {
     "task_id": str, "kind": str, "phase": str, "model": str, "instance_id": str, "tokens": int,

@@ -5,8 +5,8 @@ from contextlib import suppress
 import trio
 
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.core.protocol.link_views import link_items
-from exo_cli.engine.core.protocol.views import Item
+from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol.link_json import link_items
 from exo_cli.engine.rpc.context import TopologyContext
 from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod

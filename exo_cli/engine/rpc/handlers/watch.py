@@ -24,8 +24,9 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.events import DeleteReason, Record
 from exo_cli.engine.core.ids import instance_id_from_runner_id, validate_model_name
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.json_values import get_json_path
-from exo_cli.engine.core.protocol.views import (
+from exo_cli.engine.core.protocol.instance_json import (
     Item,
     deleting_instance_items,
     instance_item,
@@ -34,7 +35,6 @@ from exo_cli.engine.core.protocol.views import (
 )
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import ClusterView, EventLogReader, RunnerView, WatchContext
@@ -42,10 +42,10 @@ from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.router import instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
+from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.params import str_param, timeout_param
 from exo_cli.engine.rpc.progress import node_progress_items
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
-from exo_cli.engine.rpc.views import node_items
 
 _STOPPED_RUNNER_STATUSES = {"RunnerShuttingDown", "RunnerShutdown", "RunnerFailed"}
 _STARTED_TASK_STATUSES = {TaskStatus.RUNNING, TaskStatus.COMPLETE}

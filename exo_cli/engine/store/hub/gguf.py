@@ -40,7 +40,7 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
 def fetch_gguf_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes:
     """Download the header of a GGUF file of `size` bytes. Raises BadDataError if it is invalid."""
     # These import pydantic, which other hub operations avoid.
-    from exo_cli.engine.core.gguf import ShortHeaderError, parse_header
+    from exo_cli.engine.core.models.gguf_header import ShortHeaderError, parse_header
     from exo_cli.engine.store.gguf_reader import MAX_HEADER_BYTES
 
     def read_header() -> bytes:

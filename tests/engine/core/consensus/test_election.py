@@ -11,7 +11,7 @@ from exo_cli.engine.core.consensus.effects import (
     SendResponse,
 )
 from exo_cli.engine.core.consensus.election import ELECTION_STAGGER_SECONDS, TRANSFER_TIMEOUT_SECONDS
-from exo_cli.engine.core.consensus.membership import LOST_SECONDS
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.consensus.terms import format_term, next_epoch_term, term_epoch
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import NodeTimedOut, SuccessorNamed

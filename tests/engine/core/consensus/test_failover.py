@@ -10,7 +10,7 @@ from exo_cli.engine.core.consensus.effects import (
     SendResponse,
 )
 from exo_cli.engine.core.consensus.election import CAMPAIGN_TIMEOUT_SECONDS
-from exo_cli.engine.core.consensus.membership import LOST_SECONDS
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
 from exo_cli.engine.core.events import NodeDownloadProgress
 from exo_cli.engine.core.protocol.messages import (

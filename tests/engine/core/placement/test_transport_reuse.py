@@ -2,9 +2,9 @@
 
 import pytest
 
+from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
-from exo_cli.engine.core.shards import Placement
 from tests.support.builders import make_node_facts, make_place_command, make_state
 
 

@@ -8,8 +8,8 @@ from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.scheduler.rescheduler import plan_rescheduling
 from exo_cli.engine.core.topology import NodeSpeed
-from exo_cli.engine.probe import supports_architecture
 from exo_cli.engine.store.catalogue import load_catalog
+from exo_cli.engine.system.hardware import supports_architecture
 from tests.support.builders import MIB, make_node_facts, make_place_command, make_state
 
 CONFIG = {

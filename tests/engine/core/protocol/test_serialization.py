@@ -17,6 +17,7 @@ from pydantic.fields import FieldInfo
 
 from exo_cli.engine.core.events import By, Event, InstanceCreated, NodeDownloadProgress, Record, TaskDeleted
 from exo_cli.engine.core.images import ImageSize
+from exo_cli.engine.core.instance import RequestedStrategy, validate_strategy
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import (
     LOG_FORMAT_VERSION,
@@ -41,7 +42,6 @@ from exo_cli.engine.core.protocol.messages import (
     decode_peer_envelope,
     encode_envelope,
 )
-from exo_cli.engine.core.shards import RequestedStrategy, validate_strategy
 from exo_cli.engine.core.strategies import STRATEGIES
 from tests.support.builders import INVALID_MODEL_NAMES, make_download, make_instance, make_place_command
 

@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given, settings
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, RunnerStatusUpdated
-from exo_cli.engine.core.experiments import InMemoryLog
-from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.reducer import apply, fold_event
 from exo_cli.engine.core.replay import cursor
 from exo_cli.engine.core.replay.cursor import LogCursor
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.history import IndexedEvent
+from exo_cli.engine.core.replay.log_editing import InMemoryLog
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import Node, State
 from exo_cli.ui.replay_stepper import render_stepper

@@ -3,9 +3,9 @@
 import pytest
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, NodeTimedOut, RunnerStatusUpdated
-from exo_cli.engine.core.history import IndexedEvent
 from exo_cli.engine.core.replay import timeline
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import State
 from tests.support.builders import make_instance, make_node_facts, make_record, make_status

@@ -14,10 +14,10 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.placement import list_plan_options
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
-from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MigrateInstance, UncordonNode
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MoveInstance, UncordonNode
 from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
-from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS, MigrationTracker, find_drain_blockers
+from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS, DrainTracker, find_drain_blockers
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.state import Cordon, Failures, State
 from exo_cli.engine.core.tasks import TaskStatus
@@ -38,7 +38,7 @@ from tests.support.replica_harness import ReplicaHarness
 
 ORIGINAL = make_instance("i", ("a",), keep_alive_seconds=600)
 REPLACEMENT = make_instance("j", ("b",), replaces="i")
-MIGRATE = MigrateInstance(instance_id="i", at=wall_time(0))
+MIGRATE = MoveInstance(instance_id="i", at=wall_time(0))
 
 
 def make_cordoned_state(*instances, cordoned=("a",), ends_after_seconds=None, **overrides) -> State:
@@ -158,12 +158,12 @@ def test_drain_is_blocked_without_capacity_on_other_nodes():
     (blocker,) = find_drain_blockers(state, "a")
     assert blocker.is_permanent
     assert "no capacity on other nodes" in blocker.reason
-    assert list(MigrationTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
+    assert list(DrainTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
 
 
 def test_busy_instance_is_evicted_at_drain_deadline():
     state = make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"}, ends_after_seconds=30)
-    at_deadline = MigrateInstance(instance_id="i", at=wall_time(30))
+    at_deadline = MoveInstance(instance_id="i", at=wall_time(30))
     assert isinstance(decide(state, MIGRATE, "c", {"i"})[0], InstanceCreated)
     assert decide(state, at_deadline, "c", {"i"}) == (InstanceDeleted(instance_id="i", reason=DeleteReason.EVICTED),)
 
@@ -172,7 +172,7 @@ def test_terminally_failed_instance_does_not_block_drain():
     state = make_cordoned_state(ORIGINAL, runners={"i-0": make_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=0, runner_id="i-0", terminal=True)
     assert find_drain_blockers(state, "a") == []
-    assert list(MigrationTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
+    assert list(DrainTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
 
 
 @pytest.mark.parametrize(("replacement_status", "remaining"), [("Loading", ["i"]), ("Ready", ["i", "j"])])
@@ -184,7 +184,7 @@ def test_uncordon_cancels_migration_unless_replacement_is_ready(replacement_stat
 
 
 def test_migration_tracker_waits_for_replacement_and_idle_grace_period():
-    tracker, state = MigrationTracker(), make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"})
+    tracker, state = DrainTracker(), make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"})
 
     def poll_due_instances(seconds, busy=()):
         return [

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.scheduler.planner import RULES, Action, LocalState, plan_next_action
-from exo_cli.engine.core.shards import Instance
 from exo_cli.engine.core.state import Failures, State
 from exo_cli.engine.core.tasks import ImageEdits, ImageGeneration, TaskStatus
 from tests.support.builders import (

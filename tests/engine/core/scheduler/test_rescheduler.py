@@ -6,7 +6,7 @@ from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS, placement_
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, RunnerStatusUpdated, TopologyEdgeCreated
 from exo_cli.engine.core.protocol import commands
-from exo_cli.engine.core.protocol.views import instance_items
+from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.partition_merge import diff_placements
@@ -64,7 +64,7 @@ class Master:
 
     def drain(self, node_id):
         self.submit(commands.CordonNode(node_id=node_id))
-        self.submit(commands.MigrateInstance(instance_id=self.instance.instance_id, at=wall_time(0)))
+        self.submit(commands.MoveInstance(instance_id=self.instance.instance_id, at=wall_time(0)))
 
     def report(self, status, ranks=(0, 1), **fields):
         for rank in ranks:

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.llamacpp.engine import MAX_CONCURRENT_REQUESTS, LlamaCppEngine

@@ -8,7 +8,8 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
 from exo_cli.engine.inference.mlx.loader import open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner

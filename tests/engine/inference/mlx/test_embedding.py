@@ -10,7 +10,7 @@ from exo_cli.engine.core.lib.vectors import decode_vector
 from exo_cli.engine.core.tasks import EmbeddingParams
 from exo_cli.engine.inference import EngineError, GenerationResult
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
-from exo_cli.engine.inference.mlx.embedding.scheduler import BatchScheduler, EmbeddingRequest
+from exo_cli.engine.inference.mlx.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
 from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer, TokenizedInput
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
@@ -75,7 +75,7 @@ def run_scheduler(lengths_by_task, *, cancelled=(), dimensions=None):
         batches.append([len(item.token_ids) for item in inputs])
         return np.array([[length, 4, 9] for length in batches[-1]], np.float32)
 
-    scheduler = BatchScheduler(forward, 64, normalize=dimensions is not None)
+    scheduler = EmbeddingScheduler(forward, 64, normalize=dimensions is not None)
     for task_id, lengths in lengths_by_task.items():
         inputs = [TokenizedInput([1] * length, [0] * length) for length in lengths]
         scheduler.add_request(task_id, EmbeddingRequest(inputs, lambda key=task_id: key in cancelled, dimensions))

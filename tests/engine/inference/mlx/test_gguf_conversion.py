@@ -12,7 +12,7 @@ from gguf import GGMLQuantizationType as Type
 from tokenizers import Tokenizer
 
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
-from exo_cli.engine.core.gguf import TENSOR_TYPES, card_from_headers
+from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, card_from_headers
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module

@@ -9,7 +9,7 @@ from mlx.utils import tree_flatten
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.placement.memory import estimate_memory
-from exo_cli.engine.core.tasks import Sampling
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import EngineConfig, EngineError, OperationCancelledError, RunnerOptions
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.loader import (

@@ -3,7 +3,7 @@
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.core.tasks import Sampling
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.sampler import make_logits_processors
 

@@ -8,7 +8,8 @@ import mlx.core as mx
 import pytest
 from tokenizers import Tokenizer
 
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.request import Request

@@ -9,7 +9,8 @@ import pytest
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx import scheduler
 from exo_cli.engine.inference.mlx.loader import open_model_directory

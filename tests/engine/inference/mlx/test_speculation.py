@@ -8,7 +8,7 @@ from functools import partial
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.core.tasks import Sampling
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
 from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx.scheduler import Scheduler

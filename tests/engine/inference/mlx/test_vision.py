@@ -11,7 +11,7 @@ from PIL import Image
 
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Checkpoint
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, PartialResponse
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta, mlx_vlm_imports
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.speculation import Drafter
@@ -138,7 +138,7 @@ def test_rows_of_a_batch_keep_their_own_positions(models):
 
 @pytest.mark.long
 def test_migrated_request_continues_and_speculates(models, monkeypatch):
-    folder, checkpoint = models("qwen3_vl"), Checkpoint(request_id="r", seed=0)
+    folder, checkpoint = models("qwen3_vl"), PartialResponse(request_id="r", seed=0)
     [(_, deltas)] = generate(load_engine(folder), make_params(checkpoint=checkpoint))
     tokens = [token for delta in deltas for token in delta.generated]
     monkeypatch.setattr(Drafter, "is_promising", lambda _: True)

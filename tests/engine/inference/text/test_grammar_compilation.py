@@ -5,7 +5,8 @@ import threading
 
 import pytest
 
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.text.structured_output import GrammarQueue

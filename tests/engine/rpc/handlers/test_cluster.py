@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError, WaitTimeoutError
 from exo_cli.engine.rpc.handlers.cluster import LeadershipHandlers
 from tests.support.builders import make_node_facts, make_state

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.cluster_models import _MODEL_FIELD_TYPES, ClusterModelHandlers, merge_downloads

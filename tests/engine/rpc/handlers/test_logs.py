@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.logs import UNREACHABLE_TIMEOUT_SECONDS, LogFileHandlers

@@ -4,9 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UsageError
-from exo_cli.engine.core.tasks import ChatParams, Sampling
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers, ModelImportHandlers
 from exo_cli.engine.rpc.handlers.presets import PresetHandlers

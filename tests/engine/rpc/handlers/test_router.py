@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.proposals import rejected_result
 from exo_cli.engine.core.errors import ExoError, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated

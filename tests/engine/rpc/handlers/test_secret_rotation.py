@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from exo_cli import __version__
-from exo_cli.engine.core.consensus.membership import SUSPECT_SECONDS, FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import SUSPECT_SECONDS, FailureDetector
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.secret_rotation import PREPARE_LEASE_SECONDS, SecretRotationHandlers

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.membership import FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.protocol.messages import Ack, ControlResponse, ErrorResponse
 from exo_cli.engine.dataplane.forwarding import RemoteRequests

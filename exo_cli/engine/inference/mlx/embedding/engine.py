@@ -22,7 +22,7 @@ from exo_cli.engine.inference import (
 from exo_cli.engine.inference.mlx import device, loader
 from exo_cli.engine.inference.mlx.cpu import ops
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
-from exo_cli.engine.inference.mlx.embedding.scheduler import BatchScheduler, EmbeddingRequest
+from exo_cli.engine.inference.mlx.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
 from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer
 
 _BUFFER_CACHE_BYTES = 64 << 20
@@ -38,7 +38,7 @@ class EmbeddingEngine:
     cache_bytes = 0
     _tokenizer: InputTokenizer
     _model: EmbeddingModel
-    _scheduler: BatchScheduler
+    _scheduler: EmbeddingScheduler
     _dimensions: int
 
     def __init__(self, config: EngineConfig, argument: str) -> None:
@@ -82,7 +82,7 @@ class EmbeddingEngine:
         if cancelled():
             raise OperationCancelledError("warm-up")
         batch_tokens = ENGINES["mlx-embedding"].gpu_batch_tokens if device.on_gpu() else EMBEDDING_CPU_BATCH_TOKENS
-        self._scheduler = BatchScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
+        self._scheduler = EmbeddingScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
 
     def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Tokenize a request and queue its inputs."""

@@ -32,7 +32,7 @@ class EmbeddingRequest:
         return [(len(item.token_ids), index) for index, item in enumerate(self.inputs) if index not in self.vectors]
 
 
-class BatchScheduler:
+class EmbeddingScheduler:
     """Runs one padded batch per step, of at most `batch_tokens` tokens or else of a single input.
 
     Steps alternate between the oldest request and the smallest, so a query neither waits for a bulk job nor starves it.

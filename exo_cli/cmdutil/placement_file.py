@@ -1,0 +1,184 @@
+"""Parse a placement file and compute the changes that make the cluster match it.
+
+Each listed model gets exactly the specified replicas; its other instances are deleted. Unlisted models are left alone
+unless pruning is enabled.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any, cast
+
+import typer
+
+from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name, parse_keep_alive
+from exo_cli.cmdutil.engine_options import normalize_draft, require_option_support
+from exo_cli.config.input_files import load_toml
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.client.placement import call_place
+from exo_cli.ui import views
+
+_HELP_HINT = "exo apply --help"
+# File key -> (parameter of the `place` RPC, type).
+_PLACE_PARAMS: Mapping[str, tuple[str, type]] = {
+    "nodes": ("nodes", list), "min-nodes": ("min_nodes", int), "strategy": ("strategy", str),
+    "engine": ("engine", str), "context": ("context_tokens", int), "transport": ("transport", str),
+    "kv-bits": ("kv_bits", int), "draft": ("draft", str), "reschedule": ("reschedule", bool),
+}  # fmt: skip
+_KEY_TYPES: Mapping[str, type] = {
+    "replicas": int,
+    "keep-alive": str,
+    **{key: kind for key, (_, kind) in _PLACE_PARAMS.items()},
+}
+_TYPE_NAMES = {int: "a number", str: "a string", list: "a list", bool: "true or false"}
+
+FileOption = Annotated[str, typer.Option("--file", "-f", metavar="FILE", help="TOML placement file; - reads stdin.")]
+PruneOption = Annotated[bool, typer.Option("--prune", help="Also delete instances of models not in the file.")]
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSpec:
+    """Desired state of one model. `params` are the parameters of the `place` RPC."""
+
+    name: str
+    replicas: int
+    keep_alive_seconds: int | None
+    params: Message
+
+
+@dataclass(slots=True)
+class InstanceChange:
+    """Planned action on an instance: `created`, `changed`, `deleted` or `unchanged`.
+
+    `params` are the action's RPC parameters. An instance to be created has no ID yet.
+    """
+
+    action: str
+    model: str
+    instance_id: str | None = None
+    reason: str | None = None
+    to_node_request: Message = field(default_factory=dict[str, Any])
+
+    @property
+    def item(self) -> Message:
+        """The JSON representation of this change."""
+        return {"instance_id": self.instance_id, "model": self.model, "action": self.action, "why": self.reason}
+
+
+CHANGE = views.Kind(
+    "Change",
+    "instance",
+    "instance_id",
+    (
+        views.Column("ACTION", views.field_formatter("action")),
+        views.Column("INSTANCE", views.field_formatter("instance_id")),
+        views.Column("MODEL", views.field_formatter("model")),
+        views.Column("WHY", views.field_formatter("why"), label="REASON"),
+    ),
+)
+
+
+def load_model_specs(file: str) -> list[ModelSpec]:
+    """Load the model specs from a placement file. Raises NotFoundError or BadDataError."""
+    document = load_toml(file, "--file", _HELP_HINT)
+    if not document:  # otherwise --prune would delete everything after a failed pipe
+        raise _file_error("file is empty; use an empty [models] table to declare no models")
+    models = document.pop("models", {})
+    if document or not isinstance(models, dict):
+        raise _file_error(f"{next(iter(document), 'models')!a} is not a table of models (e.g. [models.smollm2])")
+    return [_parse_model_spec(name, table) for name, table in cast("Mapping[str, object]", models).items()]
+
+
+def _parse_model_spec(name: str, raw: object) -> ModelSpec:
+    if not isinstance(raw, dict):
+        raise _file_error(f"{name!a} must be a table: [models.{name}]")
+    table = cast("dict[str, Any]", raw)
+    for key, value in table.items():
+        if (expected_type := _KEY_TYPES.get(key)) is None:
+            if isinstance(value, dict):
+                full_name = _join_dotted_name(f"{name}.{key}", value)
+                raise _file_error(f'a model name that contains a dot must be quoted: [models."{full_name}"]')
+            # Not just a warning: ignoring a misspelled `replicas` would delete instances.
+            raise _file_error(f"{name}: unknown key {key!a}; expected one of {', '.join(_KEY_TYPES)}")
+        if type(value) is not expected_type:
+            raise _file_error(f"{name}: {key} must be {_TYPE_NAMES[expected_type]}")
+    replicas = table.get("replicas", 1)
+    if not 0 <= replicas <= 1000:
+        raise _file_error(f"{name}: replicas must be between 0 and 1000")
+    try:
+        keep_alive = parse_keep_alive(table.get("keep-alive"))
+    except UsageError:
+        raise _file_error(f"{name}: keep-alive must be a duration (e.g. 10m, 1h) or 'forever'") from None
+    params = {param: table[key] for key, (param, _) in _PLACE_PARAMS.items() if key in table}
+    params |= {"draft": normalize_draft(table["draft"])} if "draft" in table else {}
+    return ModelSpec(name, replicas, keep_alive, {"model": normalize_model_name(name), **params})
+
+
+def _join_dotted_name(name: str, table: Mapping[str, object]) -> str:
+    """Restore an unquoted model name that TOML split into nested tables."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            return _join_dotted_name(f"{name}.{key}", value)
+    return name
+
+
+def _file_error(message: str) -> BadDataError:
+    return BadDataError(f"--file: {message}", _HELP_HINT)
+
+
+def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> list[InstanceChange]:
+    """Compare the specs with the cluster and return the action for each instance, including unchanged ones.
+
+    Raises:
+        BadDataError: a spec is invalid or a model is listed twice.
+        ExoError: a model is unknown, or cannot be placed even after deletions.
+    """
+    # A draining instance and its replacement are one placement, represented by the later one.
+    placements = {item.get("placement_id", item["instance_id"]): item for item in client.call("instances")["items"]}
+    all_instances = {str(item["instance_id"]): item for item in placements.values()}
+    names, changes = dict[str, str](), list[InstanceChange]()
+    for spec in specs:
+        # Force the dry run, since deletions may free the memory it needs.
+        try:
+            plan = call_place(client, **spec.params, dry_run=True, force=True)["item"]
+        except UsageError as error:
+            raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
+        require_option_support(spec.params, plan)
+        model = str(plan["model"])
+        if (other := names.setdefault(model, spec.name)) != spec.name:
+            raise _file_error(f"{other} and {spec.name} are the same model")
+        instances = {key: item for key, item in all_instances.items() if item["model"] == model}
+        changes += _plan_model_changes(spec, model, instances, [key for key in plan["fitting"] if key in instances])
+    if prune:
+        unlisted = {key: item for key, item in all_instances.items() if item["model"] not in names}
+        changes += [InstanceChange("deleted", item["model"], key, "not in the file") for key, item in unlisted.items()]
+    return changes
+
+
+def _plan_model_changes(
+    spec: ModelSpec, model: str, instances: Mapping[str, Message], fitting_ids: list[str]
+) -> Iterator[InstanceChange]:
+    reschedule = spec.params.get("reschedule")
+    matching_ids = [key for key in fitting_ids if reschedule in (None, instances[key].get("reschedule", reschedule))]
+    retained_ids = sorted(matching_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")[
+        : spec.replicas
+    ]
+    seconds = spec.keep_alive_seconds
+    for instance_id in retained_ids:
+        is_current = seconds is None or (instances[instance_id]["keep_alive_seconds"] or 0) == seconds
+        current_seconds = instances[instance_id]["keep_alive_seconds"]
+        reason = (
+            None if is_current else f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
+        )
+        params: Message = {} if is_current else {"keep_alive_seconds": seconds}
+        yield InstanceChange("unchanged" if is_current else "changed", model, instance_id, reason, params)
+    for index in range(len(retained_ids), spec.replicas):
+        params = {
+            **spec.params,
+            "new": index > 0 or bool(fitting_ids),
+            **({} if seconds is None else {"keep_alive_seconds": seconds}),
+        }
+        yield InstanceChange("created", model, None, f"{index} of {spec.replicas} replicas exist", params)
+    for instance_id in instances:
+        if instance_id not in retained_ids:
+            reason = f"exceeds replicas = {spec.replicas}" if instance_id in matching_ids else "does not match the file"
+            yield InstanceChange("deleted", model, instance_id, reason)

@@ -1,0 +1,55 @@
+"""Shared implementation of `--watch`."""
+
+from typing import Annotated, NoReturn
+
+import typer
+
+from exo_cli.api import Host
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.client.watch_client import RECONNECT_SECONDS, Delta, ListTracker, ReconnectingClient
+from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.ui import views
+from exo_cli.ui.console import Format
+
+WatchOption = Annotated[bool, typer.Option("--watch", "-w", help="Watch for changes until interrupted.")]
+ReconnectOption = Annotated[
+    float,
+    typer.Option(
+        "--reconnect-timeout",
+        metavar="TIME",
+        help="How long to retry after losing the connection to the node.",
+        show_default="1m",
+    ),
+]
+__all__ = ["RECONNECT_SECONDS", "ReconnectOption", "WatchOption", "watch_resource"]
+
+
+def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_seconds: float) -> NoReturn:
+    """Watch a resource list until interrupted: redraw the table on a terminal, or print each change to a pipe."""
+    tracker = ListTracker(kind.key)
+    with host.connect() as client:
+        for event in ReconnectingClient(client, host.console.info, reconnect_seconds).stream("watch", what=resource):
+            if event.get("type") == "changed":
+                deltas = tracker.update(event)
+                if host.format is Format.TABLE and host.console.on_terminal:
+                    host.console.clear_screen()
+                    host.show_list(kind, event, f"no {resource}")
+                else:
+                    _print_deltas(host, kind, deltas)
+    raise UnavailableError("the node closed the watch stream", "exo node show")
+
+
+def _print_deltas(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
+    if host.machine:
+        host.show_json_lines(
+            delta._replace(object=delta.object and host.select_fields(delta.object))._asdict() for delta in deltas
+        )
+        return
+    rows = [_mark_gone(delta.object) if delta.type == "DELETED" else delta.object for delta in deltas if delta.object]
+    if rows or any(delta.type == "SYNCED" for delta in deltas):
+        host.show_list(kind, {"items": rows})
+        host.headers = False
+
+
+def _mark_gone(item: Message) -> Message:
+    return {**item, **{key: "gone" for key in ("status", "state", "phase") if key in item}}

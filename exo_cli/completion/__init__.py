@@ -1,0 +1,1 @@
+"""Shell completion. This package imports only the standard library, to start fast."""

@@ -1,0 +1,250 @@
+"""Shell completion (`exo __complete SHELL ...`). Avoids typer, pydantic and trio to start fast.
+
+Commands and options come from the generated command table. Node, model, instance and runner names come from the local
+node, or from a cache if it does not respond within 80 ms. Completion never prints errors, starts a node or uses the
+network. Names are untrusted, so those with unsafe characters are dropped.
+"""
+
+import sys
+
+TYPE_CHECKING = False  # importing typing would slow down completion
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_SAFE_CHARS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-:/@+=,%.")
+TIMEOUT_SECONDS = 0.08
+MAX_CANDIDATES = 200
+_MODEL_KINDS = ("model", "draft", "instance", "runner")
+"""Kinds of values that can also be the path of a model."""
+_SUGGESTED_VALUES = {"engine": ("auto", "mlx", "llamacpp"), "keep-alive": ("forever",)}
+"""Values for options that accept others too, such as plugin engines."""
+
+Candidates = list[tuple[str, str]]
+
+
+def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) -> int:
+    """Print one `value<TAB>description` line per candidate and then `:done`, or `:files` to complete file names.
+
+    bash passes the partial line and its word-break characters, and receives only values; zsh and fish pass words.
+    `plugins` lists the plugin commands and is called only when completing a top-level command name.
+    """
+    try:
+        shell, words, current, breaks = _parse_request(argv)
+        matches, prefix = find_candidates(words, current, plugins)
+    except Exception:
+        return 1
+    try:
+        sys.stdout.write(_format_candidates(shell, current, breaks, matches, prefix))
+        sys.stdout.flush()
+    except OSError:
+        import os
+
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # discard buffered output
+        return 1
+    return 0
+
+
+def _format_candidates(shell: str, current: str, breaks: str, matches: "Candidates | None", prefix: str) -> str:
+    if matches is None:
+        return ":files\n"
+    lines: list[str] = []
+    for value, description in matches:
+        if shell == "bash":
+            start = max((current.rfind(char) for char in "=:" if char in breaks), default=-1) + 1
+            lines.append((prefix + value)[start:] + ("" if value.endswith("=") else " "))
+        else:
+            lines.append(f"{prefix}{value}\t{_sanitize_description(description)}")
+    return "\n".join([*lines, ":done\n"])
+
+
+def _parse_request(argv: list[str]) -> tuple[str, list[str], str, str]:
+    """Return the shell, the complete words after the program name, the current word and bash's word breaks."""
+    shell = argv[0]
+    if shell == "bash":
+        words, current = split_partial_line(argv[1])
+        return shell, words[1:], current, argv[2] if len(argv) > 2 else ""
+    rest = argv[2:] if argv[1:2] == ["--"] else argv[1:]
+    return shell, rest[:-1], rest[-1] if rest else "", ""
+
+
+def find_candidates(
+    words: list[str], current: str, plugins: "Callable[[], Candidates]"
+) -> "tuple[Candidates | None, str]":
+    """Return the candidates for `current` (None for file names) and the prefix to put before each."""
+    from exo_cli.completion.command_table import PLUGINS, TABLE
+
+    node = TABLE
+    pending, position, options_ended, at_root = None, 0, False, True
+    for word in words:
+        if pending is not None:
+            pending = None
+        elif options_ended:
+            position += 1
+        elif word == "--":
+            options_ended = True
+        elif word.startswith("-") and len(word) > 1:
+            name, equals, _ = word.partition("=")
+            kind = node["options"].get(name, ("", None))[1]
+            pending = kind if kind is not None and not equals else None
+        elif word in node["commands"]:
+            node, position, at_root = node["commands"][word], 0, False
+        else:
+            position += 1
+    prefix = ""
+    if pending is None and current.startswith("--") and "=" in current and not options_ended:
+        name, _, rest = current.partition("=")
+        pending = node["options"].get(name, ("", None))[1]
+        if pending is not None:
+            prefix, current = name + "=", rest
+    if pending is not None:
+        if isinstance(pending, list) or pending in {"nodes", "layers"}:  # comma-separated values
+            completed, comma, current = current.rpartition(",")
+            prefix += completed + comma
+        matches = _complete_value(pending, current)
+    elif current.startswith("-") and not options_ended:
+        matches = [
+            (name, text) for name, (text, _) in node["options"].items() if name.startswith("--") or current == "-"
+        ]
+    elif node["commands"] and not position and not options_ended:
+        matches = [(name, child["help"]) for name, child in node["commands"].items() if name not in PLUGINS]
+        matches += plugins() if at_root else []
+    else:
+        matches = _complete_argument(node["arguments"], position, current)
+    return None if matches is None else [candidate for candidate in matches if candidate[0].startswith(current)], prefix
+
+
+def _complete_argument(arguments: list[tuple[str, bool]], position: int, current: str) -> Candidates | None:
+    """Return the candidates for a positional argument. The last argument may be variadic."""
+    if not arguments or (position >= len(arguments) and not arguments[-1][1]):
+        return []
+    return _complete_value(arguments[min(position, len(arguments) - 1)][0], current)
+
+
+def _complete_value(kind: "str | tuple[str, ...] | list[str]", current: str) -> Candidates | None:
+    if kind in _MODEL_KINDS:
+        return _complete_name_or_path(str(kind), current)
+    kind = _SUGGESTED_VALUES.get(str(kind), kind)
+    if isinstance(kind, (tuple, list)):
+        return [(value, "") for value in kind]
+    if kind == "file":
+        return None
+    if kind == "setting":
+        from exo_cli.completion.command_table import SETTINGS
+
+        return [(key, "") for key in SETTINGS]
+    if kind in {"nodes", "layers"}:
+        return [(f"{name}=" if kind == "layers" else name, text) for name, text in _complete_resource("node")]
+    return [] if kind in {"", "number", "time"} else _complete_resource(kind)
+
+
+def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
+    """Return resource names, or None to complete a path if no name starts with `current`."""
+    if current.startswith((".", "/", "~")):
+        return None
+    names = (
+        [("lookup", ""), ("none", ""), *_complete_resource("model")] if kind == "draft" else _complete_resource(kind)
+    )
+    return None if current and not any(name.startswith(current) for name, _ in names) else names
+
+
+def _complete_resource(kind: str) -> Candidates:
+    """Return resource names from the local node, falling back to its last cached response."""
+    from exo_cli.engine.system.paths import find_paths
+
+    paths = find_paths()
+    cache = f"{paths.cache}/complete-{kind}"
+    lines = _query_node(str(paths.control_socket), kind)
+    if lines is None:
+        lines = _read_cache(cache) or (_read_catalog() if kind == "model" else [])
+    else:
+        _write_cache(cache, lines)
+    matches: Candidates = []
+    for line in lines[:MAX_CANDIDATES]:
+        value, _, description = line.partition("\t")
+        if value and _SAFE_CHARS.issuperset(value) and not value.startswith("-"):
+            matches.append((value, description))
+    return matches
+
+
+def _query_node(path: str, kind: str) -> list[str] | None:
+    import json
+    import socket
+    import time
+
+    # Startup time counts against the timeout, but the node always gets at least half.
+    remaining = TIMEOUT_SECONDS - min(time.process_time(), TIMEOUT_SECONDS / 2)
+    deadline = time.monotonic() + remaining
+    connection = socket.socket(socket.AF_UNIX)
+    try:
+        connection.settimeout(remaining)
+        connection.connect(path)
+        connection.sendall(b'{"id":1,"method":"complete","params":{"kind":"%b"}}\n' % kind.encode())
+        buffer = b""
+        # The first line is the hello message; the second is the response.
+        while buffer.count(b"\n") < 2:
+            connection.settimeout(max(0.001, deadline - time.monotonic()))
+            chunk = connection.recv(65536)
+            if not chunk or time.monotonic() > deadline:
+                return None
+            buffer += chunk
+        lines = json.loads(buffer.split(b"\n")[1])["result"]["lines"]
+        return [line for line in lines if isinstance(line, str)]
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+    finally:
+        connection.close()
+
+
+def _read_cache(cache: str) -> list[str]:
+    try:
+        with open(cache, encoding="utf-8", errors="replace") as file:  # noqa: PTH123 - pathlib is slow to import
+            return file.read().split("\n")
+    except OSError:
+        return []
+
+
+def _read_catalog() -> list[str]:
+    """Return completion lines for the built-in model catalog, used when nothing is cached."""
+    import json
+
+    with open(f"{__file__[: -len('completion/candidates.py')]}engine/store/catalogue.json", "rb") as file:  # noqa: PTH123
+        return [f"{row['name']}\t{row['repository']}" for row in json.load(file)]
+
+
+def _write_cache(cache: str, lines: list[str]) -> None:
+    import os
+
+    temp_path = f"{cache}.{os.getpid()}"
+    try:
+        os.makedirs(os.path.dirname(cache), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
+        with open(temp_path, "w", encoding="utf-8", errors="replace") as file:  # noqa: PTH123
+            file.write("\n".join(line.replace("\n", " ") for line in lines[:MAX_CANDIDATES]))
+        os.replace(temp_path, cache)  # noqa: PTH105
+    except OSError:
+        pass
+
+
+def _sanitize_description(text: str) -> str:
+    return "".join(char if char.isprintable() else " " for char in text)[:120]
+
+
+def split_partial_line(line: str) -> tuple[list[str], str]:
+    """Split an unfinished line by shell rules into its complete words and the current word."""
+    words: list[str] = []
+    word, quote, escaped, started = "", "", False, False
+    for char in line:
+        if escaped:
+            word, escaped = word + char, False
+        elif char == "\\" and quote != "'":
+            escaped = started = True
+        elif quote:
+            quote, word = ("", word) if char == quote else (quote, word + char)
+        elif char in "'\"":
+            quote, started = char, True
+        elif char in " \t\n":
+            if started or word:
+                words.append(word)
+            word, started = "", False
+        else:
+            word += char
+    return words, word

@@ -1,0 +1,1 @@
+"""Settings, and the reader for the files that users supply."""

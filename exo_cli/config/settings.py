@@ -1,0 +1,269 @@
+"""Option defaults from the environment and config files.
+
+Every long option resolves in the same order: the command line, a variable (`EXO_PLACE_TIMEOUT`), the user's
+`config.toml` (`timeout` under `[place]`), then the system's. Shell completion reads no config.
+"""
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import Any, cast
+
+from exo_cli.engine.core.errors import BadDataError, ExoError
+from exo_cli.engine.system.paths import APP_NAME, find_paths, path_error
+
+CONFIG_FILE = "config.toml"
+NO_CONFIG_ENV = "EXO_NO_CONFIG"
+# These options only make sense for a single invocation. Use EXO_NO_PLUGINS to disable plugins.
+UNCONFIGURABLE_OPTIONS = frozenset({"detach", "help", "plugins", "print", "version", "watch", "why"})
+# These commands must work with a broken config: they help to fix it, or run at shell startup.
+CONFIG_EXEMPT_COMMANDS = frozenset({"completion", "doctor", "help", "schema", "version"})
+_CONTEXT_KEY = "exo.settings"
+_SOURCE_PRECEDENCE = ("DEFAULT", "DEFAULT_MAP", "ENVIRONMENT", "COMMANDLINE")
+_TRUE_VALUES, _FALSE_VALUES = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
+
+
+class SettingValue:
+    """A setting's value and the environment variable or file it came from."""
+
+    __slots__ = ("source", "value")
+
+    def __init__(self, value: Any, source: str) -> None:
+        """Store the value and its source."""
+        self.value, self.source = value, source
+
+
+def env_var_name(key: str) -> str:
+    """Return the environment variable for a key: `EXO_PLACE_KEEP_ALIVE` for `place.keep-alive`."""
+    return f"EXO_{key.replace('.', '_').replace('-', '_').upper()}"
+
+
+def config_files() -> tuple[Path, ...]:
+    """Return the config file paths in precedence order: user, then system."""
+    directories = [
+        directory for directory in os.environ.get("XDG_CONFIG_DIRS", "").split(":") if directory.startswith("/")
+    ]
+    return (
+        find_paths().config / CONFIG_FILE,
+        *(Path(directory) / APP_NAME / CONFIG_FILE for directory in directories or ("/etc/xdg",)),
+    )
+
+
+class Settings:
+    """Settings from the environment and config files.
+
+    Attributes:
+        sources: the variable or file that supplied each option's value.
+        value_error: the deferred error from an invalid setting of a root option.
+        load_error: the error from reading a config file.
+    """
+
+    def __init__(self) -> None:
+        """Read the config files. If one fails to load, record the error and ignore them all."""
+        self.sources: dict[str, str] = {}
+        self.value_error: Exception | None = None
+        self.tables: list[tuple[str, dict[str, Any]]] = []
+        self.load_error: ExoError | None = None
+        try:
+            self.tables = (
+                [] if os.environ.get(NO_CONFIG_ENV) else [(str(file), read_config(file)) for file in config_files()]
+            )
+        except ExoError as error:
+            self.load_error = error
+
+    def find(self, key: str) -> SettingValue | None:
+        """Return the highest-precedence value of a key, or None if it is unset."""
+        if os.environ.get(NO_CONFIG_ENV):
+            return None
+        if env_value := os.environ.get(name := env_var_name(key)):
+            return SettingValue(env_value, name)
+        for file, table in self.tables:
+            if (value := lookup_key(table, key)) is not None:
+                return SettingValue(value, file)
+        return None
+
+    def format_warnings(self, plugin_names: Callable[[], Sequence[str]]) -> Iterator[str]:
+        """Yield a warning for each unknown key. Third-party plugins are exempt: their options are unknown here."""
+        for file, table in self.tables:
+            if table:
+                from exo_cli.completion.command_table import TABLE
+                from exo_cli.config.input_files import format_unknown_keys
+
+                known = dict(iter_config_options(TABLE))
+                if unknown := [key for key in iter_keys(table) if key not in known]:
+                    exempt = tuple(f"{name}." for name in plugin_names() if name not in TABLE["commands"])
+                    yield from format_unknown_keys(file, [key for key in unknown if not key.startswith(exempt)], known)
+
+
+def read_config(file: Path) -> dict[str, Any]:
+    """Parse a config file, treating a missing file as empty. Raises ExoError."""
+    try:
+        if file.is_fifo():  # reading could block forever
+            raise BadDataError(f"{file} is a pipe, not a regular file", f"ls -l {file}")
+        with file.open("rb") as stream:
+            # Imported late: most invocations have no config file.
+            from exo_cli.config.input_files import decode_input, parse_toml
+            from exo_cli.engine.core.limits import MAX_FILE_BYTES
+
+            content = stream.read(MAX_FILE_BYTES + 1)
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except OSError as error:
+        raise path_error(file, error, "cannot read") from None
+    return parse_toml(decode_input(content, str(file)), str(file), "exo config path")
+
+
+def lookup_key(table: dict[str, Any], key: str) -> object:
+    """Return the value at a dotted key such as `place.timeout`, or None if it is missing or a table."""
+    value: object = table
+    for name in key.split("."):
+        if not isinstance(value, dict):
+            return None
+        value = cast("dict[str, object]", value).get(name)
+    return None if isinstance(value, dict) else value
+
+
+def iter_keys(table: dict[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield the dotted key of every value in a nested table."""
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from iter_keys(cast("dict[str, Any]", value), f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}"
+
+
+def iter_config_options(node: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str | tuple[str, ...] | None]]:
+    """Yield the dotted key and value kind of every configurable option in a command tree."""
+    for option, (_, kind) in node["options"].items():
+        name = option.removeprefix("--")
+        is_negation = name.startswith("no-") and f"--{name.removeprefix('no-')}" in node["options"]
+        if option.startswith("--") and name not in UNCONFIGURABLE_OPTIONS and not is_negation:
+            yield f"{prefix}{name}", kind
+    for name, child in node["commands"].items():
+        yield from iter_config_options(child, f"{prefix}{name}.")
+
+
+def get_settings(ctx: Any) -> Settings:
+    """Return the settings cached on the context, loading them on first use."""
+    if _CONTEXT_KEY not in ctx.meta:
+        ctx.meta[_CONTEXT_KEY] = Settings()
+    return cast("Settings", ctx.meta[_CONTEXT_KEY])
+
+
+def check_settings(ctx: Any, name: str, rest: Sequence[str]) -> None:
+    """Raise any deferred settings error, unless the command helps to fix it or needs no settings."""
+    settings = get_settings(ctx)
+    error = settings.load_error or (None if name == "config" else settings.value_error)
+    if error is None or name in CONFIG_EXEMPT_COMMANDS or (name, *rest[:1]) == ("config", "path"):
+        return
+    if {"-h", "--help"}.isdisjoint(takewhile(lambda arg: arg != "--", rest)):
+        raise error
+
+
+def option_source(ctx: Any, name: str) -> str | None:
+    """Return the variable or file that set an option, or None for the command line or the default."""
+    source = ctx.get_parameter_source(name)
+    if source is None or source.name in {"COMMANDLINE", "DEFAULT"}:
+        return None
+    return get_settings(ctx).sources.get(name, env_var_name(name))
+
+
+def is_option_set(ctx: Any, name: str) -> bool:
+    """Return whether an option was set on the command line, in the environment or in a config file."""
+    return bool(ctx.get_parameter_source(name).name != "DEFAULT")
+
+
+def implicit_options(ctx: Any) -> dict[str, list[str]]:
+    """Map each parameter not set on the command line to its flags. These yield to explicit options in a conflict."""
+    params = ctx.command.params
+    return {
+        param.name: list(param.opts) for param in params if ctx.get_parameter_source(param.name).name != "COMMANDLINE"
+    }
+
+
+def apply_settings(command: Any) -> Any:
+    """Make omitted options in a command tree fall back to the settings, and return the command."""
+    for parameter in dict.fromkeys(_iter_parameters(command)):
+        if (name := setting_name(parameter)) is not None:
+            _apply_setting(parameter, name)
+    return command
+
+
+def defer_setting_errors(root: Any) -> Any:
+    """Defer errors in the root options' settings to `check_settings`, which knows the subcommand. Return the root."""
+    for parameter in root.params:
+        _defer_parameter_error(parameter)
+    return root
+
+
+def _defer_parameter_error(parameter: Any) -> None:
+    original = parameter.process_value
+
+    def process_value(ctx: Any, raw: Any) -> Any:
+        try:
+            return original(ctx, raw)
+        except Exception as error:
+            if ctx.get_parameter_source(parameter.name).name == "COMMANDLINE":
+                raise
+            if not isinstance(error, ExoError):
+                error.__dict__.update(ctx=ctx, param=parameter)  # typer uses these to name the option
+            get_settings(ctx).value_error = error
+            return None
+
+    parameter.process_value = process_value
+
+
+def _iter_parameters(command: Any) -> Iterator[Any]:
+    """Yield the parameters of a command and its subcommands. Shared parameters repeat."""
+    yield from command.params
+    for child in getattr(command, "commands", {}).values():
+        yield from _iter_parameters(child)
+
+
+def setting_name(parameter: Any) -> str | None:
+    """Return an option's setting name (`keep-alive` for `--keep-alive`), or None if it is not configurable."""
+    names = [flag.removeprefix("--") for flag in parameter.opts if flag.startswith("--")]
+    return names[0] if names and names[0] not in UNCONFIGURABLE_OPTIONS and not parameter.hidden else None
+
+
+def _apply_setting(parameter: Any, name: str) -> None:
+    typer_consume_value = parameter.consume_value
+
+    def consume_value(ctx: Any, opts: Any) -> Any:
+        value, source = typer_consume_value(ctx, opts)
+        if source.name == "COMMANDLINE":
+            return value, source
+        settings = get_settings(ctx)
+        setting = settings.find(".".join([*ctx.command_path.split()[1:], name]))
+        if setting is None:
+            return value, source
+        rank = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
+        if any(
+            _SOURCE_PRECEDENCE.index(other) > _SOURCE_PRECEDENCE.index(rank)
+            for other in (source.name, *_parent_sources(ctx, parameter.name))
+        ):
+            return value, source
+        settings.sources[parameter.name] = setting.source
+        return _to_cli_value(parameter, setting.value), type(source)[rank]
+
+    parameter.consume_value = consume_value
+
+
+def _parent_sources(ctx: Any, name: str) -> Iterator[str]:
+    """Yield the option's source in each parent command, so that a setting cannot override a stronger source."""
+    parent = ctx.parent
+    while parent is not None:
+        if (source := parent.get_parameter_source(name)) is not None:
+            yield source.name
+        parent = parent.parent
+
+
+def _to_cli_value(parameter: Any, value: Any) -> Any:
+    """Convert a setting to the form that the command-line parser would produce."""
+    if getattr(parameter, "is_flag", False):
+        text = str(value).lower()
+        return text in _TRUE_VALUES if text in _TRUE_VALUES | _FALSE_VALUES else value
+    if getattr(parameter, "multiple", False) or parameter.nargs != 1:
+        return [str(item) for item in (value if isinstance(value, list) else str(value).split())]
+    return str(value)

@@ -1,0 +1,180 @@
+"""Instances (placed models) and their shards.
+
+An instance's shards cover the model exactly once: consecutive layers per rank with pipeline parallelism, or a slice of
+every layer with tensor parallelism. Layer ranges are half-open: [start_layer, end_layer).
+"""
+
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, Field
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+
+
+def validate_strategy(strategy: str) -> str:
+    """Return `strategy` if it is registered, otherwise raise ValueError."""
+    if strategy not in STRATEGIES:
+        raise ValueError(f"unknown strategy (available: {', '.join(STRATEGIES)})")
+    return strategy
+
+
+StrategyName = Annotated[str, AfterValidator(validate_strategy)]
+RequestedStrategy = Annotated[
+    str, AfterValidator(lambda strategy: strategy if strategy == AUTO_STRATEGY else validate_strategy(strategy))
+]
+Precision = Literal["stored", "float32"]
+Draft = ModelCard | Literal["lookup", "none"]
+"""The source of draft tokens for speculative decoding: a draft model, prompt lookup, or none."""
+DRAFT_KEYWORDS = ("lookup", "none")
+Transport = Literal["tls", "tcp", "rdma"]
+"""How ranks exchange activations. Without a choice, they use TLS where they can."""
+
+
+def draft_name(draft: Draft) -> str:
+    """Return a draft source's keyword or model ID."""
+    return draft if isinstance(draft, str) else draft.model_id
+
+
+class Shard(FrozenModel):
+    """The part of a model assigned to one runner: layers [start_layer, end_layer) of `n_layers`.
+
+    `memory_bytes` is the memory reserved at placement. `precision` is the in-memory weight format on nodes that can
+    upcast (see `NodeFacts.widens`). Both are null in older logs.
+    """
+
+    runner_id: Identifier
+    node_id: Identifier
+    rank: int = Field(ge=0)
+    world_size: int = Field(ge=1)
+    start_layer: int = Field(ge=0)
+    end_layer: int = Field(ge=0)
+    n_layers: int = Field(ge=1)
+    memory_bytes: int | None = Field(default=None, ge=0)
+    precision: Precision | None = None
+
+    @property
+    def layers(self) -> range:
+        """The layers of this shard, half-open."""
+        return range(self.start_layer, self.end_layer)
+
+    @property
+    def partial_layers(self) -> range | None:
+        """The layers whose weights this shard needs, or None if it needs the whole model."""
+        return None if len(self.layers) == self.n_layers else self.layers
+
+    # Aliases for the names released in 0.1.0.
+    part = partial_layers  # type: ignore[pydantic-field]
+
+
+class Placement(FrozenModel):
+    """The identity and node constraints that an instance passes on to its replacements.
+
+    Attributes:
+        placement_id: The ID of the first instance.
+        reschedule: Whether the placement survives the loss of a node.
+        is_auto: Whether replacements may use another strategy (`--strategy auto`).
+        original_shards: The layout before the first node loss. Those nodes are expected to still have their files.
+    """
+
+    placement_id: Identifier
+    min_nodes: int = Field(default=1, ge=1)
+    nodes: tuple[Identifier, ...] = ()
+    layers: tuple[int, ...] | None = None
+    force: bool = False
+    reschedule: bool = True
+    is_auto: bool = Field(default=False, exclude_if=lambda value: not value)
+    original_shards: tuple[Shard, ...] | None = None
+
+
+class Instance(FrozenModel):
+    """A placed model: its card, its sharding strategy and its shards in rank order.
+
+    `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
+    delete once this one is ready. `placement` is null in format 1 logs.
+    """
+
+    instance_id: Identifier
+    model_card: ModelCard
+    strategy: StrategyName = "pipeline"
+    engine: str = "mlx"
+    context_tokens: int = Field(ge=1)
+    shards: tuple[Shard, ...] = Field(min_length=1)
+    keep_alive_seconds: int | None = Field(default=None, ge=1)
+    replaces: Identifier | None = None
+    placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
+    kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
+    draft: Draft | None = Field(default=None, exclude_if=lambda value: value is None)
+    transport: Transport | None = Field(default=None, exclude_if=lambda value: value is None)
+
+    @property
+    def prefers_tls(self) -> bool:
+        """Whether the traffic between ranks is encrypted, provided that the cluster has a secret."""
+        return self.transport in (None, "tls") and self.engine == "mlx" and self.strategy == "pipeline"
+
+    @property
+    def effective_transport(self) -> Transport | None:
+        """The transport in a cluster with a secret, or None if rescheduling may replace TLS with TCP."""
+        if self.prefers_tls and self.placement and self.placement.is_auto:
+            return self.transport
+        return self.transport or ("tls" if self.prefers_tls else "tcp")
+
+    @property
+    def effective_draft(self) -> Draft:
+        """The draft source in use. Prompt lookup is mlx's default, unless the instance may have 0.1.0 nodes."""
+        return self.draft or ("lookup" if self.placement and self.engine == "mlx" else "none")
+
+    @property
+    def placement_id(self) -> str:
+        """The ID that this instance shares with its predecessors and replacements."""
+        return self.placement.placement_id if self.placement else self.instance_id
+
+    @property
+    def draft_instance(self) -> "Instance | None":
+        """The draft model as an unsplit instance on rank 0, so that its files are handled like any model's."""
+        if not isinstance(card := self.draft, ModelCard):
+            return None
+        shard = self.shards[0].model_copy(
+            update={"world_size": 1, "end_layer": card.n_layers, "n_layers": card.n_layers}
+        )
+        context_tokens = min(self.context_tokens, card.context_length)
+        return self.model_copy(
+            update={"model_card": card, "shards": (shard,), "context_tokens": context_tokens, "draft": None}
+        )
+
+    @property
+    def components(self) -> "tuple[Instance, ...]":
+        """This instance, followed by its `draft_instance` if it has one."""
+        return (self, draft) if self.draft and (draft := self.draft_instance) else (self,)
+
+    def cards_on_node(self, node_id: str) -> list[ModelCard]:
+        """Return the models whose files a node needs for this instance."""
+        return [component.model_card for component in self.components if component.shard_on_node(node_id)]
+
+    def shard_on_node(self, node_id: str) -> Shard | None:
+        """Return this instance's shard on a node, if any. A node holds at most one."""
+        return next((shard for shard in self.shards if shard.node_id == node_id), None)
+
+    def shard_for_runner(self, runner_id: str) -> Shard | None:
+        """Return the shard assigned to a runner, if any."""
+        return next((shard for shard in self.shards if shard.runner_id == runner_id), None)
+
+    @property
+    def runner_ids(self) -> tuple[RunnerId, ...]:
+        """The runner IDs in rank order."""
+        return tuple(RunnerId(shard.runner_id) for shard in self.shards)
+
+    @property
+    def node_ids(self) -> tuple[NodeId, ...]:
+        """The node IDs in rank order."""
+        return tuple(NodeId(shard.node_id) for shard in self.shards)
+
+    # Aliases for the names released in 0.1.0.
+    shard_on = shard_on_node  # type: ignore[pydantic-field]
+    shard_of = shard_for_runner  # type: ignore[pydantic-field]
+
+
+# Aliases for the names released in 0.1.0.
+known_strategy = validate_strategy

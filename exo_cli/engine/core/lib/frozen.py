@@ -1,0 +1,31 @@
+"""The immutable base class of serialized types."""
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from pydantic import BaseModel, ConfigDict
+
+
+class FrozenModel(BaseModel):
+    """Base of serialized types: immutable, with unknown fields rejected. Union members are tagged by `type`."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+
+_V = TypeVar("_V", bound=FrozenModel)
+
+
+_setattr = object.__setattr__
+
+
+def copy_with(value: _V, updates: Mapping[str, object]) -> _V:
+    """Return a copy of `value` with the field updates in `updates`.
+
+    This is twice as fast as `model_copy(update=...)`, which matters because replay calls it for every task.
+    """
+    clone = object.__new__(type(value))
+    _setattr(clone, "__dict__", {**value.__dict__, **updates})
+    _setattr(clone, "__pydantic_fields_set__", value.__pydantic_fields_set__ | updates.keys())
+    _setattr(clone, "__pydantic_extra__", None)
+    _setattr(clone, "__pydantic_private__", None)
+    return clone

@@ -1,0 +1,53 @@
+"""Match the capabilities of models, engines and nodes."""
+
+from collections.abc import Iterable, Sequence
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, TEXT_ONLY, Capability
+from exo_cli.engine.core.placement.engines import ENGINES, engine_name
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+
+
+def has_multimodal(node: NodeFacts) -> bool:
+    """Return whether a node has the multimodal extra, which it reports through the engines that need it."""
+    return any(name in ENGINES and ENGINES[name].extra == "multimodal" for name in node.engines)
+
+
+def dedicated_engine(card: ModelCard) -> str | None:
+    """Return the built-in engine for a model that does not generate text, or None for one that does."""
+    if card.supports("completion"):
+        return None
+    engines = (name for name, profile in ENGINES.items() if any(map(card.supports, profile.capabilities)))
+    return next((name for name in engines if name != "scripted"), None)
+
+
+def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
+    """Return what a model can serve on `engine` with one of `nodes` as rank 0."""
+    name = engine_name(engine)
+    if name == "scripted":
+        return ENGINES[name].capabilities
+    if name in ENGINES:
+        can_see = any(map(has_multimodal, nodes))
+        return tuple(
+            kind for kind in ENGINES[name].capabilities if card.supports(kind) and (can_see or kind != "vision")
+        )
+    entries = {entry for node in nodes for entry in node.plugin_capabilities}
+    declared = [kind for kind in CAPABILITY_LABELS if f"{name}:{kind}" in entries]
+    # A plugin may run architectures that exo cannot classify, whose cards name no capabilities.
+    return (
+        tuple(kind for kind in declared if card.capabilities is None or card.supports(kind)) if declared else TEXT_ONLY
+    )
+
+
+def instance_capabilities(state: State, instance: Instance) -> tuple[Capability, ...]:
+    """Return what an instance can serve. If its rank 0 is lost, any node may replace it."""
+    first = state.nodes.get(instance.shards[0].node_id)
+    nodes = [first] if first else state.nodes.values()
+    return served_capabilities(instance.model_card, instance.engine, (node.facts for node in nodes))
+
+
+def format_capabilities(capabilities: Sequence[Capability]) -> str:
+    """Format capabilities for a message, e.g. `text generation and image input`."""
+    return " and ".join(CAPABILITY_LABELS[kind] for kind in capabilities)

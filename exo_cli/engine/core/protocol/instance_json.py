@@ -1,0 +1,183 @@
+"""Stable JSON views of runners and instances. Sizes are in bytes, durations in seconds and times in RFC 3339."""
+
+from datetime import datetime
+
+from exo_cli.engine.core.desired_state import describe_pending, desired_instances
+from exo_cli.engine.core.events import DownloadKind, DownloadProgress
+from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.instance import Instance, draft_name
+from exo_cli.engine.core.runners import SERVING, RunnerLoading
+from exo_cli.engine.core.state import State
+
+Item = dict[str, object]
+_STATUS_DESCRIPTIONS = {
+    "RunnerIdle": "has started",
+    "RunnerConnecting": "is connecting",
+    "RunnerConnected": "is connected",
+    "RunnerLoading": "is loading",
+    "RunnerLoaded": "has loaded",
+    "RunnerWarmingUp": "is warming up",
+    "RunnerReady": "is ready",
+    "RunnerRunning": "is ready",
+    "RunnerShuttingDown": "is shutting down",
+    "RunnerShutdown": "has shut down",
+    "RunnerFailed": "has failed",
+}
+
+
+def runner_items(state: State) -> list[Item]:
+    """Return the JSON view of every runner, ordered by instance and rank, with orphaned runners last."""
+    items: list[Item] = []
+    placed_ids: set[str] = set()
+    for instance in state.instances.values():
+        for runner_id in instance.runner_ids:
+            placed_ids.add(runner_id)
+            items.append(_runner_item(state, runner_id, instance))
+    items += [_runner_item(state, runner_id, None) for runner_id in state.runners if runner_id not in placed_ids]
+    return items
+
+
+def pending_runner_items(state: State) -> list[Item]:
+    """Return one placeholder row for each pending placement, without a node or a status."""
+    return [
+        {
+            **_runner_item(state, pending.instance.instance_id, pending.instance),
+            "since": format_rfc3339(pending.since),
+            "error": describe_pending(state, pending),
+            "pending_reason": pending.reason.value,
+        }
+        for pending in state.pending_placements.values()
+    ]
+
+
+def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Item:
+    runner = state.runners.get(runner_id)
+    shard = instance.shard_for_runner(runner_id) if instance else None
+    failures = state.failures.get(instance.instance_id) if instance else None
+    error = getattr(runner.status, "error_message", None) if runner else None
+    if instance and shard and not error:
+        errors = (_download_error(entry) for entry in state.downloads_of(instance) if entry.node_id == shard.node_id)
+        error = next(filter(None, errors), None)
+    previous_error = failures.last_error if failures is not None and failures.runner_id == runner_id else None
+    is_serving = runner is not None and runner.status.type in SERVING
+    return {
+        "runner_id": runner_id,
+        "instance_id": instance.instance_id if instance else instance_id_from_runner_id(runner_id),
+        "node_id": shard.node_id if shard else None,
+        "model": instance.model_card.model_id if instance else None,
+        "engine": instance.engine if instance else None,
+        "strategy": instance.strategy if instance else None,
+        "rank": shard.rank if shard else None,
+        "world_size": shard.world_size if shard else None,
+        "layers": [shard.start_layer, shard.end_layer] if shard else None,
+        "status": runner.status.type if runner else None,
+        "since": format_rfc3339(runner.since) if runner else None,
+        "error": error or (None if is_serving else previous_error),
+        "last_error": error or previous_error,
+        "failures": failures.count if failures else 0,
+        "given_up": failures is not None and failures.terminal,
+    }
+
+
+def instance_items(state: State) -> list[Item]:
+    """Return the JSON view of every instance and pending placement."""
+    return [instance_item(state, instance) for instance in desired_instances(state)]
+
+
+def instance_item(state: State, instance: Instance) -> Item:
+    """Return the JSON view of an instance, including its status and progress. A lost one has no runners."""
+    pending = state.pending_placements.get(instance.placement_id)
+    failures = state.failures.get(instance.instance_id)
+    status, progress = instance_status(state, instance)
+    download_errors = map(_download_error, state.downloads_of(instance))
+    return {
+        "instance_id": instance.instance_id,
+        "model": instance.model_card.model_id,
+        "status": status,
+        "strategy": instance.strategy,
+        "engine": instance.engine,
+        "context_tokens": instance.context_tokens,
+        **({"transport": instance.transport} if instance.transport else {}),
+        **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
+        **({"draft": draft_name(instance.draft)} if instance.draft else {}),
+        "keep_alive_seconds": instance.keep_alive_seconds,
+        "placement_id": instance.placement_id,
+        "reschedule": instance.placement is None or instance.placement.reschedule,
+        "pending_reason": pending.reason.value if pending else None,
+        "runners": [] if pending else list(instance.runner_ids),
+        "nodes": [] if pending else list(instance.node_ids),
+        "progress": progress,
+        "error": next(filter(None, download_errors), failures.last_error if failures else None),
+    }
+
+
+def deleting_instance_item(state: State, instance_id: str) -> Item:
+    """Return the JSON view of a deleted instance whose runners may still be shutting down."""
+    runner_ids = [runner_id for runner_id in state.runners if instance_id_from_runner_id(runner_id) == instance_id]
+    return {
+        "instance_id": instance_id,
+        "status": "deleting",
+        "progress": f"{len(runner_ids)} runners shutting down" if runner_ids else "deleted",
+        "runners": runner_ids,
+    }
+
+
+def deleting_instance_items(state: State) -> list[Item]:
+    """Return the JSON view of every deleted instance that still has runners."""
+    instance_ids = dict.fromkeys(instance_id_from_runner_id(runner_id) for runner_id in state.runners)
+    desired_ids = {instance.instance_id for instance in desired_instances(state)}
+    return [
+        deleting_instance_item(state, instance_id) for instance_id in instance_ids if instance_id not in desired_ids
+    ]
+
+
+def needed_downloads(state: State, node_id: str) -> dict[str, DownloadProgress]:
+    """Return a node's downloads by model, without the entries that deleted instances leave in the state."""
+    needed = {card.model_id for instance in state.instances.values() for card in instance.cards_on_node(node_id)}
+    return {
+        model_id: entry
+        for model_id, entry in state.downloads.get(node_id, {}).items()
+        if model_id in needed or entry.kind == DownloadKind.ONGOING
+    }
+
+
+def _download_error(progress: DownloadProgress) -> str | None:
+    if progress.kind != DownloadKind.FAILED:
+        return None
+    return f"download on {progress.node_id} failed: {progress.error_message}"
+
+
+def instance_status(state: State, instance: Instance) -> tuple[str, str]:
+    """Return an instance's status (pending, downloading, loading, ready or failed) and a progress message."""
+    if (pending := state.pending_placements.get(instance.placement_id)) is not None:
+        return "pending", describe_pending(state, pending)
+    failures = state.failures.get(instance.instance_id)
+    if failures is not None and failures.terminal:
+        return "failed", f"failed {failures.count} times in a row: {failures.last_error}"
+    runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
+    ready = sum(runner is not None and runner.status.type in SERVING for runner in runners)
+    if ready == len(runners):
+        return "ready", f"{ready}/{len(runners)} runners ready"
+    # Permanent failures take precedence over downloads in progress.
+    for progress in sorted(state.downloads_of(instance), key=lambda download: not download.permanent):
+        if progress.kind == DownloadKind.ONGOING:
+            percent = 100 * progress.downloaded_bytes // max(1, progress.total_bytes)
+            return "downloading", f"downloading {percent} % on {progress.node_id}"
+        if error := _download_error(progress):
+            return "failed" if progress.permanent else "downloading", error
+    for runner in runners:
+        if runner is not None and isinstance(runner.status, RunnerLoading):
+            return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
+    rank_statuses = [
+        f"rank {rank} {_STATUS_DESCRIPTIONS[runner.status.type]}"
+        for rank, runner in enumerate(runners)
+        if runner is not None
+    ]
+    if failures is not None:
+        return "loading", f"restarting after: {failures.last_error}"
+    return ("loading" if rank_statuses else "pending"), ", ".join(rank_statuses) or "waiting for runners"
+
+
+def format_rfc3339(at: datetime | None) -> str | None:
+    """Format a timestamp as RFC 3339 with millisecond precision."""
+    return None if at is None else at.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -1,0 +1,408 @@
+"""Per-entity event histories, and readable descriptions of events and final states.
+
+Functions that take an event expect the state before it is applied.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import cast
+
+from exo_cli.engine.core.desired_state import describe_pending_reason
+from exo_cli.engine.core.events import (
+    By,
+    DeleteReason,
+    Event,
+    InstanceCreated,
+    InstanceDeleted,
+    KeepAliveChanged,
+    MajorityRequired,
+    NodeCordoned,
+    NodeDownloadProgress,
+    NodeGatheredInfo,
+    NodeJoined,
+    NodeTimedOut,
+    NodeUncordoned,
+    PlacementAdopted,
+    PlacementBlocked,
+    PlacementDeleted,
+    PlacementRestored,
+    Record,
+    RunnerStatusUpdated,
+    SuccessorNamed,
+    TaskCreated,
+    TaskDeleted,
+    TaskStatusUpdated,
+    TermStarted,
+    TopologyEdgeCreated,
+    TopologyEdgeDeleted,
+    VotersChanged,
+)
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.aliases import with_keyword_aliases
+from exo_cli.engine.core.lib.units import format_bit_rate, format_count
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.tasks import get_task_runner_id
+
+MAX_HISTORY_ROWS = 1000
+
+EntityKey = tuple[str, str]
+_ClusterEvent = NodeCordoned | NodeUncordoned | TermStarted | VotersChanged | SuccessorNamed | MajorityRequired
+UNKNOWN_AUTHOR = By(node="unknown")
+UNKNOWN_TIME = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+@dataclass(frozen=True, slots=True)
+class IndexedEvent:
+    """An event with its log index. Time, term and author are None in upstream exo logs.
+
+    `is_back` marks a status from a runner that had been removed, which the state alone cannot show.
+    """
+
+    index: int
+    event: Event
+    at: datetime | None = None
+    term: int | None = None
+    by: By | None = None
+    cause: int | None = None
+    is_back: bool = False
+
+    def to_record(self) -> Record:
+        """Convert to a log record, filling in UNKNOWN_TIME and UNKNOWN_AUTHOR where needed."""
+        at, by = self.at or UNKNOWN_TIME, self.by or UNKNOWN_AUTHOR
+        return Record(index=self.index, term=self.term or 0, at=at, by=by, cause=self.cause, event=self.event)
+
+    # Aliases for the names released in 0.1.0.
+    record = to_record
+
+
+def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
+    """Yield the type and ID of each entity related to an event, starting with its subject.
+
+    Indirect relations count: deleting an instance or losing a node also concerns its runners.
+    """
+    match event:
+        case RunnerStatusUpdated():
+            yield "runner", event.runner_id
+            yield from _iter_runner_owners(state.instance_of_runner(event.runner_id), event.runner_id)
+        case InstanceCreated() | PlacementRestored():
+            yield from _iter_instance_entities(event.instance)
+        case InstanceDeleted():
+            yield "instance", event.instance_id
+            if (instance := state.instances.get(event.instance_id)) is not None:
+                yield from _iter_instance_entities(instance)
+            yield from _iter_instance_tasks(state, event.instance_id)
+        case PlacementBlocked() | PlacementDeleted():
+            yield from _iter_placement_entities(state, event.placement_id)
+        case KeepAliveChanged() | PlacementAdopted():
+            yield "instance", event.instance_id
+        case TaskCreated():
+            yield "task", event.task_id
+            yield "instance", event.task.instance_id
+            if runner_id := get_task_runner_id(event.task):
+                yield "runner", runner_id
+        case TaskStatusUpdated() | TaskDeleted():
+            yield "task", event.task_id
+            if (task := state.tasks.get(event.task_id)) is not None:
+                yield "instance", task.instance_id
+        case NodeDownloadProgress(download_progress=progress):
+            yield "download", progress.name
+            yield "node", progress.node_id
+            yield "model", progress.model_id
+        case NodeJoined() | NodeGatheredInfo() | NodeCordoned() | NodeUncordoned() | SuccessorNamed():
+            yield "node", event.node_id
+        case NodeTimedOut():
+            yield "node", event.node_id
+            yield from _iter_node_entities(state, event.node_id)
+        case TopologyEdgeCreated() | TopologyEdgeDeleted():
+            yield "node", event.edge.source
+            yield "node", event.edge.sink
+        case TermStarted():
+            yield "node", event.master
+        case VotersChanged():
+            yield from (("node", node_id) for node_id in event.voters)
+        case MajorityRequired():
+            pass
+
+
+def _iter_instance_entities(instance: Instance) -> Iterator[EntityKey]:
+    yield "instance", instance.instance_id
+    yield "model", instance.model_card.model_id
+    yield from (("runner", runner_id) for runner_id in instance.runner_ids)
+    yield from (("node", node_id) for node_id in instance.node_ids)
+
+
+def _iter_placement_entities(state: State, placement_id: str) -> Iterator[EntityKey]:
+    yield "instance", placement_id
+    if (pending := state.pending_placements.get(placement_id)) is not None:
+        yield "instance", pending.instance.instance_id
+        yield "model", pending.instance.model_card.model_id
+
+
+def _iter_runner_owners(instance: Instance | None, runner_id: str) -> Iterator[EntityKey]:
+    if instance is not None:
+        yield "instance", instance.instance_id
+        if (shard := instance.shard_for_runner(runner_id)) is not None:
+            yield "node", shard.node_id
+
+
+def _iter_instance_tasks(state: State, instance_id: str) -> Iterator[EntityKey]:
+    yield from (("task", task_id) for task_id, task in state.tasks.items() if task.instance_id == instance_id)
+
+
+def _iter_node_entities(state: State, node_id: str) -> Iterator[EntityKey]:
+    for instance in state.instances.values():
+        if (shard := instance.shard_on_node(node_id)) is not None:
+            yield "runner", shard.runner_id
+            yield "instance", instance.instance_id
+    yield from (("download", f"{node_id}/{model_id}") for model_id in state.downloads.get(node_id, ()))
+
+
+def describe_event(state: State, event: Event, *, is_revived: bool = False) -> str:
+    """Describe an event's effect on the state in one line. `is_revived` marks a previously removed runner."""
+    match event:
+        case RunnerStatusUpdated():
+            return _describe_runner_update(state, event, is_revived)
+        case InstanceCreated(instance=instance):
+            placements = ", ".join(
+                f"{shard.runner_id} on {shard.node_id} (layers {shard.start_layer}-{shard.end_layer})"
+                for shard in instance.shards
+            )
+            return f"instance {instance.instance_id} of {instance.model_card.model_id} placed: {placements}"
+        case InstanceDeleted():
+            missing_note = "" if event.instance_id in state.instances else " (unknown instance)"
+            reason = "" if event.reason is DeleteReason.UNKNOWN else f": {event.reason}"
+            return f"instance {event.instance_id} deleted{reason}{missing_note}"
+        case KeepAliveChanged(keep_alive_seconds=seconds):
+            duration = "until it is deleted" if seconds is None else f"for {seconds} s when idle"
+            return f"instance {event.instance_id} kept alive {duration}"
+        case PlacementAdopted() | PlacementBlocked() | PlacementRestored() | PlacementDeleted():
+            return _describe_placement_event(event)
+        case TaskCreated(task=task):
+            return f"{task.type} {event.task_id} for instance {task.instance_id}: {task.task_status}"
+        case TaskStatusUpdated():
+            return _describe_task_update(state, event)
+        case TaskDeleted():
+            return f"task {event.task_id} deleted" + ("" if event.task_id in state.tasks else " (unknown task)")
+        case NodeDownloadProgress():
+            return _describe_download_progress(event)
+        case NodeJoined():
+            return f"node {event.facts.name} joined (incarnation {event.incarnation})"
+        case NodeGatheredInfo():
+            unknown_note = "" if event.node_id in state.nodes else " (unknown node)"
+            return f"node {event.facts.name} reported facts{unknown_note}"
+        case NodeTimedOut():
+            runners = [
+                runner_id
+                for entity_type, runner_id in _iter_node_entities(state, event.node_id)
+                if entity_type == "runner"
+            ]
+            runners_note = f"; affected runners: {', '.join(runners)}" if runners else ""
+            return f"node {event.node_id} lost: {event.reason}{runners_note}"
+        case TopologyEdgeCreated(edge=edge):
+            rate = f" ({format_bit_rate(edge.bytes_per_second)})" if edge.bytes_per_second else ""
+            verb, note = ("cannot reach", "") if edge.is_broken else ("reaches", rate)
+            return f"{edge.source} {verb} {edge.sink} at {edge.address}{note}"
+        case TopologyEdgeDeleted(edge=edge):
+            return f"{edge.source} no longer reaches {edge.sink} at {edge.address}"
+        case _:
+            return _describe_cluster_event(event)
+
+
+def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | PlacementRestored | PlacementDeleted) -> str:
+    match event:
+        case PlacementAdopted():
+            return f"instance {event.instance_id} became a placement"
+        case PlacementBlocked():
+            reason = describe_pending_reason(event.reason, event.missing_bytes)
+            return f"placement {event.placement_id} is pending: {reason}"
+        case PlacementRestored(instance=instance):
+            return f"placement {instance.placement_id} of {instance.model_card.model_id} restored after a partition"
+        case PlacementDeleted():
+            return f"placement {event.placement_id} deleted: {event.reason}"
+
+
+def _describe_cluster_event(event: _ClusterEvent) -> str:
+    match event:
+        case NodeCordoned(ends_after_seconds=seconds):
+            deadline_note = "" if seconds is None else f", with a deadline of {seconds:g} s"
+            return f"node {event.node_id} cordoned: draining its instances{deadline_note}"
+        case NodeUncordoned():
+            return f"node {event.node_id} uncordoned"
+        case TermStarted():
+            return f"{event.master} became master"
+        case VotersChanged():
+            return f"voters: {', '.join(event.voters)}"
+        case SuccessorNamed():
+            return f"{event.node_id} named as the next master"
+        case MajorityRequired():
+            return "the cluster now requires a quorum of voters"
+
+
+def _describe_runner_update(state: State, event: RunnerStatusUpdated, is_revived: bool) -> str:
+    runner = state.runners.get(event.runner_id)
+    old_status = runner.status.type if runner is not None else "RunnerShutdown" if is_revived else "none"
+    attempt = f" (attempt {event.attempt})" if event.attempt is not None else ""
+    revived_note = "; revived after shutdown" if is_revived else ""
+    orphan_note = "" if state.instance_of_runner(event.runner_id) is not None else "; its instance does not exist"
+    return (
+        f"{event.runner_id}: {old_status} -> "
+        f"{_format_runner_status(event.runner_status)}{attempt}{revived_note}{orphan_note}"
+    )
+
+
+def _format_runner_status(status: RunnerStatus) -> str:
+    match status:
+        case RunnerFailed(error_message=error, phase=phase):
+            return status.type + (f" in {phase}" if phase else "") + (f": {error}" if error else "")
+        case RunnerLoading() if status.total_layers:
+            return f"{status.type} {status.layers_loaded} of {status.total_layers} layers"
+        case _:
+            return status.type
+
+
+def _describe_task_update(state: State, event: TaskStatusUpdated) -> str:
+    task = state.tasks.get(event.task_id)
+    before = task.task_status if task is not None else "none"
+    reason = f": {event.error_message}" if event.error_message else ""
+    counts = f", {format_count(event.tokens, 'token')}" if event.tokens is not None else ""
+    return f"task {event.task_id}: {before} -> {event.task_status}{counts}{reason}"
+
+
+def _describe_download_progress(event: NodeDownloadProgress) -> str:
+    progress = event.download_progress
+    byte_counts = f"{progress.downloaded_bytes} of {progress.total_bytes} bytes"
+    reason = f": {progress.error_message}" if progress.error_message else ""
+    return f"{progress.model_id} on {progress.node_id}: {progress.kind}, {byte_counts}{reason}"
+
+
+@dataclass(slots=True)
+class EntityHistory:
+    """The event rows of entities whose ID starts with `id_prefix`, truncated in the middle at MAX_HISTORY_ROWS."""
+
+    id_prefix: str
+    entities: dict[EntityKey, None] = field(default_factory=dict[EntityKey, None])
+    n_omitted: int = 0
+    _rows: list[tuple[frozenset[str], dict[str, object]]] = field(
+        default_factory=list[tuple[frozenset[str], dict[str, object]]]
+    )
+
+    def observe(self, state: State, entry: IndexedEvent) -> None:
+        """Record an event if it relates to a matching entity. `state` is the state before the event."""
+        matches = [
+            entity for entity in iter_related_entities(state, entry.event) if entity[1].startswith(self.id_prefix)
+        ]
+        if matches:
+            self.add_row(matches, build_event_row(state, entry))
+
+    def add_row(self, entities: Sequence[EntityKey], event_row: dict[str, object]) -> None:
+        """Append an event row with the matching entities it relates to."""
+        self.entities.update(dict.fromkeys(entities))
+        self._rows.append((frozenset(entity_id for _, entity_id in entities), event_row))
+        if len(self._rows) > MAX_HISTORY_ROWS:
+            self.n_omitted += MAX_HISTORY_ROWS // 4
+            del self._rows[MAX_HISTORY_ROWS // 4 : MAX_HISTORY_ROWS // 2]
+
+    def fill_rows(self, load_rows: Callable[[Iterable[int]], Iterable[dict[str, object]]]) -> None:
+        """Replace index-only placeholder rows with the full rows from `load_rows`."""
+        indexes = [cast("int", event_row["index"]) for _, event_row in self._rows]
+        id_sets = [entity_ids for entity_ids, _ in self._rows]
+        self._rows = list(zip(id_sets, load_rows(indexes), strict=True))
+
+    @property
+    def resume_index(self) -> int | None:
+        """The index of the first record after the omitted rows, or None if none were omitted."""
+        return cast("int", self._rows[MAX_HISTORY_ROWS // 4][1]["index"]) if self.n_omitted else None
+
+    @property
+    def best_matches(self) -> list[EntityKey]:
+        """The entities whose ID equals the prefix, or all prefix matches if there are none."""
+        return [entity for entity in self.entities if entity[1] == self.id_prefix] or list(self.entities)
+
+    def get_rows(self, entity_id: str) -> list[dict[str, object]]:
+        """Return the event rows for one entity ID."""
+        return [event_row for entity_ids, event_row in self._rows if entity_id in entity_ids]
+
+
+def build_event_row(state: State, entry: IndexedEvent) -> dict[str, object]:
+    """Build the output row for an event. The "what" key holds its description."""
+    by = entry.by
+    return {
+        "index": entry.index,
+        "at": format_rfc3339(entry.at),
+        "term": entry.term,
+        "by": by.node if by else None,
+        "client": by.client if by else None,
+        "cause": entry.cause,
+        "type": entry.event.type,
+        "what": describe_event(state, entry.event, is_revived=entry.is_back),
+    }
+
+
+def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool = False) -> str:
+    """Describe an entity's state at the end of the log. `had_shutdown` means the log has the runner's shutdown."""
+    entity_type, entity_id = entity
+    match entity_type:
+        case "runner":
+            return _describe_final_runner_state(state, entity_id, "followed" if had_shutdown else "was logged")
+        case "instance" if entity_id in state.instances:
+            return "it is placed"
+        case "task" if entity_id in state.tasks:
+            return f"it is {state.tasks[entity_id].task_status}"
+        case "node" if entity_id in state.nodes:
+            return "it is a cluster member" + (" and the master" if entity_id == state.master else "")
+        case "download" if progress := state.downloads.get(entity_id.partition("/")[0], {}).get(
+            entity_id.partition("/")[2]
+        ):
+            return f"it is {progress.kind}" + (f": {progress.error_message}" if progress.error_message else "")
+        case "model":
+            instances = [instance for instance in state.instances.values() if instance.model_card.model_id == entity_id]
+            return f"placed {format_count(len(instances), 'time')}" if instances else "it is not placed"
+        case _:
+            return "it is not in the state"
+
+
+def _describe_final_runner_state(state: State, runner_id: str, shutdown_suffix: str) -> str:
+    runner, instance = state.runners.get(runner_id), state.instance_of_runner(runner_id)
+    if runner is None:
+        return "it is not in the state" + (", but its instance is" if instance is not None else "")
+    since = f"since record {runner.since_index}"
+    if instance is None:
+        return (
+            f"it has been {runner.status.type} {since}, its instance is gone, and no RunnerShutdown {shutdown_suffix}"
+        )
+    shard = instance.shard_for_runner(runner_id)
+    if shard is not None and shard.node_id not in state.nodes:
+        return (
+            f"it has been {runner.status.type} {since}, "
+            f"its node {shard.node_id} is gone, and no RunnerShutdown {shutdown_suffix}"
+        )
+    return f"it has been {runner.status.type} {since}"
+
+
+# Aliases for the names released in 0.1.0.
+Placed = IndexedEvent
+MOMENTS_KEPT = MAX_HISTORY_ROWS
+Thing = EntityKey
+NOBODY = UNKNOWN_AUTHOR
+NO_TIME = UNKNOWN_TIME
+about = iter_related_entities
+told = with_keyword_aliases(describe_event, is_back="is_revived")
+row = with_keyword_aliases(build_event_row, placed="entry")
+
+
+class History(EntityHistory):
+    """`EntityHistory` with the member names released in 0.1.0."""
+
+    __init__ = with_keyword_aliases(EntityHistory.__init__, wanted="id_prefix", things="entities", left_out="n_omitted")
+    wanted = vars(EntityHistory)["id_prefix"]
+    things = vars(EntityHistory)["entities"]
+    left_out = vars(EntityHistory)["n_omitted"]
+    see = with_keyword_aliases(EntityHistory.observe, placed="entry")
+    take = with_keyword_aliases(EntityHistory.add_row, found="entities", moment="event_row")
+    fill = with_keyword_aliases(EntityHistory.fill_rows, rows="load_rows")
+    of = with_keyword_aliases(EntityHistory.get_rows, name="entity_id")
+    resumes_at = EntityHistory.resume_index
+    exact = EntityHistory.best_matches

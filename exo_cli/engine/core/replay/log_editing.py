@@ -1,0 +1,200 @@
+"""Edit, shrink and bisect an in-memory event log.
+
+Each experiment replays the events from the log's base state. Edits change everything after them, so recorded state
+hashes and command outcomes are ignored.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+
+from exo_cli.engine.core.events import Event
+from exo_cli.engine.core.invariants.checker import InvariantChecker
+from exo_cli.engine.core.invariants.deadlock import check_deadlocks
+from exo_cli.engine.core.invariants.findings import Finding, Findings, Key, get_finding_key
+from exo_cli.engine.core.lib.aliases import with_keyword_aliases
+from exo_cli.engine.core.reducer import fold_event
+from exo_cli.engine.core.replay.history import IndexedEvent, iter_related_entities
+from exo_cli.engine.core.state import State
+
+MAX_SHRINK_ROUNDS = 20_000
+
+
+@dataclass(slots=True)
+class InMemoryLog:
+    """A log's base state and events (`placed`). `timed` is whether the events have timestamps.
+
+    `adopted` holds the snapshots installed by mid-log headers, keyed by the index of the following event.
+    """
+
+    timed: bool = True
+    base: State = field(default_factory=State)
+    placed: list[IndexedEvent] = field(default_factory=list[IndexedEvent])
+    adopted: dict[int, State] = field(default_factory=dict[int, State])
+    _last_state: State | None = None
+
+    def observe(self, state: State, placed: IndexedEvent, _size: int) -> None:
+        """Append an event. `state` is the state before it, and is copied if it is the base or a new snapshot."""
+        if not self.placed:
+            self.base = state.copy()
+        elif state is not self._last_state:
+            self.adopted[placed.index] = state.copy()
+        self._last_state = state
+        self.placed.append(placed)
+
+    def apply_event(self, state: State, placed: IndexedEvent) -> State:
+        """Apply an event and return the result: `state` mutated in place, or a copy of an intervening snapshot."""
+        if (snapshot := self.adopted.get(placed.index)) is not None and state.index < placed.index:
+            state = snapshot.copy()
+        fold_event(state, placed.event, placed.index, placed.at if self.timed else None)
+        state.index = placed.index
+        return state
+
+    def check_invariants(self, placed: Sequence[IndexedEvent]) -> Findings:
+        """Replay the given events from the base state and return the invariant violations."""
+        state, findings = self.base.copy(), Findings()
+        checker = InvariantChecker(state, findings, timed=self.timed)
+        for entry in placed:
+            if (snapshot := self.adopted.get(entry.index)) is not None and state.index < entry.index:
+                state = snapshot.copy()
+                checker.install_snapshot(state)
+            # An event keeps its index unless an insertion has shifted it.
+            index = max(state.index + 1, entry.index)
+            at = entry.at if self.timed else None
+            affected = checker.before_apply(state, entry.event, index, at)
+            fold_event(state, entry.event, index, at)
+            checker.after_apply(state, affected, entry.event, index, at)
+            state.index = index
+        checker.finish(state)
+        last_at = placed[-1].at if placed and self.timed else None
+        check_deadlocks(findings, state, last_at, timed=self.timed)
+        return findings
+
+    def apply_edits(self, without: Sequence[int], added: Sequence[tuple[int, Event]]) -> list[IndexedEvent]:
+        """Return the events with the `without` indexes removed and each `added` event inserted before its index.
+
+        An index one past the last record appends the event.
+        """
+        removed_indexes = set(without)
+        insertions: dict[int, list[Event]] = {}
+        for index, event in added:
+            insertions.setdefault(index, []).append(event)
+        result: list[IndexedEvent] = []
+        for entry in self.placed:
+            result += [IndexedEvent(entry.index, event, entry.at) for event in insertions.get(entry.index, ())]
+            if entry.index not in removed_indexes:
+                result.append(entry)
+        end, at = (self.placed[-1].index + 1, self.placed[-1].at) if self.placed else (self.base.index + 1, None)
+        return result + [IndexedEvent(end, event, at) for event in insertions.get(end, ())]
+
+    # Aliases for the names released in 0.1.0.
+    see = observe
+    fold = apply_event
+    judge = check_invariants
+    edited = apply_edits
+
+
+@dataclass(frozen=True, slots=True)
+class EditResult:
+    """An edited log's findings, and those the edit removed or introduced (compared by kind and ID)."""
+
+    findings: Findings
+    vanished: list[Finding]
+    new: list[Finding]
+
+
+def evaluate_edit(log: InMemoryLog, edited: Sequence[IndexedEvent]) -> EditResult:
+    """Check the original and edited logs and compare their findings."""
+    before, after = log.check_invariants(log.placed), log.check_invariants(edited)
+    original_keys, edited_keys = (
+        set(map(get_finding_key, before.sorted_by_index())),
+        set(map(get_finding_key, after.sorted_by_index())),
+    )
+    return EditResult(
+        after,
+        [finding for finding in before.sorted_by_index() if get_finding_key(finding) not in edited_keys],
+        [finding for finding in after.sorted_by_index() if get_finding_key(finding) not in original_keys],
+    )
+
+
+def get_finding_signature(finding: Finding) -> tuple[Key, str]:
+    """Return a finding's key and explanation with record indexes masked, so it is stable under shrinking."""
+    return get_finding_key(finding), re.sub(r"\brecord [0-9]+", "record N", finding.why)
+
+
+def minimize_events(log: InMemoryLog, finding: Finding) -> list[IndexedEvent]:
+    """Return a 1-minimal list of events that reproduces a finding with the same explanation.
+
+    Narrow the log to related events first, so the search cost is independent of its length, then apply delta debugging
+    (Zeller and Hildebrandt 2002).
+
+    Raises:
+        KeyError: the log does not reproduce the finding.
+    """
+    signature = get_finding_signature(finding)
+
+    def reproduces(entries: Sequence[IndexedEvent]) -> bool:
+        return signature in map(get_finding_signature, log.check_invariants(entries).sorted_by_index())
+
+    for candidates in chain(_iter_candidate_subsets(log, finding.id), [log.placed]):
+        if reproduces(candidates):
+            return _delta_debug(candidates, reproduces)
+    raise KeyError(signature)
+
+
+def _iter_candidate_subsets(log: InMemoryLog, subject_id: str) -> Iterator[list[IndexedEvent]]:
+    """Yield growing subsets of the events around an entity.
+
+    Start with events that relate to it, add those whose subject is its instance or node, then all that relate to those.
+    """
+    state = log.base.copy()
+    related_ids = {subject_id, *subject_id.split("/", 1)}
+    ids_by_entry: list[tuple[IndexedEvent, list[str]]] = []
+    for entry in log.placed:
+        entities = list(iter_related_entities(state, entry.event))
+        ids_by_entry.append((entry, [entity_id for _, entity_id in entities]))
+        if subject_id in ids_by_entry[-1][1]:
+            related_ids.update(entity_id for entity_type, entity_id in entities if entity_type in {"instance", "node"})
+        fold_event(state, entry.event, entry.index, entry.at)
+    yield [entry for entry, ids in ids_by_entry if subject_id in ids]
+    yield [entry for entry, ids in ids_by_entry if subject_id in ids or (ids[:1] and ids[0] in related_ids)]
+    yield [entry for entry, ids in ids_by_entry if not related_ids.isdisjoint(ids)]
+
+
+def _delta_debug(
+    entries: Sequence[IndexedEvent], reproduces: Callable[[Sequence[IndexedEvent]], bool]
+) -> list[IndexedEvent]:
+    remaining, n_chunks = list(entries), 2
+    for _ in range(MAX_SHRINK_ROUNDS):
+        chunk_size = max(1, -(-len(remaining) // n_chunks))
+        for start in range(0, len(remaining), chunk_size):
+            candidate = remaining[:start] + remaining[start + chunk_size :]
+            if reproduces(candidate):
+                remaining, n_chunks = candidate, max(2, n_chunks - 1)
+                break
+        else:
+            if chunk_size == 1:
+                return remaining
+            n_chunks = min(len(remaining), n_chunks * 2)
+    return remaining
+
+
+def find_first_index(log: InMemoryLog, predicate: Callable[[State], bool]) -> int | None:
+    """Return the index of the first record after which the state satisfies `predicate`, if any."""
+    state = log.base.copy()
+    for entry in log.placed:
+        state = log.apply_event(state, entry)
+        if predicate(state):
+            return entry.index
+    return None
+
+
+# Aliases for the names released in 0.1.0.
+Recorded = InMemoryLog
+ROUNDS_MAX = MAX_SHRINK_ROUNDS
+Trial = EditResult
+reason_of = get_finding_signature
+tried = with_keyword_aliases(evaluate_edit, recorded="log")
+shrunk = with_keyword_aliases(minimize_events, recorded="log")
+first_index = with_keyword_aliases(find_first_index, recorded="log", holds="predicate")

@@ -1,0 +1,186 @@
+"""Request migration policy: whether, when and where an interrupted request resumes."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from exo_cli.engine.core.desired_state import describe_pending, placement_status
+from exo_cli.engine.core.events import DeleteReason, PendingReason
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.protocol.instance_json import instance_status
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.tasks import MigrationCause
+
+MAX_MIGRATIONS = 3
+MAX_WAIT_SECONDS = 300.0
+SETTLE_SECONDS = 3.0
+"""How long the local state and failure detector may lag behind an interruption."""
+CRASH_REPORT_SECONDS = 30.0
+"""How long a runner failure may take to reach the state, which can include an election."""
+QUORUM_WAIT_SECONDS = 10.0
+
+CAUSE_BY_ERROR_CODE: Mapping[str, MigrationCause | None] = {
+    "node_lost": "node_lost",
+    "node_stopping": "node_lost",
+    "runner_failed": "runner_failed",
+    "group_lost": "runner_failed",
+    "instance_deleted": "instance_deleted",
+    "not_ready": None,
+}
+"""The errors that a request can survive. None means that it was not admitted, which does not count as an attempt."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """Continue on any of these ready instances."""
+
+    instances: tuple[Instance, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Decide again later."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Abort:
+    """Fail the request. `is_deleted`: a user deleted its placement. `is_unplaced`: no equivalent instance is left."""
+
+    reason: str
+    is_deleted: bool = False
+    is_unplaced: bool = False
+
+
+class MigrationPolicy:
+    """Tracks the attempts of one request. Call `start`, then after an error `interrupt` and `decide`.
+
+    Any request in a runner may have caused its crash. It therefore gets one more try, and never on the last healthy
+    replica: unless two other replicas are ready, it waits for its own instance to restart.
+    """
+
+    def __init__(self, state: State, instance: Instance) -> None:
+        """Start the first attempt."""
+        self.interruptions = self._crashes = 0
+        self.cause: MigrationCause | None = None
+        self._interrupted_at = 0.0
+        self._paused_at: float | None = None
+        self._crashed_placement: str | None = None
+        self.start(state, instance)
+
+    def start(self, state: State, instance: Instance) -> None:
+        """Record that the request is being sent to `instance`."""
+        if self.cause == "runner_failed":
+            self._crashes += 1
+        self.instance, self.cause = instance, None
+        self._runner_attempts = _runner_attempts(state, instance)
+        self._incarnations = _incarnations(state, instance)
+
+    def interrupt(self, code: str, now: float) -> None:
+        """Record that the attempt ended with an error in `CAUSE_BY_ERROR_CODE`."""
+        self.cause, self._interrupted_at = CAUSE_BY_ERROR_CODE[code], now
+        self.interruptions += self.cause is not None
+        if self.cause is not None or self._paused_at is None:
+            self._paused_at = now
+        if self.cause == "runner_failed" and not self._crashes:
+            self._crashed_placement = self.instance.placement_id
+
+    def decide(
+        self, state: State, now: float, suspects: Collection[str], *, min_context: int = 1, has_quorum: bool = True
+    ) -> Resume | Wait | Abort:
+        """Return the next step. `suspects` are the members that have missed heartbeats."""
+        assert self._paused_at is not None, "the request was interrupted"
+        source_id, is_settled = self.instance.instance_id, now - self._interrupted_at >= SETTLE_SECONDS
+        is_removed = source_id not in state.instances
+        if is_deleted_by_user(state, source_id) or (self.cause == "instance_deleted" and is_settled and not is_removed):
+            return Abort(f"instance {source_id} was deleted", is_deleted=True)
+        if self.interruptions > MAX_MIGRATIONS:
+            return Abort(f"the request was interrupted {self.interruptions} times")
+        if now - self._paused_at >= MAX_WAIT_SECONDS:
+            return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
+        if self.cause == "runner_failed" and _incarnations(state, self.instance) != self._incarnations:
+            self.cause = "node_lost"  # The surviving ranks fail before a lost node is detected.
+        lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
+        decision = self._check_cause(state, suspects, is_settled=is_settled) or self._select(
+            state, suspects, min_context, is_settled=now - self._interrupted_at >= lag_seconds
+        )
+        if isinstance(decision, Wait) and not has_quorum and now - self._paused_at >= QUORUM_WAIT_SECONDS:
+            return Abort("the cluster has no quorum")
+        return decision
+
+    def _check_cause(self, state: State, suspects: Collection[str], *, is_settled: bool) -> Wait | Abort | None:
+        """Hold back a request whose interruption may turn out to be final."""
+        unknown = Wait(f"waiting for the status of {self.instance.instance_id}")
+        if self.cause == "instance_deleted" and self.instance.instance_id in state.instances:
+            return unknown
+        if self.cause == "runner_failed" and self._crashes:
+            is_suspect = any(node_id in suspects for node_id in self.instance.node_ids)
+            if len(self.instance.shards) > 1 and (is_suspect or not is_settled):
+                return unknown
+            return Abort("a runner failed twice during this request")
+        return None
+
+    def _select(
+        self, state: State, suspects: Collection[str], min_context: int, *, is_settled: bool
+    ) -> Resume | Wait | Abort:
+        blockers = {
+            instance_id: self._find_blocker(state, instance, suspects, is_settled=is_settled)
+            for instance_id, instance in state.instances.items()
+            if self._is_equivalent(instance, min_context) and instance_status(state, instance)[0] != "failed"
+        }
+        pending = [
+            item for item in state.pending_placements.values() if self._is_equivalent(item.instance, min_context)
+        ]
+        is_quarantined = self.cause == "runner_failed" or self._crashes > 0
+        own = {key for key in blockers if state.instances[key].placement_id == self._crashed_placement}
+        if is_quarantined and sum(not blockers[key] for key in blockers.keys() - own) < 2:
+            blockers = {key: blocker for key, blocker in blockers.items() if key in own}
+        if ready := [state.instances[key] for key, blocker in blockers.items() if not blocker]:
+            full_length = [instance for instance in ready if instance.context_tokens >= self.instance.context_tokens]
+            return Resume(tuple(full_length or ready))
+        if blockers:
+            instance_id, blocker = next(iter(blockers.items()))
+            return Wait(f"waiting for {instance_id}: {blocker}")
+        if any(item.reason is PendingReason.RESCHEDULING for item in pending):
+            return Wait(f"rescheduling {self.instance.model_card.model_id}")
+        reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
+        return Abort(reason, is_unplaced=not is_quarantined and self.instance.instance_id not in state.instances)
+
+    def _is_equivalent(self, instance: Instance, min_context: int) -> bool:
+        """Return whether an instance reads this request's tokens in the same way."""
+        card, source_card = instance.model_card, self.instance.model_card
+        return (
+            (card.model_id, card.revision) == (source_card.model_id, source_card.revision)
+            and instance.engine == self.instance.engine
+            and instance.context_tokens >= min_context
+        )
+
+    def _find_blocker(self, state: State, instance: Instance, suspects: Collection[str], *, is_settled: bool) -> str:
+        """Return why an instance cannot take the request yet, or "" if it can."""
+        for node_id in instance.node_ids:
+            if (node := state.nodes.get(node_id)) is None or node_id in suspects:
+                return f"node {node.facts.name if node else node_id} is not responding"
+        status, progress = instance_status(state, instance)
+        if status != "ready":
+            return progress
+        # The state may not show the failure yet. If it never does, the same processes are still usable.
+        is_unchanged = _runner_attempts(state, instance) == self._runner_attempts
+        return "interrupted" if is_unchanged and not is_settled else ""
+
+
+def is_deleted_by_user(state: State, instance_id: str) -> bool:
+    """Return whether a user deleted an instance, its replacement or its pending placement."""
+    tombstone = state.endings.get(instance_id)
+    return DeleteReason.REQUESTED in (tombstone and tombstone.reason, placement_status(state, instance_id).ended)
+
+
+def _runner_attempts(state: State, instance: Instance) -> dict[str, int | None]:
+    return {key: state.runners[key].attempt for key in instance.runner_ids if key in state.runners}
+
+
+def _incarnations(state: State, instance: Instance) -> dict[str, int] | None:
+    """Return the incarnations of an instance's nodes, or None once it has lost one."""
+    tombstone = state.endings.get(instance.instance_id)
+    if tombstone is not None and tombstone.reason is DeleteReason.NODE_LOST:
+        return None
+    return {key: state.nodes[key].incarnation for key in instance.node_ids if key in state.nodes}

@@ -1,0 +1,44 @@
+"""Helpers for engines that report generated tokens and resume a response from a `PartialResponse`."""
+
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+
+from exo_cli.engine.core.chunks import GeneratedToken
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.inference import TextDelta
+from exo_cli.engine.inference.text.output_parser import ParsedOutput
+from exo_cli.engine.system.random_ids import random_seed
+
+
+def resolve_seed(params: ChatParams) -> int:
+    """Return the client's seed, else the one that all attempts of the request share, else a random one."""
+    if params.sampling.seed is not None:
+        return params.sampling.seed
+    return params.checkpoint.seed if params.checkpoint else random_seed()
+
+
+def attach_tokens(outputs: Sequence[ParsedOutput], *tokens: GeneratedToken) -> list[ParsedOutput]:
+    """Report `tokens` with the first of their outputs, so that a checkpoint covers everything a client has received."""
+    if outputs and isinstance(first := outputs[0], TextDelta):
+        delta = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, tokens)
+        return [delta, *outputs[1:]]
+    return [TextDelta("", 0, generated=tokens), *outputs]
+
+
+def merge_replayed(outputs: Iterable[ParsedOutput]) -> list[ParsedOutput]:
+    """Merge the output of a checkpoint's tokens into few deltas, which neither count nor report those tokens again."""
+    merged: list[ParsedOutput] = []
+    visible = filter(is_visible, outputs)
+    for kind, group in groupby(visible, lambda output: output.kind if isinstance(output, TextDelta) else None):
+        if kind is None:
+            merged += group
+            continue
+        deltas = [output for output in group if isinstance(output, TextDelta)]
+        logprobs = tuple(logprob for delta in deltas for logprob in delta.logprobs)
+        merged.append(TextDelta("".join(delta.text for delta in deltas), 0, kind, logprobs))
+    return merged
+
+
+def is_visible(output: ParsedOutput) -> bool:
+    """Return whether an output adds to the client's response."""
+    return not isinstance(output, TextDelta) or bool(output.text or output.logprobs)

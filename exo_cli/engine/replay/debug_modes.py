@@ -1,0 +1,425 @@
+"""Debugging modes of `exo replay`: compare reducers, rerun a recording, and edit, shrink or bisect a log."""
+
+import importlib
+import json
+import operator
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, redirect_stdout
+from datetime import datetime
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple, cast
+
+from pydantic import TypeAdapter, ValidationError
+
+from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError, NotFoundError, UsageError
+from exo_cli.engine.core.events import Event
+from exo_cli.engine.core.invariants.findings import Finding, get_finding_key
+from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
+from exo_cli.engine.core.replay.history import IndexedEvent
+from exo_cli.engine.core.replay.log_editing import InMemoryLog, evaluate_edit, find_first_index, minimize_events
+from exo_cli.engine.core.replay.recording import (
+    MAX_RECORDING_LINE_BYTES,
+    RecordingReplayer,
+    StepDifference,
+    decode_recording_header,
+    decode_step,
+)
+from exo_cli.engine.core.replay.reducer_diff import Reducer, ReducerDiff
+from exo_cli.engine.core.replay.upstream import UpstreamTranslator
+from exo_cli.engine.core.state import State
+from exo_cli.engine.log.sources import open_source, open_stream_source
+from exo_cli.engine.replay.names import Names
+from exo_cli.engine.replay.source import STANDARD_INPUT, LogSource, SkipPolicy, create_fold, fold_source
+from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.installation import upgrade_command
+
+_REDUCER_EXAMPLE = "exo replay LOG --reducer exo_cli.engine.core.reducer:apply"
+
+
+def compare_reducer(path: str, name: str, lenient: SkipPolicy) -> dict[str, object]:
+    """Find where the reducer `MODULE:FUNCTION` diverges from the built-in one. Return the report and exit code.
+
+    Raises:
+        UsageError: The name is malformed or cannot be imported.
+        FailedError: The reducer raised an exception.
+        NotFoundError, BadDataError: The log is missing or invalid.
+    """
+    comparison = ReducerDiff(import_reducer(name))
+
+    def observe(*args: Any) -> None:
+        try:
+            with redirect_stdout(sys.stderr):  # keep the reducer's prints out of the command's output
+                comparison.observe(*args)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            index = args[1].index
+            raise FailedError(
+                f"{name} raised at record {index}: {_format_exception(error)}",
+                f"exo replay {shlex.quote(path)} --events --from {index} --to {index}",
+            ) from error
+
+    with LogSource(path) as source:
+        fold = create_fold(source)
+        fold.add_observer(observe)
+        fold_source(fold, source, lenient)
+    item = comparison.to_dict(fold.state) | {"torn_tail": fold.torn_tail, "hosts": fold.incidents.host_names}
+    code = ExitCode.OK if comparison.event is None else ExitCode.DIFFERS
+    return {"revision": fold.state.index, "item": item, "exit_code": int(code)}
+
+
+def _format_exception(error: BaseException) -> str:
+    """Format an exception from user code, whose `__str__` may itself raise."""
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:
+        return type(error).__name__
+
+
+def import_reducer(name: str) -> Reducer:
+    """Import `MODULE:FUNCTION`, also searching the working directory. Raises UsageError."""
+    module, colon, function = name.partition(":")
+    if not (module and colon and function):
+        raise UsageError(f"invalid reducer {name!a}: expected MODULE:FUNCTION", _REDUCER_EXAMPLE)
+    cwd = str(Path.cwd())
+    if cwd not in sys.path:
+        sys.path.append(cwd)
+    try:
+        with redirect_stdout(sys.stderr):
+            target: object = importlib.import_module(module)
+        for attribute in function.split("."):
+            target = getattr(target, attribute)
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:
+        raise UsageError(f"{name!a} cannot be imported: {_format_exception(error)}", _REDUCER_EXAMPLE) from error
+    if not callable(target):
+        raise UsageError(f"{name!a} is not callable", _REDUCER_EXAMPLE)
+    return cast("Reducer", target)
+
+
+MAX_REPORTED_CHANGES = 20
+
+
+class _Line(NamedTuple):
+    number: int
+    bytes: bytes
+    is_complete: bool
+
+
+def rerun_recording(path: str) -> dict[str, object]:
+    """Replay a recording, and return the input count, first difference and exit code (10 if effects differ).
+
+    Raises:
+        NotFoundError: The file does not exist.
+        BadDataError: The file is not a recording, has a newer format, or is corrupt before its last line.
+    """
+    name = "<stdin>" if path == STANDARD_INPUT else path
+    with closing(
+        open_stream_source(sys.stdin.buffer, name) if path == STANDARD_INPUT else open_source(Path(path))
+    ) as file:
+        lines = _read_lines(file, name)
+        first = next(lines, None)
+        if first is None:
+            raise BadDataError(f"{name} is empty: expected a recording", "exo node start --record FILE")
+        try:
+            header, state = decode_recording_header(first.bytes)
+        except BadLineError as error:
+            raise _bad_line_error(name, 1, error) from None
+        replayer = RecordingReplayer(header, state)
+        difference, torn_tail = _replay_steps(replayer, lines, name)
+    item: dict[str, object] = {
+        "path": name,
+        "format": f"{header.kind}/{header.format}",
+        "version": header.version,
+        "node_id": header.node_id,
+        "inputs": replayer.steps,
+        "difference": None if difference is None else _serialize_difference(difference),
+        "torn_tail": torn_tail,
+    }
+    return {"item": item, "exit_code": ExitCode.OK if difference is None else ExitCode.DIFFERS}
+
+
+def _replay_steps(
+    replayer: RecordingReplayer, lines: Iterator[_Line], name: str
+) -> tuple[StepDifference | None, str | None]:
+    """Replay up to the first difference or torn line, and return (difference, torn tail description)."""
+    for line in lines:
+        if not line.is_complete:
+            return None, f"line {line.number}, {format_count(len(line.bytes), 'byte')}"
+        try:
+            difference = replayer.replay_step(*decode_step(line.bytes))
+        except BadLineError as error:
+            raise _bad_line_error(name, line.number, error) from None
+        if difference is not None:
+            return difference, None
+    return None, None
+
+
+def _read_lines(file: BinaryIO, name: str) -> Iterator[_Line]:
+    """Yield the non-blank lines with their numbers. Raises BadDataError on a read error or an oversized line."""
+    number = 0
+    try:
+        while line := file.readline(MAX_RECORDING_LINE_BYTES + 1):
+            number += 1
+            if len(line) > MAX_RECORDING_LINE_BYTES:
+                raise _bad_line_error(name, number, BadLineError(f"longer than {MAX_RECORDING_LINE_BYTES} bytes"))
+            if content := line.strip():
+                is_complete = line.endswith(b"\n")
+                yield _Line(number, content + b"\n" if is_complete else line, is_complete)
+    except OSError as error:
+        raise BadDataError(f"cannot read {name}: {error.strerror}", f"ls -l {shlex.quote(name)}") from None
+
+
+def _bad_line_error(name: str, number: int, error: BadLineError) -> BadDataError:
+    is_newer = isinstance(error, NewerFormatError)
+    hint = upgrade_command() if is_newer else "exo node start --record FILE"
+    details: dict[str, object] = {"path": name, "line": number}
+    return BadDataError(f"{name}: line {number} is invalid: {error}", hint, details=details)
+
+
+def _serialize_difference(difference: StepDifference) -> dict[str, object]:
+    changes = difference.changes[:MAX_REPORTED_CHANGES]
+    return {
+        "input": difference.number,
+        "line": difference.number + 1,
+        "type": difference.step.input["type"],
+        "fields": {name: value for name, value in difference.step.input.items() if name != "type"},
+        "at": format_rfc3339(difference.step.at),
+        "changes": [{"path": path, "recorded": recorded, "now": actual} for path, recorded, actual in changes],
+        "more_changes": len(difference.changes) - len(changes),
+    }
+
+
+EVENT_ADAPTER: TypeAdapter[Event] = TypeAdapter(Event)
+_OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
+    "==": operator.eq, "!=": operator.ne, "<=": operator.le, ">=": operator.ge, "<": operator.lt, ">": operator.gt,
+}  # fmt: skip
+# Logs are untrusted: insert their content only as literals, or escaped in a comment. Users keep the generated tests, so
+# import only public names.
+_TEST_TEMPLATE = """# Minimal reproduction of {kind} for {id!a}. Fails until the bug is fixed.
+
+import json
+from datetime import datetime
+
+from pydantic import TypeAdapter
+
+from exo_cli.engine.core.events import Event
+from exo_cli.engine.core.replay.log_editing import InMemoryLog
+from exo_cli.engine.core.replay.history import IndexedEvent
+from exo_cli.engine.core.state import load
+
+BASE = json.loads({base!r})
+EVENTS = [
+{events}
+]
+
+
+def test_no_{name}():
+    adapter = TypeAdapter(Event)
+    events = [
+        IndexedEvent(index, adapter.validate_json(event), datetime.fromisoformat(at) if at else None)
+        for index, (at, event) in enumerate(EVENTS, BASE["index"] + 1)
+    ]
+    findings = InMemoryLog(timed={timed}, base=load(BASE)).check_invariants(events).sorted_by_index()
+    assert [(finding.kind, finding.id, finding.why) for finding in findings] == []
+"""
+
+
+def load_log(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> InMemoryLog:
+    """Load all events of a log into memory. Raises NotFoundError or BadDataError."""
+    return load_log_with_names(path, skip_bad=skip_bad, skip_unknown=skip_unknown)[0]
+
+
+def load_log_with_names(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> tuple[InMemoryLog, Names]:
+    """Like `load_log`, but also return the log's host and model names."""
+    with LogSource(path) as source:
+        fold, log = create_fold(source), InMemoryLog()
+        fold.add_observer(log.observe)
+        fold_source(fold, source, SkipPolicy(skip_bad, skip_unknown))
+        log.timed = fold.timed
+    return log, Names.of_fold(fold)
+
+
+def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[int, str]]) -> dict[str, object]:
+    """Check a log with some events removed or inserted, and report how its findings change.
+
+    `without` lists the indexes to remove. `added` pairs an index with an event file to insert before it.
+
+    Raises:
+        NotFoundError: An index or file does not exist.
+        BadDataError: A file does not contain a valid event.
+    """
+    log, names = load_log_with_names(path)
+    first = log.base.index + 1
+    end = log.placed[-1].index + 1 if log.placed else first
+    for index in (*without, *(index for index, _ in added)):
+        if not first <= index <= end:
+            raise NotFoundError(
+                f"the log has no record {index}: valid indexes are {first} to {end - 1}",
+                f"exo replay {quote_path(path)}",
+            )
+    edited = log.apply_edits(without, [(index, _load_event(Path(file))) for index, file in added])
+    result = evaluate_edit(log, edited)
+    return {
+        "findings": [finding.to_dict() for finding in result.findings.sorted_by_index()],
+        "vanished": [finding.to_dict() for finding in result.vanished],
+        "new": [finding.to_dict() for finding in result.new],
+        "hosts": names.hosts,
+        "grave": result.findings.fails_check,
+    }
+
+
+def _load_event(file: Path) -> Event:
+    """Load an event from a JSON file in the native or upstream exo format."""
+    try:
+        value = json.loads(_read_event_file(file))
+        if isinstance(value, dict) and "type" not in value and len(cast("dict[str, object]", value)) == 1:
+            [(kind, fields)] = cast("dict[str, dict[str, object]]", value).items()
+            event = UpstreamTranslator().translate(kind, fields)
+            if event is None:
+                raise ValueError(f"{kind} does not affect the state")
+            return event
+        return EVENT_ADAPTER.validate_python(value)
+    except OSError as error:
+        raise NotFoundError(f"cannot read event file {file}: {error.strerror}", f"ls -l {quote_path(file)}") from None
+    except ValidationError as error:
+        first_error = error.errors()[0]
+        location = ".".join(str(part) for part in first_error["loc"])
+        raise BadDataError(f"{file}: invalid event: {location} {first_error['msg']}", "exo replay --help") from None
+    except (ValueError, RecursionError) as error:
+        raise BadDataError(f"{file}: invalid event: {error}", "exo replay --help") from None
+
+
+def _read_event_file(file: Path) -> bytes:
+    with file.open("rb") as stream:
+        data = stream.read(MAX_LOG_LINE_BYTES + 1)
+    if len(data) > MAX_LOG_LINE_BYTES:
+        raise ValueError(f"longer than {MAX_LOG_LINE_BYTES} bytes")
+    return data
+
+
+def shrink_log(path: str, query: str) -> tuple[Finding, list[IndexedEvent], str]:
+    """Minimize a log for the finding `KIND:ID`, `KIND` or `ID`. Return the finding, events and pytest source.
+
+    Raises:
+        NotFoundError: No finding matches.
+        UsageError: Several findings match.
+    """
+    log, names = load_log_with_names(path)
+    matches = [
+        candidate
+        for candidate in log.check_invariants(log.placed).sorted_by_index()
+        if _matches_finding(candidate, query, names)
+    ]
+    if not matches:
+        raise NotFoundError(f"no finding matches {query!a}", f"exo replay {quote_path(path)} --check")
+    if len(matches) > 1:
+        lines = "".join(f"\n  {candidate.kind}:{candidate.id}" for candidate in matches[:20])
+        raise UsageError(
+            f"finding {query!a} is ambiguous{lines}", f"exo replay {quote_path(path)} --check", code="ambiguous"
+        )
+    [finding] = matches
+    indexed_events = minimize_events(log, finding)
+    return finding, indexed_events, _render_test(finding, log, indexed_events)
+
+
+def parse_timestamp(text: str | None) -> datetime | None:
+    """Parse an optional ISO 8601 timestamp. Tests generated by 0.1.0 import this through `replaying.trials`."""
+    return None if text is None else datetime.fromisoformat(text)
+
+
+def _matches_finding(finding: Finding, query: str, names: Names) -> bool:
+    kind, name = get_finding_key(finding)
+    return query in {kind, name} or names.matches_id(query.removeprefix(f"{kind}:"), name)
+
+
+def _render_test(finding: Finding, log: InMemoryLog, indexed_events: Sequence[IndexedEvent]) -> str:
+    """Generate a pytest file that fails while the finding reproduces."""
+    lines = [
+        f"    ({(entry.at.isoformat() if entry.at and log.timed else None)!r}, "
+        f"{EVENT_ADAPTER.dump_json(entry.event, exclude_none=True).decode()!r}),"
+        for entry in indexed_events
+    ]
+    return _TEST_TEMPLATE.format(
+        kind=finding.kind,
+        id=finding.id,
+        name=finding.kind,
+        base=json.dumps(log.base.dump()),
+        events="\n".join(lines),
+        timed=log.timed,
+    )
+
+
+def bisect_log(path: str, query: str) -> int:
+    """Return the first index at which `PATH op VALUE` is true of the state, or a matching finding starts.
+
+    Raises:
+        NotFoundError: The query never matches.
+        UsageError: The query is malformed.
+    """
+    log, names = load_log_with_names(path)
+    if (predicate := _parse_predicate(query, names)) is not None:
+        index = find_first_index(log, predicate)
+    else:
+        matches = [
+            candidate
+            for candidate in log.check_invariants(log.placed).sorted_by_index()
+            if _matches_finding(candidate, query, names)
+        ]
+        index = min((candidate.since_index for candidate in matches), default=None)
+    if index is None:
+        raise NotFoundError(f"{query!a} never matches in the log", f"exo replay {quote_path(path)} --check")
+    return index
+
+
+def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
+    """Parse `PATH op VALUE` into a predicate on the state. Return None for a single word."""
+    parts = text.split(maxsplit=2)
+    if len(parts) == 1:
+        return None
+    if len(parts) != 3 or parts[1] not in _OPERATORS:
+        raise UsageError(
+            f"invalid condition {text!a} (expected PATH op VALUE, op one of {' '.join(_OPERATORS)})",
+            "exo replay LOG --bisect 'runners.ID.status.type == RunnerFailed'",
+        )
+    path, compare, value = parts[0], _OPERATORS[parts[1]], _parse_literal(parts[2])
+    is_id_field = path.endswith(("master", "successor", "node_id", "model_id"))
+
+    def predicate(state: State) -> bool:
+        actual = _resolve_path(state, names.resolve_path(path, state.downloads))
+        is_name = is_id_field and isinstance(actual, str) and names.matches_id(parts[2].strip('"'), actual)
+        try:
+            return bool(compare(actual, actual if is_name else value))
+        except TypeError:
+            return False  # the value is missing or not comparable
+
+    return predicate
+
+
+def _parse_literal(text: str) -> object:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        return text
+
+
+def _resolve_path(value: object, path: str) -> object:
+    """Return the value at a dotted path, or None if it is missing. `.count` gives the size of a mapping."""
+    while path:
+        if isinstance(value, Mapping):
+            entries = cast("Mapping[str, object]", value)
+            name = max((key for key in entries if path == key or path.startswith(f"{key}.")), key=len, default=None)
+            if name is None:
+                return len(entries) if path == "count" else None
+            value, path = entries[name], path[len(name) + 1 :]
+        else:
+            name, _, path = path.partition(".")
+            if name.startswith("_") or callable(attribute := getattr(value, name, None)):
+                return None
+            value = attribute
+    return value

@@ -1,0 +1,70 @@
+"""Reject the wrong kind of model for an engine or a request, before anything is downloaded."""
+
+from collections.abc import Mapping, Sequence
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import InfeasibleError, UsageError
+from exo_cli.engine.core.models.capabilities import (
+    CAPABILITY_LABELS,
+    EMBEDDING_MODULES,
+    ENCODER_MODULES,
+    TEXT_ONLY,
+    Capability,
+)
+from exo_cli.engine.core.models.diffusion import FAMILY_BY_PIPELINE
+from exo_cli.engine.core.placement.capability_match import format_capabilities, served_capabilities
+from exo_cli.engine.core.placement.explain import format_place_command
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.system.installation import install_command
+
+EXAMPLE_MODELS: Mapping[Capability, str] = {
+    "completion": "smollm2",
+    "vision": "HuggingFaceTB/SmolVLM-256M-Instruct",
+    "embedding": "sentence-transformers/all-MiniLM-L6-v2",
+    "rerank": "cross-encoder/ms-marco-MiniLM-L6-v2",
+    "image": "black-forest-labs/FLUX.2-klein-4B",
+    "image_edit": "black-forest-labs/FLUX.2-klein-4B",
+}
+
+
+def check_capabilities(state: State, command: PlaceInstance, required: str | None) -> None:
+    """Check that the command's engine can run its model, and that the instance would have the `required` capability.
+
+    Raises:
+        InfeasibleError: the engine cannot run the model.
+        UsageError: the instance would lack the capability.
+    """
+    card = command.model_card
+    served = served_capabilities(card, command.engine, (node.facts for node in state.nodes.values()))
+    if not served:
+        purpose = format_capabilities(card.capabilities or TEXT_ONLY)
+        reason = f"the {command.engine} engine cannot run {card.model_id}, a model for {purpose}"
+        hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine auto"
+        raise InfeasibleError(reason, hint, code="unsupported_model")
+    for capability in CAPABILITY_LABELS:
+        if capability == required and capability not in served:
+            raise missing_capability_error(card, command.engine, served, capability)
+    if command.engine == "mlx-diffusion" and card.family not in FAMILY_BY_PIPELINE.values():
+        reason = f"{card.model_id} has diffusion pipeline {card.family!a}; only FLUX.2 klein and Z-Image are supported"
+        raise InfeasibleError(reason, f"exo place {EXAMPLE_MODELS['image']}", code="unsupported_model")
+    families = ENCODER_MODULES if card.supports("rerank") else EMBEDDING_MODULES
+    if command.engine == "mlx-embedding" and card.family not in families:
+        reason = (
+            f"{card.model_id} has architecture {card.family!a}, which is not supported for "
+            f"{format_capabilities(served)} (supported: {', '.join(sorted(families))})"
+        )
+        raise InfeasibleError(reason, f"exo place {EXAMPLE_MODELS[served[0]]}", code="unsupported_model")
+
+
+def missing_capability_error(
+    card: ModelCard, engine: str, served: Sequence[Capability], required: Capability
+) -> UsageError:
+    """Build the error for a request that a model cannot serve on `engine`."""
+    label = CAPABILITY_LABELS[required]
+    if engine == "mlx" and card.supports(required):
+        reason = f"{label} requires the multimodal extra on the node that runs {card.model_id}"
+        return UsageError(reason, f"{install_command('multimodal')}  # then restart the node", code="missing_extra")
+    subject = f"the {engine} engine" if card.supports(required) else card.model_id
+    reason = f"{subject} does not support {label}, only {format_capabilities(served)}"
+    return UsageError(reason, f"exo place {EXAMPLE_MODELS[required]}", code="missing_capability")

@@ -1,0 +1,201 @@
+"""JSON views of nodes and cluster health, as seen by the local node. Scripts depend on their keys."""
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+
+import trio
+
+from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
+from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.protocol.instance_json import Item, instance_items, needed_downloads
+from exo_cli.engine.core.protocol.link_json import link_problem_items
+from exo_cli.engine.core.scheduler.decider import reject_no_quorum
+from exo_cli.engine.core.scheduler.drainer import instances_on_node
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.log.reader import log_size_bytes
+from exo_cli.engine.rpc.context import ClusterView, NodeInfo
+
+
+def master_link_item(node: ClusterView) -> Item:
+    """Describe the node's link to the master. `tried` maps addresses to errors; `unmet` lists uncontacted seeds."""
+    link = node.replica.follower.link
+    is_master = node.replica.is_master
+    return {
+        "phase": "leaving" if node.fatal_error else "master" if is_master else link.phase,
+        "master_address": node.replica.address if is_master else link.master_address or None,
+        "tried": dict(link.peer_errors),
+        "unmet": [
+            seed for seed in link.seeds if seed not in {node.replica.address, *link.contacted, *link.peer_errors}
+        ],
+    }
+
+
+def no_quorum_error(node: ClusterView) -> ExoError | None:
+    """Return an error if the cluster is strict and lacks a quorum, else None."""
+    missing_voters = node.replica.blocking_voters(trio.current_time()) if node.state.is_strict else None
+    return rejection_to_error(reject_no_quorum(missing_voters)) if missing_voters else None
+
+
+def no_master_error(node: ClusterView) -> ExoError | None:
+    """Return an error if the node lacks a quorum or is still looking for a master, else None."""
+    if (error := no_quorum_error(node)) is not None:
+        return error
+    link = node.replica.follower.link
+    if node.replica.is_master or link.phase != "seeking":
+        return None
+    attempts = "".join(f"\n  {address}: {reason}" for address, reason in link.peer_errors.items())
+    message = f"this node has not found a master yet{attempts or ': no peer has responded'}"
+    return UnavailableError(message, "exo node show", code="no_master", details={"tried": dict(link.peer_errors)})
+
+
+def node_items(node: ClusterView, state: State | None = None) -> list[Item]:
+    """List the nodes in `state` (default: the current state), or only this node if it has not joined a cluster."""
+    state = state or node.state
+    now, membership = trio.current_time(), node.replica.membership
+    items: list[Item] = []
+    for node_id, member in state.nodes.items():
+        heartbeat = membership.peers.get(node_id)
+        suspect = node_id != node.node_id and membership.is_suspect(node_id, now)
+        item = _node_item(state, node_id, member.facts, "suspect" if suspect else "alive")
+        items.append(
+            item
+            | (
+                {"memory_available_bytes": heartbeat.memory_available_bytes}
+                if heartbeat and heartbeat.memory_available_bytes
+                else {}
+            )
+        )
+    return items or [_node_item(state, node.node_id, node.replica.facts, node.replica.follower.link.phase)]
+
+
+def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> Item:
+    return {
+        "node_id": node_id,
+        "name": facts.name,
+        "master": node_id == state.master,
+        "voter": node_id in state.voters,
+        "state": liveness,
+        "cordon": _cordon_status(state, node_id),
+        "addresses": list(facts.addresses),
+        "memory_bytes": facts.memory_bytes,
+        "memory_available_bytes": facts.memory_available_bytes,
+        "backends": list(facts.backends),
+        "cores": facts.cores,
+        "platform": facts.platform,
+        "version": facts.version,
+        **({"rdma_devices": [port.device for port in facts.rdma.ports]} if facts.rdma else {}),
+    }
+
+
+def _cordon_status(state: State, node_id: str) -> str | None:
+    """Return "draining" or "drained" for a cordoned node, else None."""
+    if node_id not in state.cordons:
+        return None
+    return "draining" if instances_on_node(state, node_id) else "drained"
+
+
+def local_node_item(node: NodeInfo) -> Item:
+    """Describe the local node in detail, for `exo node show`."""
+    link = master_link_item(node)
+    member_item = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
+    return {
+        **(member_item or _node_item(node.state, node.node_id, node.replica.facts, str(link["phase"]))),
+        "listen": None if node.options.solo else node.address,
+        "endpoint": f"unix:{node.paths.control_socket}",
+        "socket": str(node.paths.control_socket),
+        "term": node.state.term,
+        "index": node.state.index,
+        "state_hash": node.state.hash(),
+        "log_dir": None if node.options.solo else str(node.paths.log),
+        "pid": os.getpid(),
+        "read_only": node.log_write_error or None,
+        "chaos": node.options.chaos,
+        **link,
+        **node.discovery_status(),
+    }
+
+
+_ACTIVE_DOWNLOAD_KINDS = {DownloadKind.PENDING, DownloadKind.ONGOING}
+
+
+def cluster_status_item(node: NodeInfo) -> Item:
+    """Summarize the cluster for `exo status`.
+
+    `health` is `failed` if a problem needs intervention, `pending` if all problems may resolve on their own, else `ok`.
+    """
+    state, link = node.state, master_link_item(node)
+    nodes, instances = node_items(node), instance_items(state)
+    problems = [*_node_problems(node, link, nodes), *_instance_problems(instances)]
+    broken_links = list(link_problem_items(state))
+    problems += [_problem_item(str(item["id"]), str(item["what"])) for item in broken_links if not item["fallback"]]
+    heartbeats = node.replica.membership.peers
+    return {
+        "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
+        "faults": problems,
+        "broken_links": broken_links,
+        "cluster_id": state.cluster_id,
+        "master": state.master,
+        "term": state.term,
+        "index": state.index,
+        "log_bytes": 0 if node.options.solo else log_size_bytes(node.paths.log),
+        "voters": list(state.voters),
+        "strict": state.is_strict,
+        "nodes": len(state.nodes),
+        "node_states": dict(Counter(str(entry["state"]) for entry in nodes)),
+        "instances": len(instances),
+        "instance_states": dict(Counter(str(entry["status"]) for entry in instances)),
+        "downloads": _active_download_items(node),
+        "chats": node.open_streams
+        + sum(heartbeats[entry].open_streams for entry in state.nodes if entry in heartbeats),
+        "open_streams": node.open_streams,
+        "dropped": dict(node.dropped),
+        **link,
+    }
+
+
+def _active_download_items(node: ClusterView) -> list[Item]:
+    return [
+        {
+            "model": download.model_id,
+            "node_id": node_id,
+            "downloaded_bytes": download.downloaded_bytes,
+            "total_bytes": download.total_bytes,
+        }
+        for node_id in node.state.downloads
+        for download in needed_downloads(node.state, node_id).values()
+        if download.kind in _ACTIVE_DOWNLOAD_KINDS
+    ]
+
+
+def _node_problems(node: NodeInfo, link: Item, nodes: list[Item]) -> Iterator[Item]:
+    if node.log_write_error:
+        yield _problem_item(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
+    if (quorum_error := no_quorum_error(node)) is not None:
+        yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
+    elif link["phase"] not in {"master", "following"}:
+        yield _problem_item(node.node_id, f"has no master ({link['phase']})")
+    elif not node.replica.is_member:
+        yield _problem_item(node.node_id, "is not a member of the cluster (joining)")
+    elif not node.replica.is_master and not node.replica.follower.hears_master(trio.current_time()):
+        yield _problem_item(node.node_id, "has lost contact with the master")
+    if isolation := node.isolation_problem():
+        yield _problem_item(node.node_id, isolation)
+    for member in nodes:
+        member_id = str(member["node_id"])
+        # A node that boots alone and takes over has no heartbeats from its peers, but does not suspect them yet.
+        is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
+        if member["state"] == "suspect" or (node.replica.is_master and not is_alive):
+            yield _problem_item(member_id, f"({member['name']}) is not responding")
+
+
+def _instance_problems(instances: list[Item]) -> Iterator[Item]:
+    for instance in instances:
+        if instance["status"] != "ready":
+            message = f"({instance['model']}) is {instance['status']}: {instance['progress']}"
+            yield _problem_item(str(instance["instance_id"]), message, fatal=instance["status"] == "failed")
+
+
+def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> Item:
+    return {"id": subject_id, "what": message, "fatal": fatal}

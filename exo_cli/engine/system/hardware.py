@@ -1,0 +1,299 @@
+"""Hardware probe: a node's memory, cores, addresses, disk space and inference backends.
+
+Only the runner program may import MLX, so backends are probed in a subprocess and the result is cached.
+"""
+
+import json
+import os
+import platform
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from functools import lru_cache
+from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
+from pathlib import Path
+
+import psutil
+
+from exo_cli import __version__
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
+from exo_cli.engine.core.rdma import JACCL_BACKEND
+from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.system.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
+from exo_cli.engine.system.files import atomic_write
+from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
+from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
+from exo_cli.engine.system.thunderbolt import detect_rdma
+
+PROBE_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
+PROBE_TIMEOUT_SECONDS = 20.0
+_DEFAULT_OPTIONS = NodeOptions()
+_DISTRIBUTIONS = (
+    "mlx",
+    "mlx-metal",
+    "mlx-cpu",
+    "mlx-cuda",
+    "mlx-cuda-12",
+    "mlx-cuda-13",
+    "mlx-lm",
+    "mlx-vlm",
+    "exo-cli",
+    "xllamacpp",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Backends:
+    """The result of a backend probe. Field names are stored in the probe cache.
+
+    `names` starts with the default backend. `working_set_bytes` is Metal's memory limit, `bytes_per_second` the
+    measured memory bandwidth, and `fault` the error message of a failed probe.
+    """
+
+    names: tuple[str, ...] = ()
+    engines: tuple[str, ...] = ()
+    working_set_bytes: int | None = None
+    bytes_per_second: float | None = None
+    fault: str | None = None
+
+
+def supports_architecture(architecture: str) -> bool:
+    """Return whether the installed mlx-lm implements an architecture, directly or by remapping it."""
+    if architecture in ARCHITECTURES:
+        return True
+    spec = find_spec("mlx_lm")
+    if spec is None or not spec.submodule_search_locations:
+        return True  # Unknown without mlx-lm.
+    [folder, *_] = map(Path, spec.submodule_search_locations)
+    is_module = (folder / "models" / f"{architecture}.py").is_file()
+    return is_module or f'"{architecture}":' in (folder / "utils.py").read_text("utf-8")
+
+
+def probe_node(
+    name: str,
+    addresses: Sequence[str] = (),
+    *,
+    log_dir: str | None = None,
+    cache: Path | None = None,
+    runner_pids: Iterable[int] = (),
+    options: NodeOptions = _DEFAULT_OPTIONS,
+) -> NodeFacts:
+    """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'."""
+    capabilities, pids = probe_backends(cache), tuple(runner_pids)
+    total, available = memory_bytes()
+    model_bytes = available + sum(map(_process_memory_bytes, pids))
+    if capabilities.working_set_bytes:
+        available, model_bytes = (min(size, capabilities.working_set_bytes) for size in (available, model_bytes))
+    if capabilities.names[:1] == ("mlx_cuda",):
+        gpu_bytes = gpu_memory_bytes(pids)
+        model_bytes = model_bytes if gpu_bytes is None else gpu_bytes
+    rdma = None
+    if options.rdma:
+        rdma = detect_rdma(has_jaccl=JACCL_BACKEND in capabilities.names, address=next(iter(addresses), "")).facts
+    return NodeFacts(
+        name=name,
+        version=__version__,
+        addresses=tuple(addresses) or interface_addresses(),
+        memory_bytes=total,
+        memory_available_bytes=available,
+        model_memory_bytes=model_bytes,
+        gpu_limit_bytes=capabilities.working_set_bytes if "mlx_metal" in capabilities.names else None,
+        bytes_per_second=capabilities.bytes_per_second,
+        link_megabits=_link_megabits(addresses[0]) if addresses else None,
+        backends=capabilities.names,
+        cores=usable_cpu_count(),
+        platform=f"{sys.platform}-{platform.machine()}"[:64],
+        engines=capabilities.engines,
+        plugin_capabilities=discover_plugin_capabilities(capabilities.engines),
+        log_dir=log_dir,
+        rdma=rdma,
+        trusts_code=options.trust_remote_code or None,
+        votes=None if options.votes else False,
+        founds_strict=options.strict or None,
+        protocol=PROTOCOL_VERSION,
+        widens=options.cpu_dtype == "float32" or None,
+    )
+
+
+def threads_per_runner(cores: int, runners_on_machine: int) -> int:
+    """Return the number of matmul threads for each runner.
+
+    One core is left free: on two busy cores, time to first token was 2 to 10 s with two OpenBLAS threads and 0.4 s with
+    one.
+    """
+    return max(1, (cores - 1) // max(1, runners_on_machine))
+
+
+def interface_addresses() -> tuple[str, ...]:
+    """Return this machine's addresses: IPv4, IPv6, then link-local with zone. Use loopback only as a last resort."""
+    up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
+    addresses = [
+        address.address
+        for name, entries in psutil.net_if_addrs().items()
+        if name in up
+        for address in entries
+        if address.family in (socket.AF_INET, socket.AF_INET6)
+    ]
+    external = [address for address in addresses if not _is_loopback(address)]
+    return tuple(dict.fromkeys(sorted(external or addresses, key=_address_priority)))
+
+
+def gpu_memory_bytes(runner_pids: Sequence[int], program: str = "nvidia-smi") -> int | None:
+    """Return the free memory of MLX's CUDA device plus what the given runners use, or None if unknown."""
+    device = os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0].strip() or "0"
+    free = _query_nvidia_smi(program, f"--id={device}", "--query-gpu=memory.free")
+    if not free or not free[0][0].isdecimal():
+        return None  # Unified memory is not reported separately.
+    processes = _query_nvidia_smi(program, f"--id={device}", "--query-compute-apps=pid,used_memory")
+    runner_sizes = [
+        size for pid, size, *_ in processes if pid.isdecimal() and size.isdecimal() and int(pid) in runner_pids
+    ]
+    return (int(free[0][0]) + sum(map(int, runner_sizes))) << 20
+
+
+def _query_nvidia_smi(program: str, *arguments: str) -> list[list[str]]:
+    """Run nvidia-smi and return its CSV rows (sizes in MiB), or no rows on failure."""
+    try:
+        process = subprocess.run(
+            [program, *arguments, "--format=csv,noheader,nounits"],
+            capture_output=True,
+            text=True,
+            timeout=5,
+            check=True,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return []
+    return [[cell.strip() for cell in line.split(",")] for line in process.stdout.splitlines() if line.strip()]
+
+
+def _process_memory_bytes(pid: int) -> int:
+    """Return the resident memory that a process would free on exit, excluding shared pages."""
+    try:
+        memory = psutil.Process(pid).memory_info()
+    except psutil.Error:
+        return 0
+    # On macOS, RSS omits Metal buffers, and the footprint omits the mapped file that holds llama.cpp's weights.
+    return max(physical_footprint_bytes(pid) or 0, int(memory.rss) - int(getattr(memory, "shared", 0)))
+
+
+def _link_megabits(address: str) -> int | None:
+    """Return the link speed in Mbit/s of the interface for `host:port`, if known."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        interfaces, stats = psutil.net_if_addrs(), psutil.net_if_stats()
+    except OSError:
+        return None  # Some containers do not allow listing interfaces.
+    name = next((name for name, entries in interfaces.items() if host in {entry.address for entry in entries}), "")
+    return int(stats[name].speed) or None if name in stats else None
+
+
+def free_disk_bytes(folder: Path) -> int:
+    """Return the free space on the file system of `folder`, which need not exist."""
+    existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    return shutil.disk_usage(existing).free
+
+
+def probe_backends(cache: Path | None = None) -> Backends:
+    """Probe the available backends once per process, persisting a successful result in the `cache` directory."""
+    return _probe_backends_cached(cache, install_fingerprint())
+
+
+@lru_cache(maxsize=8)
+def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
+    file = cache / "backends.json" if cache else None
+    if file and (cached := _read_probe_cache(file, fingerprint)):
+        return cached
+    result = _run_probe_process()
+    if file and not result.fault:
+        with suppress(OSError):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            temporary = file.with_name(f"{file.name}.{os.getpid()}")
+            atomic_write(
+                file, json.dumps({"installed": fingerprint, "found": asdict(result)}).encode(), temporary=temporary
+            )
+    return result
+
+
+def install_fingerprint() -> str:
+    """Return the probe cache key: platform, package versions, engine plugins, NVIDIA driver and GPU memory limit."""
+    parts = [platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
+    if (limit := wired_limit_mb()) is not None:
+        parts.append(f"iogpu.wired_limit_mb={limit}")
+    if os_version := platform.mac_ver()[0]:
+        parts.append(f"macos={os_version}")
+    for name in _DISTRIBUTIONS:
+        with suppress(PackageNotFoundError):
+            parts.append(f"{name}={version(name)}")
+    parts += [f"{name}={entry_point.value}" for name, entry_point in discover_engine_plugins().items()]
+    return " ".join(parts)
+
+
+def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
+    try:
+        match json.loads(file.read_bytes()):
+            case {
+                "installed": str(cached_fingerprint),
+                "found": {"names": list(names), "engines": list(engines)} as fields,
+            }:
+                limit = fields.get("working_set_bytes")
+                cached = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(fields))
+                return (
+                    cached if cached_fingerprint == fingerprint and (limit is None or isinstance(limit, int)) else None
+                )
+            case _:
+                return None
+    except (OSError, ValueError):
+        return None
+
+
+def _run_probe_process() -> Backends:
+    try:
+        process = subprocess.run(
+            PROBE_COMMAND,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=PROBE_TIMEOUT_SECONDS,
+            check=False,
+            start_new_session=True,
+        )
+        result: object = json.loads(process.stdout) if process.returncode == 0 else None
+    except subprocess.TimeoutExpired:
+        return Backends(fault=f"mlx probe timed out after {PROBE_TIMEOUT_SECONDS:.0f} s")
+    except (OSError, ValueError) as error:
+        return Backends(fault=f"mlx probe failed ({error})")
+    match result:
+        case {"backends": list(names), "engines": list(engines), "memory": dict(memory)}:
+            limit = memory.get("working_set_bytes")
+            limit = limit if isinstance(limit, int) else None
+            return Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(memory))
+        case _:
+            lines = (process.stdout or process.stderr).decode(errors="replace").strip().splitlines()
+            return Backends(fault=lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}")
+
+
+def _parse_bandwidth(result: Mapping[str, object]) -> float | None:
+    speed = result.get("bytes_per_second")
+    return float(speed) if isinstance(speed, int | float) and speed > 0 else None
+
+
+def _is_loopback(address: str) -> bool:
+    return address.startswith("127.") or address == "::1"
+
+
+_ADDRESS_CLASSES: tuple[Callable[[str], bool], ...] = (
+    lambda address: ":" not in address and not address.startswith("169.254."),
+    lambda address: ":" in address and not address.startswith("fe80:"),
+    lambda address: ":" not in address,
+)
+
+
+def _address_priority(address: str) -> int:
+    """Return a sort key that puts routable addresses before link-local ones, and IPv4 before IPv6."""
+    return next((rank for rank, matches in enumerate(_ADDRESS_CLASSES) if matches(address)), len(_ADDRESS_CLASSES))
