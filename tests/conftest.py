@@ -1,18 +1,22 @@
 """Shared pytest configuration. Isolates every test from the user's directories and environment."""
 
+import gc
 import itertools
 import os
+import re
 import signal
-import tempfile
+from contextlib import closing
 
 import hypothesis
 import pytest
 
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
+from tests.support.fork_server import ForkServer
 
 pytest_plugins = ["tests.support.cli_fixtures"]
 
 _HOME_IDS = itertools.count()
+_LONG_MODULE = re.compile(r"^pytestmark = .*\bmark\.long\b", re.MULTILINE)
 
 # Generated inputs repeat between runs. --hypothesis-profile=explore draws new ones.
 hypothesis.settings.register_profile("explore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -31,11 +35,24 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     # Background shell jobs ignore SIGINT, and subprocesses would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    if not hasattr(config, "workerinput"):
-        # All workers and their subprocesses share one cache, so each run compiles each CPU kernel once.
-        kernels = tempfile.TemporaryDirectory(prefix="exo-kernels-", ignore_cleanup_errors=True)
-        config.add_cleanup(kernels.cleanup)
-        os.environ[KERNEL_CACHE_VARIABLE] = kernels.name
+    # Kernels are keyed by their source and the compiler, so all processes and all runs can share them.
+    os.environ.setdefault(KERNEL_CACHE_VARIABLE, str(config.rootpath / "build" / "test-kernels"))
+    # Collection creates millions of objects and almost no garbage.
+    gc.disable()
+
+
+def pytest_collection_finish():
+    gc.freeze()
+    gc.set_threshold(10_000)
+    gc.enable()
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import modules that have only long tests unless those can be selected. Some import large SDKs."""
+    terms = config.option.markexpr.split(" and ")
+    if "not long" in terms and " or " not in config.option.markexpr and collection_path.match("test_*.py"):
+        return bool(_LONG_MODULE.search(collection_path.read_text())) or None
+    return None
 
 
 def pytest_collection_modifyitems(items):
@@ -48,6 +65,19 @@ def pytest_collection_modifyitems(items):
 def homes_root(tmp_path_factory):
     """Parent directory of the per-test home directories."""
     return tmp_path_factory.mktemp("h")
+
+
+@pytest.fixture(scope="session")
+def shared_tmp(tmp_path_factory, request):
+    """A temporary directory that all workers of this run share."""
+    base = tmp_path_factory.getbasetemp()
+    return base.parent if hasattr(request.config, "workerinput") else base
+
+
+@pytest.fixture(scope="session")
+def fork_server():
+    with closing(ForkServer()) as server:
+        yield server
 
 
 @pytest.fixture(autouse=True)

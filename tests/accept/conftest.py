@@ -13,6 +13,11 @@ __all__ = ["cache", "new_home", "script"]
 _ROWS: list[tuple[str, str, str]] = []
 
 
+@pytest.fixture(scope="session")
+def fork_server():
+    """Acceptance tests measure time and memory, so they run the real executable."""
+
+
 @pytest.fixture
 def record_metric():
     """Return a function that adds a label, measured value and target to the summary table."""

@@ -11,8 +11,8 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -25,6 +25,8 @@ from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
 from tests.engine.inference import smollm
+from tests.support.fast_clock import FAST_SIGNAL, NORMAL_SIGNAL
+from tests.support.fork_server import ForkedProcess, ForkServer
 
 PROGRAM = Path(sys.executable).with_name("exo")
 UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
@@ -100,17 +102,21 @@ class CommandResult:
 class RunningCommand:
     """A subprocess whose output can be read while it runs."""
 
-    def __init__(self, argv: tuple[str, ...], environment: dict[str, str], output_dir: Path, stdin: str | None) -> None:
+    def __init__(
+        self,
+        argv: tuple[str, ...],
+        environment: dict[str, str],
+        output_dir: Path,
+        stdin: str | None,
+        spawn: Callable[..., Any] = subprocess.Popen,
+    ) -> None:
         self.argv, self._started_at = argv, time.monotonic()
         self._out, self._err = output_dir / "out", output_dir / "err"
-        with self._out.open("wb") as out, self._err.open("wb") as err:
-            self.process = subprocess.Popen(
-                argv, env=environment, stdout=out, stderr=err,
-                stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
-            )  # fmt: skip
+        read_end, write_end = (os.open(os.devnull, os.O_RDWR), None) if stdin is None else os.pipe()
+        with os.fdopen(read_end, "rb") as source, self._out.open("wb") as out, self._err.open("wb") as err:
+            self.process = spawn(argv, env=environment, stdin=source, stdout=out, stderr=err)
         if stdin is not None:
-            assert self.process.stdin is not None
-            with self.process.stdin as pipe:
+            with os.fdopen(write_end, "wb") as pipe:
                 pipe.write(stdin.encode())
 
     @property
@@ -142,9 +148,15 @@ class RunningCommand:
 class Home:
     """An isolated EXO_HOME with its node and CLI processes."""
 
-    def __init__(self, path: Path, scratch: Path, cache: Path | None = None) -> None:
-        """Create the home. Homes given the same `cache` directory share compiled artifacts."""
+    def __init__(
+        self, path: Path, scratch: Path, cache: Path | None = None, fork_server: ForkServer | None = None
+    ) -> None:
+        """Create the home. Homes given the same `cache` directory share compiled artifacts.
+
+        Without a `fork_server`, every command runs the real executable.
+        """
         self.path, self._scratch = path, scratch
+        self._popen = subprocess.Popen if fork_server is None else fork_server.spawn
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
         models = smollm.link_model(scratch / "local-models")
         overrides = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
@@ -189,7 +201,7 @@ class Home:
     def _spawn(self, argv: tuple[str, ...], stdin: str | None, environment: dict[str, str]) -> RunningCommand:
         output_dir = self._scratch / f"command-{next(self._command_ids)}"
         output_dir.mkdir()
-        running = RunningCommand(argv, self.environment | environment, output_dir, stdin)
+        running = RunningCommand(argv, self.environment | environment, output_dir, stdin, self._popen)
         self._commands.append(running)
         return running
 
@@ -248,6 +260,26 @@ class Home:
         self.exo("node", "stop").ok()
         assert self.node is not None
         return self.node.wait(5)
+
+    @contextmanager
+    def fast_forward(self) -> Iterator[None]:
+        """Speed up the node's timers while the test waits for one of them, such as the failure timeout.
+
+        The node must have no live peer, because it would miss that peer's heartbeats.
+        """
+        assert self.node is not None
+        if not isinstance(self.node.process, ForkedProcess):
+            yield
+            return
+        self.node.process.send_signal(FAST_SIGNAL)
+        try:
+            yield
+        finally:
+            self.node.process.send_signal(NORMAL_SIGNAL)
+
+    def running_pids(self) -> set[int]:
+        """Return the process IDs of the commands that have not exited."""
+        return {command.process.pid for command in self._commands if command.process.poll() is None}
 
     def children(self) -> list[psutil.Process]:
         """Return the node's live descendants, including previously seen orphans."""
@@ -375,9 +407,9 @@ def filter_by_argument(processes: list[psutil.Process], argument: str) -> list[p
 
 def find_home_processes(home: Home) -> list[psutil.Process]:
     """Return all live processes whose EXO_HOME is this home, including detached ones."""
-    matches = []
+    matches, started = [], home.running_pids()
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.environ().get("EXO_HOME") == str(home.path) and is_alive(process):
+            if (process.pid in started or process.environ().get("EXO_HOME") == str(home.path)) and is_alive(process):
                 matches.append(process)
     return matches

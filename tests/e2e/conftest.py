@@ -11,20 +11,22 @@ _IDS = count()
 
 
 @pytest.fixture(scope="session")
-def cache(homes_root):
-    """Cache directory shared by all nodes, so the MLX probe and BLAS setup run only once."""
-    return homes_root / "cache"
+def cache(shared_tmp):
+    """Cache directory shared by all nodes, so the MLX probe, BLAS setup and model conversion run only once."""
+    return shared_tmp / "cache"
 
 
 @pytest.fixture(scope="module")
-def new_home(homes_root, cache):
+def new_home(homes_root, cache, fork_server):
     """Factory for homes. Their processes are terminated when the test module finishes."""
     created_homes = []
 
     def make(name="", **options):
         number = next(_IDS)
         path = homes_root / (name or f"e{number}")
-        home = Home(path, homes_root / f"s{number}", options.get("cache", cache))
+        home = Home(
+            path, homes_root / f"s{number}", options.get("cache", cache), options.get("fork_server", fork_server)
+        )
         created_homes.append(home)
         return home
 
