@@ -25,6 +25,7 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
     decode_envelope,
+    describe_protocol,
     encode_envelope,
 )
 from exo_cli.engine.dataplane.requests import RequestManager
@@ -81,7 +82,7 @@ class RequestDispatcher:
         hello = envelope.body if isinstance(envelope.body, Hello) else None
         older, newer = hello.facts.name if hello else envelope.source, self._event_loop.replica.facts.name
         reason = (
-            f"{older} uses protocol {envelope.v}, but {newer} uses {PROTOCOL_VERSION}; "
+            f"{older} uses {describe_protocol(envelope.v)}, but {newer} uses {PROTOCOL_VERSION}; "
             f"upgrade exo on {older} and restart its node"
         )
         if hello:

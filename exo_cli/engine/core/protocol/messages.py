@@ -19,7 +19,9 @@ from exo_cli.engine.core.protocol.model_sharing import FetchStatus
 from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration
 from exo_cli.engine.core.topology import NodeFacts
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
+RELEASES_BY_PROTOCOL = {1: "0.1.0", 3: "0.2.0"}
+"""The release behind each older protocol. Both report their version as 0.1.0."""
 CLIENT_PROTOCOL_VERSION = 1
 """The version that remote RPC clients send. Their messages are unchanged, so nodes of every version serve them."""
 MAX_HINT_CHARS = 8000  # fits a command with a path or a hundred node names
@@ -488,11 +490,17 @@ def decode_peer_envelope(payload: bytes) -> Envelope:
     return envelope
 
 
+def describe_protocol(version: object) -> str:
+    """Name a peer's protocol version, with its release if there is one."""
+    release = RELEASES_BY_PROTOCOL.get(version) if isinstance(version, int) else None
+    return f"protocol {version!a:.40}" + (f" (exo {release})" if release else "")
+
+
 def _protocol_mismatch_error(peer_version: object) -> InvalidMessageError:
     is_older = isinstance(peer_version, int) and peer_version < PROTOCOL_VERSION
     remedy = f"upgrade exo on {'the peer' if is_older else 'this machine'} and restart its node"
     return InvalidMessageError(
-        "protocol", f"peer uses protocol {peer_version!a:.40}, this node uses {PROTOCOL_VERSION}; {remedy}"
+        "protocol", f"peer uses {describe_protocol(peer_version)}, this node uses {PROTOCOL_VERSION}; {remedy}"
     )
 
 

@@ -311,7 +311,7 @@ def test_junk_message_raises_only_invalid_message_error(junk):
         assert caught.value.reason in {"malformed", "protocol"}
 
 
-@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":3,"a":' + b"[" * 200_000])
+@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":4,"a":' + b"[" * 200_000])
 def test_deeply_nested_json_is_rejected(bomb):
     with pytest.raises(InvalidMessageError):
         decode_envelope(bomb)
@@ -325,8 +325,8 @@ def test_deeply_nested_json_is_rejected(bomb):
 
 def test_protocol_mismatch_error_includes_version():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
-    envelope |= {"v": 4, "more": True}
-    with pytest.raises(InvalidMessageError, match=r"protocol 4.*upgrade exo on this machine") as caught:
+    envelope |= {"v": 5, "more": True}
+    with pytest.raises(InvalidMessageError, match=r"protocol 5.*upgrade exo on this machine") as caught:
         decode_envelope(json.dumps(envelope).encode())
     assert caught.value.reason == "protocol"
 
@@ -334,15 +334,15 @@ def test_protocol_mismatch_error_includes_version():
 def test_protocol_mismatch_is_rejected_despite_valid_fields():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     with pytest.raises(InvalidMessageError) as caught:
-        decode_envelope(json.dumps(envelope | {"v": 4}).encode())
+        decode_envelope(json.dumps(envelope | {"v": 5}).encode())
     assert caught.value.reason == "protocol"
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_older_peer_is_readable_but_must_upgrade(version):
+@pytest.mark.parametrize(("version", "release"), [(1, r" \(exo 0.1.0\)"), (2, ""), (3, r" \(exo 0.2.0\)")])
+def test_older_peer_is_readable_but_must_upgrade(version, release):
     payload = encode_envelope(Envelope(v=version, source="n-1", body=MESSAGES[-1]()))
     assert decode_envelope(payload).v == version
-    with pytest.raises(InvalidMessageError, match=f"protocol {version}.*upgrade exo on the peer"):
+    with pytest.raises(InvalidMessageError, match=f"protocol {version}{release},.*upgrade exo on the peer"):
         decode_peer_envelope(payload)
 
 
