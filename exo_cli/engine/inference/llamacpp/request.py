@@ -136,9 +136,8 @@ class Request:
         """Render the prompt. Raises EngineError if the request is invalid."""
         self._start_time = time.perf_counter()
         self._params, self._cancelled, self._context_tokens = params, cancelled, context_tokens
-        self._sampling = _clamp_sampling(
-            params.sampling.with_defaults(DEFAULT_SAMPLING), context_tokens, tokenizer_metadata.vocab_size
-        )
+        sampling = params.sampling.with_defaults(tokenizer_metadata.default_sampling).with_defaults(DEFAULT_SAMPLING)
+        self._sampling = _clamp_sampling(sampling, context_tokens, tokenizer_metadata.vocab_size)
         self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)

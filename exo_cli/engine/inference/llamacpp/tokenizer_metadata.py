@@ -9,6 +9,7 @@ from exo_cli.engine.inference import (
     EngineError,
 )
 from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
+from exo_cli.engine.inference.text.generation_config import parse_gguf_sampling
 from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import (
     detect_reasoning_markers,
@@ -46,6 +47,7 @@ class TokenizerMetadata:
             tokens[ids_by_name[name]]: ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name
         }
         self.vocab_size = len(tokens)
+        self.default_sampling = parse_gguf_sampling(metadata)
         self.max_token_characters = max(map(len, tokens), default=0)
         # Longest first, because one token may be a prefix of another.
         self.special_token_ids = {

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from inspect import signature
 from pathlib import Path
@@ -11,7 +10,6 @@ from typing import Any, Literal, cast
 import mlx.core as mx
 import mlx.nn
 from mlx.utils import tree_flatten, tree_map, tree_unflatten
-from pydantic import ValidationError
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import has_native_weights, is_known_architecture
@@ -28,6 +26,7 @@ from exo_cli.engine.inference.mlx_lm_imports import (
     import_model_module,
 )
 from exo_cli.engine.inference.model_files import load_model_json, load_optional_model_json
+from exo_cli.engine.inference.text.generation_config import parse_generation_config, parse_gguf_sampling
 from exo_cli.engine.system.installation import install_command
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
@@ -171,7 +170,9 @@ def open_model_directory(
     Raises:
         EngineError: The model is missing, unreadable or needs untrusted remote code.
     """
+    gguf_sampling = None
     if path.is_file():
+        gguf_sampling = parse_gguf_sampling(model_files.read_gguf_headers(path)[path].metadata)
         path = convert_gguf_cached(cache_folder, path, on_conversion)
     config = load_model_json(path, "config.json")
     if "model_file" in config:
@@ -181,17 +182,8 @@ def open_model_directory(
     return ModelDirectory(
         path,
         config if eos_token_ids is None else {**config, "eos_token_id": eos_token_ids},
-        _parse_default_sampling(generation_config),
+        gguf_sampling or parse_generation_config(generation_config),
     )
-
-
-def _parse_default_sampling(generation_config: dict[str, Any]) -> Sampling:
-    """Extract sampling defaults from generation_config.json, ignoring invalid values."""
-    sampling = Sampling()
-    for name in ("temperature", "top_p", "top_k", "min_p"):
-        with suppress(ValidationError):
-            sampling = sampling.with_defaults(Sampling.model_validate({name: generation_config.get(name)}))
-    return sampling
 
 
 def load_model(

@@ -94,6 +94,8 @@ def test_shard_needs_only_its_own_files(tmp_path, architecture):
         ),
         ({"temperature": "hot", "top_p": 0, "top_k": None, "min_p": 0.1}, Sampling(min_p=0.1)),
         ({}, Sampling()),
+        ({"do_sample": False, "temperature": 0.6, "top_k": 20}, Sampling(temperature=0, top_k=20)),
+        ({"do_sample": True, "repetition_penalty": 1.05, "max_new_tokens": 20}, Sampling(repetition_penalty=1.05)),
     ],
 )
 def test_only_valid_generation_config_values_become_defaults(tmp_path, config, expected):
