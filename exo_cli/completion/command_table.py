@@ -925,7 +925,7 @@ TABLE: "dict[str, Any]" = {
     '--file': ('Add a text file to the prompt (- for stdin); repeatable', 'file'),
     '--image': ('Add a PNG, JPEG, WebP or GIF image to the prompt (- for stdin); repeatable', 'file'),
     '--system': ('System prompt', ''),
-    '--max-tokens': ('Maximum number of tokens to generate', 'number'),
+    '--max-tokens': ('Maximum number of tokens to generate, including reasoning', 'number'),
     '--temperature': ('Sampling temperature; 0 is greedy decoding', 'number'),
     '--top-p': ('Nucleus sampling threshold; 1 disables it', 'number'),
     '--top-k': ('Sample from the N most likely tokens; 0 disables it', 'number'),

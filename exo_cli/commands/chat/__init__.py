@@ -28,9 +28,6 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.engine.system.text import replace_invalid_utf8
 
-DEFAULT_MAX_TOKENS = 512
-"""Small models may never emit a stop token. smollm2 generates 512 tokens in a minute on two CPU cores."""
-
 Model = Annotated[
     str | None,
     typer.Option(
@@ -51,9 +48,12 @@ ImageFile = Annotated[
 ]
 System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
 MaxTokens = Annotated[
-    int,
+    int | None,
     typer.Option(
-        min=1, metavar="N", help="Maximum number of tokens to generate.", show_default="512, up to the context limit"
+        min=1,
+        metavar="N",
+        help="Maximum number of tokens to generate, including reasoning.",
+        show_default="the remaining context",
     ),
 ]
 Temperature = Annotated[
@@ -102,7 +102,7 @@ RepetitionPenalty = Annotated[
         max=10,
         metavar="P",
         help="Values above 1 penalize recent prompt and response tokens.",
-        show_default="1.0, disabled",
+        show_default="the model's, else 1.0",
     ),
 ]
 RepetitionContext = Annotated[
@@ -118,7 +118,7 @@ PresencePenalty = Annotated[
         max=2,
         metavar="P",
         help="Penalize tokens that already appear in the response.",
-        show_default="0.0, disabled",
+        show_default="the model's, else 0.0",
     ),
 ]
 FrequencyPenalty = Annotated[
@@ -128,7 +128,7 @@ FrequencyPenalty = Annotated[
         max=2,
         metavar="P",
         help="Penalize tokens by how often they appear in the response.",
-        show_default="0.0, disabled",
+        show_default="the model's, else 0.0",
     ),
 ]
 LogitBias = Annotated[
@@ -201,7 +201,7 @@ def chat(
     file: File = None,
     image: ImageFile = None,
     system: System = None,
-    max_tokens: MaxTokens = DEFAULT_MAX_TOKENS,
+    max_tokens: MaxTokens = None,
     temperature: Temperature = None,
     top_p: TopP = None,
     top_k: TopK = None,
@@ -234,6 +234,9 @@ def chat(
 
     The model is placed first if needed, provided it fits. If no node is running on this machine, a temporary one is
     started for the duration of the chat.
+
+    Exit with code 7 if the token limit or the context ends the response before any answer, or cuts off a response to
+    --json-schema or --tools.
     """
     host = Host.of(ctx)
     requested_model = model and normalize_model_name(model)

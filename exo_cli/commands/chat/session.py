@@ -1,5 +1,6 @@
 """Run a chat turn: select and place the model, and stream its response."""
 
+import shlex
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from exo_cli.api import (
     PRODUCT,
     AnswerFormat,
     AnswerWriter,
+    BadStateError,
     ExoError,
     Host,
     InfeasibleError,
@@ -224,10 +226,12 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
         writer.end()
     item: Message = result.get("item") or {}
     writer.finish(item)
-    if item.get("finish_reason") == "length":
-        host.console.info(_format_length_notice(item, conversation))
-    if conversation.stats:
-        host.console.info(views.format_chat_stats(item))
+    try:
+        if item.get("finish_reason") == "length":
+            _report_truncation(host, item, writer, conversation)
+    finally:
+        if conversation.stats:
+            host.console.info(views.format_chat_stats(item))
     return writer.text
 
 
@@ -240,11 +244,30 @@ def _to_option_error(error: ExoError, conversation: Conversation) -> ExoError:
     return UsageError(f"--{name.replace('_', '-')}: {reason}", "exo chat --help", code=error.code)
 
 
-def _format_length_notice(item: Message, conversation: Conversation) -> str:
-    """Explain whether `--max-tokens` or the context length truncated the response."""
-    tokens = (item.get("usage") or {}).get("tokens")
-    reason = "--max-tokens" if tokens == conversation.sampling["max_tokens"] else "the context is full"
-    return f"stopped at {tokens} tokens ({reason})"
+def _report_truncation(host: Host, item: Message, writer: AnswerWriter, conversation: Conversation) -> None:
+    """Say which limit ended the response. Raise BadStateError if it left no answer, or JSON that may be incomplete."""
+    usage, options = item.get("usage") or {}, conversation.request_options
+    tokens = usage.get("tokens", 0)
+    limit, cause, hint = "max_tokens", "--max-tokens", f"exo chat --max-tokens {max(4 * tokens, 1024)}"
+    if tokens != conversation.sampling.get("max_tokens"):
+        cause = "the preset's max_tokens"
+        if tokens != writer.about.get("max_tokens"):
+            model = shlex.quote(conversation.served_model or "MODEL")
+            limit, cause = "context", "the context is full"
+            hint = f"exo place {model} --context {2 * (usage.get('prompt_tokens', 0) + tokens)}"
+    notice = f"stopped at {tokens} tokens ({cause})"
+    if not writer.text and not writer.calls:
+        problem = "no answer"
+    elif "json_schema" in options:
+        problem = "incomplete JSON"
+    elif "tools" in options:  # A call that is cut off arrives as text.
+        problem = "a tool call may be incomplete"
+    else:
+        host.console.info(notice)
+        return
+    hints = [hint, "exo chat --no-think"] if writer.reasoning else [hint]
+    details: dict[str, object] = {"limit": limit, "tokens": tokens, "begun": True}
+    raise BadStateError(f"{problem}: {notice}", *hints, code="truncated", details=details)
 
 
 def _consume_stream(host: Host, stream: ResponseStream, writer: AnswerWriter, conversation: Conversation) -> Message:

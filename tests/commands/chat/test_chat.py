@@ -77,7 +77,7 @@ def test_chat_sends_penalties_logit_bias_and_json_schema(exo, node, tmp_path):
     (tmp_path / "schema.json").write_text('{"const": "né"}')
     args = ["--repetition-penalty", "1.5", "--presence-penalty", "-1", "--logit-bias", "5=-100", "--logit-bias=6=0.5"]
     assert exo("chat", "hi", *args, "--json-schema", str(tmp_path / "schema.json")).code == 0
-    assert requests[0]["params"]["sampling"] == {"max_tokens": 512, "repetition_penalty": 1.5, "presence_penalty": -1}
+    assert requests[0]["params"]["sampling"] == {"repetition_penalty": 1.5, "presence_penalty": -1}
     assert requests[0]["params"]["logit_bias"] == [[5, -100], [6, 0.5]]
     assert requests[0]["params"]["json_schema"] == '{"const": "né"}'
 

@@ -155,7 +155,7 @@ def test_invalid_commands_change_nothing(converse):
     parameters = ("temperature 11", "temperature nan", "seed 1.5", "top_k", "num_ctx 8192", "x 1", 'stop "')
     commands = ["/bogus", "/set bogus", "/set format xml", *(f"/set parameter {text}" for text in parameters)]
     err, [request] = converse(*commands, "hi")
-    assert (err.count("error: "), request["sampling"]) == (len(commands), {"max_tokens": 512})
+    assert (err.count("error: "), request["sampling"]) == (len(commands), {})
 
 
 @pytest.mark.parametrize("text", ["/usr/bin is what?", '"""Docstring."""\nx = 1', "    a\n    b"])

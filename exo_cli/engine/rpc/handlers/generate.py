@@ -196,7 +196,8 @@ class _Generation:
                     migration=self._migration,
                 )
                 await requests.remote.open(route.address, open_message)
-            await self._emit({"type": "started", **task_info, "node_id": instance.shards[0].node_id, **warning})
+            started = {"type": "started", **task_info, "node_id": instance.shards[0].node_id, **warning}
+            await self._emit({**started, "max_tokens": request.sampling and request.sampling.max_tokens})
             has_images = isinstance(request, ImageParams)
             async with aclosing(requests.read_frames(task_id, route.address, dedicated=has_images)) as frames:
                 async for frame in frames:

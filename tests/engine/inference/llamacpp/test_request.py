@@ -243,6 +243,9 @@ def test_admission_never_overcommits_kv_cache(make_request):
         assert engine.seats == count + 1
         admit(f"{count}", max_tokens=3)
     assert engine.seats == MAX_CONCURRENT_REQUESTS
+    engine._running.clear()
+    admit("unlimited")
+    assert engine.seats == 2, "a request without a limit leaves room for any other"
 
 
 def test_tokens_are_reserved_before_server_tokenizes_prompt(make_request):
