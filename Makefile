@@ -3,12 +3,14 @@
 #   PYTHON=/path/to/python3.12   the Python to use (default: the first on PATH from 3.11 to 3.14)
 #   BACKEND=cuda                 the CUDA build of MLX on Linux (default: the CPU build; macOS always has Metal)
 #   PROMPT="..."                 the prompt for "make chat"
-#   SUITE=replay                 which tests/accept/*.py "make accept" runs
+#   SUITE=replay                 which tests/accept/*.py "make accept" runs; "sweeps" runs the cases that CI only samples
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
 #   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b or all (default)
+#   SAMPLE=1                     limit "make test-models" to the cases that CI runs
 #   MODEL_CACHE=DIR              where "make test-models" keeps its downloads and GGUF files (default: build/test-models)
 #   EXO=/path/to/exo             the executable that "make test-models" tests (default: .venv/bin/exo)
+#   BASE=main                    the commit that "make size" compares with (default: where this branch left main)
 
 PROMPT ?= What is the capital of France? Answer in one sentence.
 SEEDS ?= 200
@@ -24,15 +26,17 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp ready chat test test-models check lock bench accept docs sim soak clean
+.PHONY: help env llamacpp ready chat test test-models test-long check size lock bench accept docs sim soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
 	@echo "make llamacpp install the library for the llamacpp engine tests"
 	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
 	@echo "make test     run the quick tests"
+	@echo "make test-long  run the long and system tests"
 	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
 	@echo "make check    run all CI checks without installing system packages"
+	@echo "make size     print the change in source lines per package: make size BASE=main"
 	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
 	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
 	@echo "make soak     kill and pause real nodes under load: make soak MINUTES=10"
@@ -50,24 +54,38 @@ llamacpp: ready
 ready:
 	@sh tools/env.sh quiet
 
-chat: ready
+chat:
+	@sh tools/env.sh quiet chat
 	@.venv/bin/exo chat --temperature 0 --no-stdin -- "$$CHAT_PROMPT"
 	@command -v exo > /dev/null || echo "to add exo to PATH: . .venv/bin/activate" >&2
 
 # Abort if a worker crashes: xdist would otherwise continue without it and hang at the end.
+PYTEST_PARALLEL = .venv/bin/pytest -q --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
+
 test: ready
-	@.venv/bin/pytest -q -n 3 --max-worker-restart 0 --dist loadfile --no-loadscope-reorder -m "not system and not long and not accept"
+	@$(PYTEST_PARALLEL) -n 3 -m "not system and not long and not accept"
+
+# These tests mostly wait for other processes, so they need more workers than cores.
+test-long: llamacpp
+	@$(PYTEST_PARALLEL) -n 4 -m "(system or long) and not accept"
 
 test-models: llamacpp
 	@.venv/bin/pytest tests/models -q -rfEs --tb=short $(if $(MODELS),--models="$(MODELS)") \
-		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)")
+		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)") $(if $(SAMPLE),-m "not accept")
 
 check:
 	@.ci/run --without-packages
 
+size: ready
+	@.venv/bin/python tools/size.py $(BASE)
+
 accept: llamacpp
-	@test -f "tests/accept/$(SUITE).py" || { echo "usage: make accept SUITE=..., one of:" tests/accept/*.py; exit 2; }
+ifeq ($(SUITE),sweeps)
+	@$(PYTEST_PARALLEL) -n 2 -m accept
+else
+	@test -f "tests/accept/$(SUITE).py" || { echo "usage: make accept SUITE=..., one of: sweeps" tests/accept/*.py; exit 2; }
 	@.venv/bin/pytest --timeout 7200 -m accept "tests/accept/$(SUITE).py"
+endif
 
 sim: ready
 	@.venv/bin/python -m tests.sim --seeds $(SEEDS)

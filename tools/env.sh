@@ -1,5 +1,8 @@
 #!/bin/sh
 # Sync .venv with the lock file and install this project into it. Does nothing if .venv is up to date.
+#
+#   env.sh [quiet [chat]]    chat: install only what exo needs to chat, unless .venv already has the development tools
+#
 # PYTHON selects the interpreter; BACKEND=cuda selects the CUDA lock on Linux. Both default to what .venv already uses.
 set -eu
 cd "$(dirname "$0")/.."
@@ -10,11 +13,15 @@ read_key_line() {
     sed -n "$1p" .venv/key 2>/dev/null || true
 }
 
-case "${BACKEND:-}" in
-    "") lock=$(read_key_line 2) && lock=${lock:-requirements/lock.txt} ;;
-    cpu) lock=requirements/lock.txt ;;
-    cuda) lock=requirements/lock-cuda.txt ;;
+installed_lock=$(read_key_line 2)
+case "${BACKEND:-}:$installed_lock" in
+    cuda:* | :*-cuda.txt) suffix=-cuda ;;
+    cpu:* | :*) suffix= ;;
     *) echo "error: unknown BACKEND=$BACKEND: use cpu or cuda" >&2 && exit 2 ;;
+esac
+case "${2:-}:$installed_lock" in
+    chat: | chat:requirements/chat*) lock=requirements/chat$suffix.txt ;;
+    *) lock=requirements/lock$suffix.txt ;;
 esac
 sum=$(cat "$lock" pyproject.toml tools/env.sh | cksum)
 

@@ -12,6 +12,10 @@ compile pyproject.toml --extra cpu --extra multimodal --extra serve --group dev 
 # Pin the same versions, except for the backend.
 compile pyproject.toml --extra cuda --extra multimodal --extra serve --group dev --constraints requirements/lock.txt \
     --output-file requirements/lock-cuda.txt
+# What "make chat" installs, at the same versions.
+compile pyproject.toml --extra cpu --group build --constraints requirements/lock.txt --output-file requirements/chat.txt
+compile pyproject.toml --extra cuda --group build --constraints requirements/lock-cuda.txt \
+    --output-file requirements/chat-cuda.txt
 # The llamacpp extra is installed separately and has no dependencies.
 sed -n 's/^llamacpp = \["\(.*\)"\]$/\1/p' pyproject.toml |
     compile - --output-file requirements/llamacpp.txt

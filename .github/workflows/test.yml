@@ -42,7 +42,7 @@ jobs:
         run: make test
       - name: Long tests
         if: matrix.suite == 'tests' && !cancelled()
-        run: .venv/bin/pytest -q -n 2 --dist loadfile -m "long and not system and not accept"
+        run: .venv/bin/pytest -q -n 4 --dist loadfile -m "long and not system and not accept"
 
       - name: Install micromamba, which provides the llama.cpp programs
         if: matrix.suite == 'models'

@@ -67,6 +67,8 @@ CASES = [
     *(Case("1.7b", variant, n_nodes=n) for variant in ("Q4_K_M", "published", "converted") for n in (1, 2)),
     Case("1.7b", "Q4_K_M", "llamacpp"),
 ]
+# The cases that CI runs. A Q4_K_M file mixes several tensor types.
+SAMPLE = [Case("135m", "Q4_K_M"), Case("135m", "Q4_K_M", "llamacpp"), Case("135m", "published", n_nodes=2)]
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,8 @@ class Run:
 def pytest_generate_tests(metafunc):
     cases = [case for case in CASES if metafunc.config.getoption("models") in ("all", case.size)]
     if "case" in metafunc.fixturenames:
-        metafunc.parametrize("case", cases, ids=str, scope="module")
+        params = [pytest.param(case, marks=() if case in SAMPLE else pytest.mark.accept) for case in cases]
+        metafunc.parametrize("case", params, ids=str, scope="module")
     else:
         metafunc.parametrize("size", sorted({case.size for case in cases}))
 

@@ -47,7 +47,7 @@ def call_with_openai(url, model, **options):
     return [(call.function.name, json.loads(call.function.arguments)) for call in choice.message.tool_calls]
 
 
-@pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
+@pytest.mark.parametrize("engine", ["mlx", pytest.param("llamacpp", marks=pytest.mark.accept)])
 def test_required_call_is_always_valid(serve, engine):
     with serve("135m", engine) as (url, model):
         for seed in range(20):
