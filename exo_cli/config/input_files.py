@@ -18,26 +18,13 @@ from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.syntax_errors import COMMON_MISTAKES, explain_json_error, find_mistake
 from exo_cli.engine.system.text import TextError, Utf8Reader, decode_text
 
 # Closing quotes are optional so that an unterminated string is scanned only once.
 _TOML_STRING_OR_COMMENT = (
     r'(?s)"{3}(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?|'
     r"'{3}(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?|#[^\n]*+"
-)
-# Common mistakes, as patterns for the text at which the parser stopped.
-_COMMON_MISTAKES = (
-    ("[\u2018\u2019\u201c\u201d\u201e]", "typographic quote; use a straight double quote"),
-    ("[\u00a0\u200b\u202f\ufeff]", "non-breaking or zero-width space"),
-    ("```", "Markdown code fence"),
-    (r"(True|False)\b", "true and false must be lowercase"),
-)
-_JSON_MISTAKES = (
-    *_COMMON_MISTAKES,
-    (r"//|/\*|#", "comments are not allowed"),
-    ("'", "strings need double quotes"),
-    (r"None\b", "use null instead of None"),
-    (r"\Z", "unexpected end of input"),
 )
 _MAX_WARNINGS, _MAX_KEY_CHARACTERS = 10, 80
 
@@ -108,7 +95,7 @@ def parse_json(text: str, file: str, hint: str, *, option: str = "", first_line:
     try:
         document = json.loads(text)
     except json.JSONDecodeError as error:
-        cause = _explain_json_error(error)
+        cause = explain_json_error(error)
         cause.line += first_line - 1
         raise _syntax_error("JSON", cause, file, option, hint) from None
     except ValueError:
@@ -166,15 +153,6 @@ def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
         raise BadDataError(f"{prefix}cannot read {file}: {error.strerror}", f"ls -l {quote_path(file)}") from None
 
 
-def _explain_json_error(error: json.JSONDecodeError) -> TextError:
-    before, rest = error.doc[: error.pos], error.doc[error.pos :]
-    if "trailing comma" in error.msg:  # Python 3.13 and later
-        return TextError("trailing comma", before)
-    if rest.startswith(("]", "}")) and before.rstrip().endswith(","):
-        return TextError("trailing comma", before.rstrip()[:-1])
-    return TextError(_find_mistake(_JSON_MISTAKES, rest, re.sub("( starting)? at$", "", error.msg)), before)
-
-
 def _explain_toml_error(message: str, text: str) -> TextError:
     """Locate a tomllib error. Before Python 3.14, only its message has the position."""
     reason, _, location = message.rpartition(" (at ")
@@ -188,12 +166,7 @@ def _explain_toml_error(message: str, text: str) -> TextError:
         reason = "duplicate key"
     elif re.search(r"=\s*[\d.]*\Z", before) and re.match(r"[\w/~.]", rest):
         reason = "strings must be quoted"
-    return TextError(_find_mistake(_COMMON_MISTAKES, rest, reason), before)
-
-
-def _find_mistake(mistakes: Collection[tuple[str, str]], rest: str, parser_message: str) -> str:
-    default = parser_message[:1].lower() + parser_message[1:]
-    return next((reason for pattern, reason in mistakes if re.match(pattern, rest)), default)
+    return TextError(find_mistake(COMMON_MISTAKES, rest, reason), before)
 
 
 def _describe(file: str, option: str = "") -> str:

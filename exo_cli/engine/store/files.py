@@ -20,10 +20,10 @@ TOKENIZER = "tokenizer_config.json"
 INDEX = "model.safetensors.index.json"
 MANIFEST = ".exo-files.json"
 # A model needs one of these. Other programs' caches may hold weights without a vocabulary.
-_VOCAB_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
+VOCAB_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
 _AUXILIARY_FILE = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
 _SHARD = re.compile(r"model-([0-9]+)-of-([0-9]+)\.safetensors")
-_MAX_HEADER_BYTES = 1 << 27
+MAX_HEADER_BYTES = 1 << 27
 FULL_MODEL = FileSelection()
 # sentence-transformers keeps the config of each module in a directory such as 1_Pooling.
 _MODULE_FOLDER = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,40}")
@@ -81,8 +81,8 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
     except (OSError, ValueError, KeyError):
         return [MANIFEST]
     missing = [] if (folder / CONFIG).is_file() else [CONFIG]
-    if not any((folder / name).is_file() for name in _VOCAB_FILES):
-        missing.append(_VOCAB_FILES[0])
+    if not any((folder / name).is_file() for name in VOCAB_FILES):
+        missing.append(VOCAB_FILES[0])
     return (
         [*missing, *(file.name for file in weights if not _is_complete_safetensors(file))]
         if weights
@@ -183,27 +183,37 @@ def _file_size_or_none(file: Path) -> int | None:
 def _is_complete_safetensors(file: Path) -> bool:
     """Return whether a safetensors file has the size that its header implies."""
     try:
-        stat = file.stat()
-        return _expected_safetensors_size(file, stat.st_size, stat.st_mtime_ns) == stat.st_size
-    except (OSError, ValueError, LookupError, TypeError):
+        return safetensors_size(file) == file.stat().st_size
+    except (OSError, ValueError):
         return False
 
 
+def safetensors_size(file: Path) -> int:
+    """Return the size that the header of a safetensors file implies. Raises OSError or ValueError."""
+    stat = file.stat()
+    return _safetensors_size_memoized(file, stat.st_size, stat.st_mtime_ns)
+
+
 @lru_cache(maxsize=1024)
-def _expected_safetensors_size(file: Path, _size_bytes: int, _mtime_ns: int) -> int:
-    """Compute the file size from the header. The unused arguments are part of the cache key."""
+def _safetensors_size_memoized(file: Path, _size_bytes: int, _mtime_ns: int) -> int:
     header_bytes, tensors = read_safetensors_header(file)
-    ends = [
-        entry["data_offsets"][1] for entry in tensors.values() if isinstance(entry, dict) and "data_offsets" in entry
-    ]
-    return 8 + header_bytes + max(ends, default=0)
+    return 8 + header_bytes + safetensors_data_bytes(tensors)
+
+
+def safetensors_data_bytes(header: Mapping[str, object]) -> int:
+    """Return the size of the data that follows a safetensors header. Raises ValueError."""
+    entries = (entry for entry in header.values() if isinstance(entry, dict) and "data_offsets" in entry)
+    try:
+        return max((int(entry["data_offsets"][1]) for entry in entries), default=0)
+    except (LookupError, TypeError, OverflowError):
+        raise ValueError("the header has invalid offsets") from None
 
 
 def read_safetensors_header(file: Path) -> tuple[int, dict[str, object]]:
     """Return the length and content of a safetensors header. Raises OSError or ValueError."""
     with file.open("rb") as stream:
         header_bytes = int.from_bytes(stream.read(8), "little")
-        if header_bytes > min(file.stat().st_size, _MAX_HEADER_BYTES):
+        if header_bytes > min(file.stat().st_size, MAX_HEADER_BYTES):
             raise ValueError(f"{file.name} has an invalid header length")
         return header_bytes, parse_json_object(stream.read(header_bytes), file.name)
 

@@ -22,7 +22,7 @@ from exo_cli.engine.core.models.gguf_header import Header, card_from_headers, pa
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
-from exo_cli.engine.store.external_gguf import list_repository_ggufs
+from exo_cli.engine.store.diagnosis import diagnose_file, diagnose_folder, diagnose_path, permission_error
 from exo_cli.engine.store.files import (
     CONFIG,
     FULL_MODEL,
@@ -37,7 +37,14 @@ from exo_cli.engine.store.files import (
     relative_name,
 )
 from exo_cli.engine.store.gguf_reader import read_headers
-from exo_cli.engine.store.locations import ModelLocation, find_sole_gguf, load_path, read_commit, writable_folders
+from exo_cli.engine.store.locations import (
+    ModelLocation,
+    find_snapshot,
+    find_sole_gguf,
+    load_path,
+    read_commit,
+    writable_folders,
+)
 from exo_cli.engine.store.manifest import (
     count_downloaded_bytes,
     file_size,
@@ -49,7 +56,6 @@ from exo_cli.engine.store.manifest import (
 )
 from exo_cli.engine.system.files import read_json
 
-MODEL_NAME_HINT = "exo place smollm2  # or org/name[@revision], ./folder, /a/file.gguf"
 _GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
 """The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""
 _PERMANENT: dict[str, object] = {"permanent": True}
@@ -58,36 +64,26 @@ _PERMANENT: dict[str, object] = {"permanent": True}
 def card_from_path(path: Path) -> ModelCard:
     """Build the card of a model directory or GGUF file given by path."""
     path = Path(os.path.abspath(path))  # noqa: PTH100 - resolve() would follow links, and names come from paths
-    hint = f"ls -l {shlex.quote(str(path))}"
-    if os.path.isdir(path):  # noqa: PTH112 - Path.is_dir raises on permission errors
-        if not os.access(path, os.R_OK | os.X_OK):
-            raise AuthError(
-                f"permission denied: the node cannot read {path}",
-                f"ls -ld {shlex.quote(str(path))}",
-                details=_PERMANENT,
-            )
-        if sole_gguf := find_sole_gguf(path):
-            return card_from_path(sole_gguf)
-        missing = missing_files(path)
-        if CONFIG in missing:
-            hints = [f"exo place {shlex.quote(str(file))}" for _, file in list_repository_ggufs(path, path.name)]
-            raise BadDataError(
-                f"{path} is not a model directory (no {CONFIG})",
-                *hints[:5] or [hint, MODEL_NAME_HINT],
-                details=_PERMANENT,
-            )
-        if missing:
-            raise BadDataError(f"{path} is incomplete: missing {', '.join(missing[:3])}", hint, details=_PERMANENT)
-        if (file := load_path(path)) != path:
-            return card_from_path(file)
-        return card_from_folder(path, model_name_from_path(path), "folder")
-    if not os.path.exists(path):  # noqa: PTH110
-        raise NotFoundError(f"{path} not found", f"ls -l {shlex.quote(str(path.parent))}", details=_PERMANENT)
-    if is_gguf_file(path):
-        return card_from_gguf_file(path, model_name_from_path(path))
-    raise BadDataError(
-        f"{path} is neither a model directory nor a GGUF file", hint, MODEL_NAME_HINT, details=_PERMANENT
-    )
+    if not os.path.isdir(path):  # noqa: PTH112 - Path.is_dir raises on permission errors
+        if is_gguf_file(path):
+            return card_from_gguf_file(path, model_name_from_path(path))
+        raise diagnose_path(path)
+    if not os.access(path, os.R_OK | os.X_OK):
+        raise permission_error(path)
+    name = model_name_from_path(path)
+    if snapshot := find_snapshot(path):
+        path, name = snapshot, model_name_from_path(Path(path.name.rpartition("--")[2]))
+    if sole_gguf := find_sole_gguf(path):
+        return card_from_path(sole_gguf)
+    if missing := missing_files(path):
+        raise diagnose_folder(path) or _unreadable_error(path, f"missing {missing[0]}")
+    if (file := load_path(path)) != path:
+        return card_from_path(file)
+    return card_from_folder(path, name, "folder")
+
+
+def _unreadable_error(path: Path, reason: object) -> BadDataError:
+    return BadDataError(f"{path}: {reason}", f"ls -l {shlex.quote(str(path))}", details=_PERMANENT)
 
 
 def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
@@ -107,7 +103,7 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
             return card_from_config(name, config, storage_bytes, commit=read_commit(folder), own_code=remote_code)
         return card_from_config(name, config, storage_bytes, source=source, path=str(folder), own_code=remote_code)
     except (OSError, ValueError) as error:
-        raise BadDataError(f"{folder}: {error}", f"ls -l {shlex.quote(str(folder))}", details=_PERMANENT) from None
+        raise diagnose_folder(folder) or _unreadable_error(folder, error) from None
 
 
 def read_capabilities(path: Path) -> tuple[Capability, ...]:
@@ -117,7 +113,7 @@ def read_capabilities(path: Path) -> tuple[Capability, ...]:
             return card_from_folder(path, "model", "folder").capabilities or TEXT_ONLY
         with file.open("rb") as stream:
             return () if _GGUF_NOT_CAUSAL in stream.read(1 << 16) else TEXT_ONLY
-    except (OSError, BadDataError):
+    except (OSError, AuthError, BadDataError):
         return ()
 
 
@@ -160,7 +156,8 @@ def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
         headers = list(read_headers(file).values())
         return card_from_headers(name, headers, path=str(file)), headers
     except (OSError, ValueError) as error:
-        raise BadDataError(f"{file}: {error}", f"ls -l {shlex.quote(str(file))}", details=_PERMANENT) from None
+        causes = map(diagnose_file, gguf_parts(file))
+        raise next(filter(None, causes), _unreadable_error(file, error)) from None
 
 
 def gguf_matches_card(file: Path, card: ModelCard) -> bool:
@@ -169,7 +166,7 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         return False
     try:
         stored, headers = read_gguf(file, card.model_id)
-    except BadDataError:
+    except (AuthError, BadDataError):
         return False
     candidates = [stored, converted_card(stored, headers)]
     # Cards in logs from 0.1.0 cover only the first part of a split model, and have the first layer's head counts.

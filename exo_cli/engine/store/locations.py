@@ -106,6 +106,15 @@ def find_sole_gguf(folder: Path) -> Path | None:
     return files[0] if set(files) <= set(gguf_parts(files[0])) else None
 
 
+def find_snapshot(folder: Path) -> Path | None:
+    """Return the snapshot of `main`, or the only one, if `folder` is a repository in a Hugging Face cache."""
+    if not folder.name.startswith("models--"):
+        return None
+    snapshots = {path.name: path for path in folder.glob("snapshots/[!.]*/")}
+    only = next(iter(snapshots.values())) if len(snapshots) == 1 else None
+    return snapshots.get(_read_ref(folder / "refs" / "main"), only)
+
+
 def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[ModelLocation, ...]:
     """Return all locations in search order, starting with `models`.
 

@@ -19,6 +19,7 @@ from exo_cli.engine.core.errors import (
     AuthError,
     BadDataError,
     ConflictError,
+    ExoError,
     NotFoundError,
     UnavailableError,
     UsageError,
@@ -37,6 +38,7 @@ from exo_cli.engine.store import integrity, inventory, legacy_imports
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name, suggest_model_names
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
+from exo_cli.engine.store.diagnosis import MODEL_NAME_HINT, diagnose_folder
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.inventory import StoredModel, Verification
@@ -117,7 +119,15 @@ class ModelStore:
             # A replica is the last resort, because its original may have changed.
             if error.code != "hashing" and (card := await trio.to_thread.run_sync(self.pinned.replica_card, name)):
                 return card
+            if error.details.get("permanent") and (cause := await trio.to_thread.run_sync(self._diagnose_copy, name)):
+                raise cause from None
             raise
+
+    def _diagnose_copy(self, name: str) -> ExoError | None:
+        """Explain why a model that was copied into a models directory by hand is unusable."""
+        flat = [location for location in self._locations if location.layout == "flat"]
+        copies = (folder for folder in find_model_folders(flat, name) if not read_manifest(folder))
+        return next((diagnose_folder(folder) for folder in copies if any(folder.glob("[!.]*"))), None)
 
     def stored_card(self, name: str) -> ModelCard | None:
         """Return the card of the model that this machine stores as `name`, if any. Blocks on disk I/O."""
@@ -508,7 +518,7 @@ class ModelStore:
             raise UsageError(f"{name!a} is a path, not a model name", "exo models", hint, details=_PERMANENT)
         if error := validate_model_name(name):
             suggestions = suggest_model_names(name, load_catalog())[:1]
-            hint = f"exo place {name}/" if name in {".", ".."} else inventory.MODEL_NAME_HINT
+            hint = f"exo place {name}/" if name in {".", ".."} else MODEL_NAME_HINT
             raise UsageError(
                 error, *[f"exo place {candidate}" for candidate in suggestions] or [hint], details=_PERMANENT
             )

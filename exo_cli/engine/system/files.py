@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from exo_cli.engine.core.errors import FailedError, UsageError
+from exo_cli.engine.system.syntax_errors import explain_json_error
 
 
 @contextmanager
@@ -144,6 +145,9 @@ def parse_json_object(text: bytes, name: str) -> dict[str, object]:
         value: object = json.loads(text)
     except RecursionError:
         raise ValueError(f"{name}: invalid JSON: nested too deeply") from None
+    except json.JSONDecodeError as error:
+        cause = explain_json_error(error)
+        raise ValueError(f"{name}:{cause.line}:{cause.column}: invalid JSON: {cause}") from None
     except ValueError as error:
         raise ValueError(f"{name}: invalid JSON: {error}") from None
     if not isinstance(value, dict):

@@ -163,7 +163,7 @@ async def test_corrupt_gguf_or_config_is_rejected(home):
     for index, text in enumerate(["", "[]", "{}", "[" * 100_000, '{"num_hidden_layers": -1}']):
         folder = write_model(home / f"m{index}")
         (folder / "config.json").write_text(text)
-        with expect_error(errors.BadDataError, permanent=True, match=f"m{index}: "):
+        with expect_error(errors.BadDataError, permanent=True, match=f"m{index}(: |/config.json)"):
             await store.resolve(str(folder))
 
 
@@ -192,7 +192,7 @@ async def test_missing_weight_files_are_detected_from_index(home):
     with expect_error(errors.BadDataError, permanent=True, match=r"missing model-2\.safetensors"):
         await make_store(home).resolve(str(folder))
     index.write_text(json.dumps({"weight_map": {"a": "../model.safetensors"}}))
-    with expect_error(errors.BadDataError, permanent=True, match="missing"):
+    with expect_error(errors.BadDataError, permanent=True, match="invalid weight file paths"):
         await make_store(home).resolve(str(folder))
 
 

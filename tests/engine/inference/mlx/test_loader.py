@@ -108,7 +108,7 @@ def test_only_valid_generation_config_values_become_defaults(tmp_path, config, e
 def test_invalid_generation_config_error_names_file(tmp_path, text):
     folder = write_model(tmp_path / "m", "llama")
     (folder / "generation_config.json").write_text(text)
-    with pytest.raises(EngineError, match=r"generation_config\.json: (invalid JSON|expected a JSON object)"):
+    with pytest.raises(EngineError, match=r"generation_config\.json(:\d+)*: (invalid JSON|expected a JSON object)"):
         open_model_directory(folder, tmp_path)
 
 

@@ -373,7 +373,7 @@ def test_card_metadata_needs_no_weight_download(hub):
         ),
         ({**FILES, "model.safetensors.index.json": b'{"weight_map": {"a": "../x.safetensors"}}'}, "invalid weight"),
         ({**FILES, "model.safetensors.index.json": b"{}"}, "lists no files"),
-        ({**FILES, "config.json": b"<html>"}, r"config.json: invalid JSON"),
+        ({**FILES, "config.json": b"<html>"}, r"config.json:1:1: invalid JSON"),
     ],
 )
 def test_unusable_repository_fails_permanently(hub, files, message):

@@ -1,0 +1,255 @@
+"""Explain why a model directory or file is unusable, and how to repair it.
+
+These functions run only after a model has been refused, so they never refuse one themselves. They block on disk I/O.
+"""
+
+import os
+import re
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from exo_cli.engine.core.errors import AuthError, BadDataError, ExoError, NotFoundError
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.store.external_gguf import list_repository_ggufs
+from exo_cli.engine.store.files import (
+    CONFIG,
+    INDEX,
+    MANIFEST,
+    TOKENIZER,
+    VOCAB_FILES,
+    is_diffusion_folder,
+    missing_files,
+    safetensors_size,
+    weight_files,
+)
+from exo_cli.engine.store.manifest import read_manifest
+from exo_cli.engine.system.files import quote_path, read_json
+
+MODEL_NAME_HINT = "exo place smollm2  # or org/name[@revision], ./folder, /a/file.gguf"
+_PERMANENT: dict[str, object] = {"permanent": True}
+_JSON_FILES = (CONFIG, INDEX, TOKENIZER, "generation_config.json", "special_tokens_map.json")
+_UNFINISHED = re.compile(r"\.?(.+)\.(?:part|partial|crdownload|download|incomplete|aria2|icloud)")
+_RENAMED = re.compile(r"(.+?)(?: ?\(\d+\))?(\.[a-z]+)(?:\.txt|\.\d+|\?download=true)?", re.IGNORECASE)
+_FOREIGN_WEIGHTS = {
+    **dict.fromkeys((".bin", ".pt", ".pth", ".ckpt"), "PyTorch"),
+    ".onnx": "ONNX",
+    ".h5": "TensorFlow",
+    ".msgpack": "Flax",
+    ".npz": "NumPy",
+}
+_ARCHIVES = {".zip": "unzip", **dict.fromkeys((".tar", ".tgz", ".gz", ".xz", ".zst"), "tar -xf")}
+_RESAVE = "from transformers import AutoModelForCausalLM as M; M.from_pretrained('.').save_pretrained('.')"
+_SEARCH_HINT = "exo models search  # find a copy in safetensors or GGUF format"
+_MAX_SCANNED_ENTRIES = 2000
+
+
+def _bad_data(message: str, *hints: str) -> BadDataError:
+    return BadDataError(message, *hints, details=_PERMANENT)
+
+
+def _list_hint(path: Path) -> str:
+    return f"ls -l {quote_path(path)}"
+
+
+def _download_hint(file: Path) -> str:
+    """Return the command that fetches a file again, which depends on how its directory was made."""
+    folder = file.parent
+    if manifest := read_manifest(folder):
+        return f"exo models rm {manifest.repository} && exo models pull {manifest.repository}"
+    if folder.parent.name == "snapshots" and (cache := folder.parent.parent.name).startswith("models--"):
+        repository = quote_path(cache.removeprefix("models--").replace("--", "/", 1))
+        return f"hf download {repository} {quote_path(file.name)} --revision {quote_path(folder.name)} --force-download"
+    return f"hf download ORG/NAME {quote_path(file.name)} --local-dir {quote_path(folder)} --force-download"
+
+
+def diagnose_path(path: Path) -> ExoError:
+    """Explain why a path that is not a directory is not a GGUF model either."""
+    if error := diagnose_file(path):
+        return error
+    if not os.path.lexists(path):
+        return NotFoundError(f"{path} not found", _list_hint(path.parent), details=_PERMANENT)
+    if (path.parent / CONFIG).is_file():
+        return _bad_data(f"{path} is only one file of a model", f"exo place {quote_path(path.parent)}")
+    if command := _ARCHIVES.get(path.suffix):
+        return _bad_data(f"{path} is an archive", f"{command} {quote_path(path)}  # then place the directory")
+    return _bad_data(f"{path} is neither a model directory nor a GGUF file", _list_hint(path), MODEL_NAME_HINT)
+
+
+def diagnose_file(file: Path) -> ExoError | None:
+    """Return what is wrong with a file of a model, or None if it is absent or looks intact."""
+    try:
+        if not stat.S_ISREG(file.stat().st_mode):
+            return _bad_data(f"{file} is not a regular file", f"ls -ld {quote_path(file)}")
+        with file.open("rb") as stream:
+            head = stream.read(512)
+        if error := _diagnose_content(file, head):
+            return error
+        if file.suffix == ".json":
+            read_json(file)
+        elif file.suffix == ".safetensors":
+            return _diagnose_safetensors(file)
+    except PermissionError:
+        return permission_error(file)
+    except OSError as error:
+        if os.path.islink(file):  # noqa: PTH114 - Path.is_symlink raises for some errors
+            hints = (f"cp -RL ORIGINAL {quote_path(file.parent)}  # copies the files behind the links",)
+            return _bad_data(f"{file} is a broken symlink to {file.readlink()}", *hints, _download_hint(file))
+        if os.path.lexists(file):
+            return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file))
+    except ValueError as error:
+        line = re.match(rf"{re.escape(file.name)}:(\d+):", str(error))
+        hints = (f"${{EDITOR:-vi}} +{line[1]} {quote_path(file)}",) if line else ()
+        return _bad_data(f"{file.parent}/{error}", *hints, _download_hint(file))
+    return None
+
+
+def permission_error(path: Path) -> AuthError:
+    """Build the error for an unreadable path, naming the outermost directory or file that denies access."""
+    closed = (parent for parent in reversed(path.parents) if not os.access(parent, os.X_OK))
+    culprit = next(closed, path)
+    hints = (f"ls -ld {quote_path(culprit)}", f"chmod a+rX {quote_path(culprit)}")
+    return AuthError(f"permission denied: the node cannot read {culprit}", *hints, details=_PERMANENT)
+
+
+def _diagnose_content(file: Path, head: bytes) -> ExoError | None:
+    """Recognize what failed downloads leave in place of a file."""
+    if head.startswith(b"version https://git-lfs"):
+        hint = f"git -C {quote_path(file.parent)} lfs pull  # needs git-lfs"
+        return _bad_data(f"{file} is a Git LFS pointer: its content was never downloaded", hint, _download_hint(file))
+    if not head:
+        problem = "is empty"
+    elif not head.strip(b"\0"):
+        problem = "starts with zeros, like an unfinished download"
+    elif re.match(rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype|html|head|\?xml)", head):
+        problem = "is a web page that was saved in place of the file"
+    elif text := re.fullmatch(rb'(?i)\s*((?:\{"error"|access to|invalid user|\w+ not found)[ -~]{0,400})\s*', head):
+        problem = f"holds a server's error message: {text[1].decode()!a:.120}"
+    else:
+        return None
+    return _bad_data(f"{file} {problem}", _download_hint(file))
+
+
+def _diagnose_safetensors(file: Path) -> ExoError | None:
+    size = file.stat().st_size
+    try:
+        expected = safetensors_size(file)
+    except ValueError:
+        with file.open("rb") as stream:
+            head = stream.read(9)
+        if head.startswith((b"PK\x03\x04", b"GGUF")):
+            kind = "a GGUF file" if head.startswith(b"GGUF") else "a PyTorch checkpoint or ZIP archive"
+            return _bad_data(f"{file} is {kind}, despite its name", _download_hint(file))
+        is_cut = head[8:] in (b"", b"{") and int.from_bytes(head[:8], "little") + 8 > size
+        problem = "is truncated inside its header" if is_cut else "has no valid safetensors header"
+        return _bad_data(f"{file} {problem}", _download_hint(file))
+    if size < expected:
+        problem = f"is truncated: {format_bytes(expected - size)} of {format_bytes(expected)} missing"
+    else:
+        problem = f"is {format_bytes(size - expected)} longer than its header says"
+    return None if size == expected else _bad_data(f"{file} {problem}", _download_hint(file))
+
+
+def diagnose_folder(folder: Path) -> ExoError | None:
+    """Return the first problem with the files of a model directory, or None if they all look intact."""
+    try:
+        names = sorted(path.name for path in folder.iterdir())
+        return next(filter(None, _find_problems(folder, names)), None)
+    except PermissionError as error:
+        return permission_error(Path(error.filename or folder))
+    except (OSError, ValueError) as error:
+        return _bad_data(f"{folder}: {error}", _list_hint(folder))
+
+
+def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
+    if MANIFEST in names and read_manifest(folder) is None:
+        hint = f"rm {quote_path(folder / MANIFEST)}"
+        yield _bad_data(f"the download manifest {folder / MANIFEST} is damaged", hint)
+    if not is_diffusion_folder(folder):
+        yield from (diagnose_file(folder / name) for name in _JSON_FILES)
+        if CONFIG not in names:
+            yield _find_misnamed(folder, names, CONFIG) or _explain_no_config(folder, names)
+    missing = missing_files(folder) if MANIFEST in names else [str(file) for file in weight_files(folder)]
+    yield from (diagnose_file(folder / name) for name in missing)
+    if MANIFEST not in names and not is_diffusion_folder(folder):
+        if not missing:
+            yield _find_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
+        yield _diagnose_tokenizer(folder, names)
+    if absent := missing_files(folder):
+        listed = ", ".join(absent[:3]) + (f" and {len(absent) - 3} more" if len(absent) > 3 else "")
+        incomplete = _bad_data(f"{folder} is incomplete: missing {listed}", _download_hint(folder / absent[0]))
+        yield _find_misnamed(folder, names, absent[0]) or incomplete
+
+
+def _diagnose_tokenizer(folder: Path, names: list[str]) -> ExoError | None:
+    if vocabulary := next((name for name in VOCAB_FILES if name in names), None):
+        return diagnose_file(folder / vocabulary)
+    return _find_misnamed(folder, names, VOCAB_FILES[0]) or _bad_data(
+        f"{folder} has no tokenizer (missing {VOCAB_FILES[0]})",
+        f"hf download ORG/NAME --include 'tokenizer*' --local-dir {quote_path(folder)}  # from the base model",
+    )
+
+
+def _find_misnamed(folder: Path, names: list[str], expected: str) -> ExoError | None:
+    """Find a missing file under the name that a browser or download tool gave it."""
+    for name in names:
+        if (match := _UNFINISHED.fullmatch(name)) and match[1] == expected:
+            message = f"the download of {folder / expected} has not finished (found {name})"
+            return _bad_data(message, f"wait for it, or run: {_download_hint(folder / expected)}")
+        if name != expected and (match := _RENAMED.fullmatch(name)) and (match[1] + match[2]).lower() == expected:
+            hint = f"mv {quote_path(folder / name)} {quote_path(folder / expected)}"
+            return _bad_data(f"{folder / name} must be named {expected}", hint)
+    return None
+
+
+def _explain_no_config(folder: Path, names: list[str]) -> ExoError:
+    if models := _find_nested_models(folder):
+        hints = (f"exo place {quote_path(model)}" for model in models[:5])
+        return _bad_data(f"{folder} is not a model directory (no {CONFIG}), but contains models", *hints)
+    if "params.json" in names:
+        message = f"{folder} is in Meta's or Mistral's own format (params.json), not the Hugging Face format"
+        return _bad_data(message, _SEARCH_HINT)
+    if any(name.endswith(".safetensors") for name in names):
+        return _bad_data(f"{folder} has weights but no {CONFIG}", _download_hint(folder / CONFIG))
+    if not names:
+        return _bad_data(f"{folder} is empty", MODEL_NAME_HINT)
+    ggufs = (diagnose_file(folder / name) for name in names if name.endswith(".gguf"))
+    unknown = _bad_data(f"{folder} is not a model directory (no {CONFIG})", _list_hint(folder), MODEL_NAME_HINT)
+    return next(filter(None, ggufs), unknown)
+
+
+def _find_nested_models(folder: Path) -> list[Path]:
+    """Return the GGUF models in a directory, and the model directories up to three levels below it."""
+    models, level = [file for _, file in list_repository_ggufs(folder, folder.name)], [folder]
+    for _ in range(3):
+        entries = list[Path]()
+        for parent in level:
+            with suppress(OSError):
+                entries += islice(parent.glob("[!.]*/"), _MAX_SCANNED_ENTRIES - len(entries))
+        level = sorted(entries)
+        models += (path for path in level if _is_model_folder(path))
+        if models:
+            break
+    return models
+
+
+def _is_model_folder(path: Path) -> bool:
+    with suppress(OSError):
+        return (path / CONFIG).is_file() and any(path.glob("*.safetensors"))
+    return False
+
+
+def _explain_no_weights(folder: Path, names: list[str]) -> ExoError:
+    if other := next((name for name in names if name.endswith(".safetensors") and not name.startswith(".")), None):
+        message = f"{folder} has {other}, but neither model*.safetensors nor an index that lists its weights"
+        return _bad_data(message, _download_hint(folder / "model.safetensors"))
+    if ggufs := [file for _, file in list_repository_ggufs(folder, folder.name)]:
+        return _bad_data(f"{folder} has only GGUF weights", *(f"exo place {quote_path(file)}" for file in ggufs[:5]))
+    for name in names:
+        if (kind := _FOREIGN_WEIGHTS.get(Path(name).suffix)) and re.search("model|weights|consolidated", name):
+            resave = f'cd {quote_path(folder)} && python -c "{_RESAVE}"  # needs torch'
+            hints = (resave, _SEARCH_HINT) if kind == "PyTorch" else (_SEARCH_HINT,)
+            return _bad_data(f"{folder} has only {kind} weights ({name}); exo needs safetensors or GGUF", *hints)
+    return _bad_data(f"{folder} is incomplete: missing *.safetensors", _download_hint(folder / "model.safetensors"))
