@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 import typer
-from exo_cli.settings import env_var_name, setting_name
 
 from exo_cli.app import BUILTIN_COMMANDS, app, load_builtin_command
+from exo_cli.config.settings import env_var_name, setting_name
 from exo_cli.plugins.loader import load_bundled_plugins
 
 FIXTURES = Path(__file__).resolve().parents[1] / "data" / "compat"

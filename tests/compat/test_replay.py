@@ -9,8 +9,8 @@ from contextlib import closing
 
 import pytest
 import zstandard
-from exo_cli.engine.replay.experiments import rerun_recording
 
+from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.compat.fixtures import (
     PROGRAMS,
     RELEASE,

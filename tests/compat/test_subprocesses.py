@@ -7,8 +7,8 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from exo_cli.engine.probe import install_fingerprint, probe_backends
 
+from exo_cli.engine.system.hardware import install_fingerprint, probe_backends
 from tests.compat.fixtures import RELEASE, assert_superset, json_entries, read_fixture
 from tests.support.fake_hub import FakeHub, serve_hub
 
