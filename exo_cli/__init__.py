@@ -1,3 +1,7 @@
 """exo: run large language models on the machines you have, from the shell."""
 
+from exo_cli.compat import install_import_hook
+
 __version__ = "0.3.0.dev0"
+
+install_import_hook()

@@ -54,7 +54,7 @@ __all__ = [
     "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "Column", "ConflictError",
     "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
     "HeadersOption", "Host", "InfeasibleError", "InternalError", "Kind", "NotFoundError", "OutputOption", "Paths",
-    "PluginFacts", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "decode_vector", "install_command",
+    "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "decode_vector", "install_command",
     "split_inputs",
 ]  # fmt: skip
 
@@ -65,7 +65,7 @@ PRODUCT = f"exo/{__version__}"
 PRECEDENCE = (70, 5, 4, 7, 9, 11, 6, 3, 2, 1)
 
 
-class PluginFacts(Protocol):
+class PluginInfo(Protocol):
     """Plugin metadata, available without importing the plugin. `standing` is `runs`, or the reason it is inactive."""
 
     name: str
@@ -83,28 +83,28 @@ class Host(OutputPrinter):
     """Execution context of a command.
 
     Attributes:
-        chosen: the endpoint selected by option, environment or config, if any.
-        interrupted: the message printed on Ctrl-C.
+        selected_endpoint: the endpoint selected by option, environment or config, if any.
+        interrupt_message: the message printed on Ctrl-C.
         plugins: returns the installed plugins; set by the app.
     """
 
     def __init__(self, console: Console) -> None:
         """Default to the local node, with format and color detected from the streams."""
         super().__init__(console)
-        self.chosen: Endpoint | None = None
-        self.machine = False
-        self.interrupted = "interrupted"
-        self.plugins: Callable[[], Sequence[PluginFacts]] = tuple
+        self.selected_endpoint: Endpoint | None = None
+        self.json_output = False
+        self.interrupt_message = "interrupted"
+        self.plugins: Callable[[], Sequence[PluginInfo]] = tuple
         self._progress_rows: dict[object, list[ProgressRow]] = {}
         console.names = DisplayNames(self._list_nodes)
 
     @property
-    def machine(self) -> bool:
+    def json_output(self) -> bool:
         """Whether errors are printed as JSON."""
         return self.console.json_output
 
-    @machine.setter
-    def machine(self, value: bool) -> None:
+    @json_output.setter
+    def json_output(self, value: bool) -> None:
         self.console.json_output = value
 
     @staticmethod
@@ -115,14 +115,14 @@ class Host(OutputPrinter):
         return host
 
     @property
-    def config(self) -> Paths:
+    def paths(self) -> Paths:
         """The directories and files that exo uses in this environment."""
         return find_paths()
 
     @property
     def endpoint(self) -> Endpoint:
         """The selected endpoint, or the local node's by default."""
-        return self.chosen or local_endpoint()
+        return self.selected_endpoint or local_endpoint()
 
     def connect(self) -> Client:
         """Connect to the node. The caller must close the client."""
@@ -146,7 +146,7 @@ class Host(OutputPrinter):
         from exo_cli.engine.client.daemon import start_solo
 
         self.console.info(f"no node is running: starting one for this {purpose}")
-        return start_solo(self.config.output(solo=True), self.endpoint, _NODE_START_TIMEOUT_SECONDS)
+        return start_solo(self.paths.output(solo=True), self.endpoint, _NODE_START_TIMEOUT_SECONDS)
 
     def async_client(self) -> "AsyncClient":
         """Create a trio client for concurrent requests to the node."""
@@ -187,10 +187,10 @@ class Host(OutputPrinter):
 
     def wait_until_ready(self, client: Client, item: Message, timeout_seconds: float | None) -> Message:
         """Wait until a placed instance is ready and return the updated item. Progress goes to stderr."""
-        instance_id, previous_message = str(item["instance_id"]), self.interrupted
+        instance_id, previous_message = str(item["instance_id"]), self.interrupt_message
         if not client.hello.get("solo"):  # a solo node and its instances exit with the client
             notice = f"{instance_id} is still being placed (exo delete {instance_id} cancels it)"
-            self.interrupted = f"interrupted; {notice}"
+            self.interrupt_message = f"interrupted; {notice}"
         started_at = time.monotonic()
         try:
             ready = self.wait_instance(client, instance_id, "ready", timeout_seconds)
@@ -198,7 +198,7 @@ class Host(OutputPrinter):
             if not error.hints:
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
-        self.interrupted = previous_message
+        self.interrupt_message = previous_message
         item = {**item, **ready}
         if self.console.can_redraw:
             model, nodes = shorten_model_name(str(item.get("model"))), ", ".join(item.get("nodes") or ())
@@ -215,16 +215,16 @@ class Host(OutputPrinter):
         nodes = ", ".join(map(self.console.names.substitute, item.get("nodes") or ()))
         return {**item, "model": shorten_model_name(str(item.get("model"))), "nodes": nodes}
 
-    def follow(self, waiting: ResponseStream, hear: Callable[[Message], None] | None = None) -> Message:
-        """Consume an RPC stream and return its result. Each event goes to `hear`, by default `show_progress`."""
+    def follow(self, stream: ResponseStream, on_event: Callable[[Message], None] | None = None) -> Message:
+        """Consume an RPC stream and return its result. Each event goes to `on_event`, by default `show_progress`."""
         try:
             while True:
-                (hear or self.show_progress)(next(waiting))
+                (on_event or self.show_progress)(next(stream))
         except StopIteration as stop:
             result: Message = stop.value
             return result
         finally:
-            waiting.close()
+            stream.close()
             self._progress_rows.clear()
             self.console.end_progress()
 
@@ -245,15 +245,9 @@ class Host(OutputPrinter):
     def fail_all(self, errors: Sequence[ExoError]) -> NoReturn:
         """Print every error, then exit with the code that ranks first in `PRECEDENCE`."""
         for error in errors:
-            self.console.error(error, machine=self.machine)
+            self.console.error(error, as_json=self.json_output)
         codes = {int(error.exit_code) for error in errors}
         raise typer.Exit(next((code for code in PRECEDENCE if code in codes), 1))
-
-    # Aliases for the names released in 0.1.0.
-    asynchronous = async_client
-    command = command_metadata
-    hear = show_progress
-    bring_up = wait_until_ready
 
 
 # Shared options, accepted both before and after the command name.
@@ -298,7 +292,7 @@ def _set_output(ctx: typer.Context, value: str | None) -> None:
         choices = ", ".join(f"{fmt}=PATH" if fmt is Format.VALUE else fmt for fmt in Format)
         raise typer.BadParameter(f"{value!a} is not one of {choices}")
     host.output, host.path = Format(name), path.removeprefix(".")
-    host.machine = host.output in {Format.JSON, Format.JSONL}
+    host.json_output = host.output in {Format.JSON, Format.JSONL}
     _check_fields(ctx, host, "output", [host.path] if path else [])
 
 
@@ -343,7 +337,7 @@ def _set_endpoint(ctx: typer.Context, value: str | None) -> None:
     if value is None:
         return
     source = option_source(ctx, "endpoint") or "--endpoint"
-    if source == "EXO_ENDPOINT" and Host.of(ctx).chosen is not None:
+    if source == "EXO_ENDPOINT" and Host.of(ctx).selected_endpoint is not None:
         return  # --endpoint preceded the command name and takes precedence
     address = f"unix:{value}" if value.startswith("/") else value
     host, _, port = address.rpartition(":")
@@ -351,7 +345,7 @@ def _set_endpoint(ctx: typer.Context, value: str | None) -> None:
         raise UsageError(
             f"invalid endpoint {value!a} (from {source}): expected HOST:PORT or unix:/PATH", "exo node show"
         )
-    Host.of(ctx).chosen = Endpoint(address, source)
+    Host.of(ctx).selected_endpoint = Endpoint(address, source)
 
 
 def _set_headers(ctx: typer.Context, value: bool) -> None:
@@ -394,11 +388,6 @@ EndpointOption = Annotated[
 HeadersOption = Annotated[
     bool, typer.Option("--headers/--no-headers", help="Print table headers.", callback=_set_headers)
 ]
-
-
-# Aliases for the names released in 0.1.0.
-model_name = normalize_model_name
-keep_alive_seconds = parse_keep_alive
 
 
 def decode_text_file(content: bytes, path: Path) -> str:

@@ -23,7 +23,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from exo_cli import __version__
-from exo_cli.api import EndpointOption, FieldsOption, HeadersOption, Host, OutputOption, PluginFacts
+from exo_cli.api import EndpointOption, FieldsOption, HeadersOption, Host, OutputOption, PluginInfo
 from exo_cli.commands import COMMANDS
 from exo_cli.config.settings import (
     CONFIG_EXEMPT_COMMANDS,
@@ -229,7 +229,7 @@ class LazyGroup(TyperGroup):
 class PluginCommand(TyperCommand):
     """Command that imports a plugin on invocation and passes it all arguments."""
 
-    def __init__(self, plugin: PluginFacts) -> None:
+    def __init__(self, plugin: PluginInfo) -> None:
         """Wrap a plugin."""
         super().__init__(plugin.name, rich_markup_mode=None)
         self.plugin = plugin
@@ -244,7 +244,7 @@ class PluginCommand(TyperCommand):
         raise typer.Exit(self.plugin.run(Host.of(ctx), list(ctx.args)))
 
 
-def _active_plugins(ctx: Any) -> list[PluginFacts]:
+def _active_plugins(ctx: Any) -> list[PluginInfo]:
     """Return the plugins that can run by name. There are none without a host, as when generating man pages."""
     host: Host | None = ctx.find_object(Host)
     return [] if host is None else [plugin for plugin in host.plugins() if plugin.standing == "runs"]
@@ -342,7 +342,7 @@ def create_host() -> Host:
     """Create a host with the standard streams and lazy plugin discovery."""
 
     @cache  # help calls this once per plugin
-    def list_plugins() -> Sequence[PluginFacts]:
+    def list_plugins() -> Sequence[PluginInfo]:
         from exo_cli import plugins
 
         return plugins.discover_plugins()
@@ -357,7 +357,7 @@ def main(argv: list[str]) -> int:
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     host = create_host()
-    host.machine = _wants_json(argv)
+    host.json_output = _wants_json(argv)
     try:
         return run_command(host, argv)
     except KeyboardInterrupt:
@@ -365,7 +365,7 @@ def main(argv: list[str]) -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         with suppress(OSError):
             host.console.end_progress()
-            host.console.info(host.interrupted)
+            host.console.info(host.interrupt_message)
         exit_by_signal(signal.SIGINT)
     except BrokenPipeError:
         exit_by_signal(signal.SIGPIPE)
@@ -446,7 +446,7 @@ def _wants_json(argv: Sequence[str]) -> bool:
 
 def _report_error(host: Host, error: ExoError) -> int:
     try:
-        host.console.error(error, machine=host.machine)
+        host.console.error(error, as_json=host.json_output)
         sys.stdout.flush()
     except BrokenPipeError:
         exit_by_signal(signal.SIGPIPE)

@@ -410,25 +410,5 @@ def main(argv: list[str]) -> int:
     return int(bool(errors))
 
 
-# Aliases for the names released in 0.1.0.
-CHECKOUT = REPO_ROOT
-MENDS = REGENERATE_COMMAND
-EXAMPLES = SCRIPTING_GUIDE
-GENERAL = TOPIC_PAGES
-Kind = CompletionKind
-KINDS = COMPLETION_KINDS
-tree = build_root_command
-children = iter_subcommands
-summary = command_summary
-choices = parameter_choices
-options = visible_options
-arguments = visible_arguments
-completion_table = render_completion_table
-page = render_command_page
-pages = render_command_pages
-texts = render_generated_files
-exit_code_faults = validate_exit_code_page
-
-
 if __name__ == "__main__":
     raise SystemExit(main(sys.argv[1:]))

@@ -39,7 +39,7 @@ def serve(
     error.
     """
     host = Host.of(ctx)
-    host.interrupted = "stopped"
+    host.interrupt_message = "stopped"
     try:
         # Check that the optional dependencies are installed.
         import h11  # noqa: F401

@@ -40,7 +40,7 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
 
 
 def _print_deltas(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
-    if host.machine:
+    if host.json_output:
         host.show_json_lines(
             delta._replace(object=delta.object and host.select_fields(delta.object))._asdict() for delta in deltas
         )

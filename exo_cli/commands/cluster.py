@@ -42,16 +42,16 @@ INVITATION = views.Kind("Invitation", "invitation", "address", ())
 
 def lock_membership(host: Host, command: str) -> PidLock:
     """Return the lock on this machine's cluster membership. Raises UsageError if --endpoint was passed."""
-    if host.chosen is not None and host.chosen.source == "--endpoint":
+    if host.selected_endpoint is not None and host.selected_endpoint.source == "--endpoint":
         raise UsageError(
             f"exo cluster {command} acts on this machine and does not accept --endpoint", "exo cluster show"
         )
-    return PidLock(host.config.data / "cluster.lock", "this machine's cluster membership", "exo cluster show")
+    return PidLock(host.paths.data / "cluster.lock", "this machine's cluster membership", "exo cluster show")
 
 
 def start_local_node(host: Host, options: NodeOptions) -> Message:
     """Start the local node in the background and return its details."""
-    item = start_detached_node(host.config.output(), *options.argv)
+    item = start_detached_node(host.paths.output(), *options.argv)
     host.console.info(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
     return item
 
@@ -118,7 +118,7 @@ def init(
     with lock_membership(host, "init"), ExitStack() as stack:
         options, secret, client = (
             build_node_options(listen, strict=strict),
-            read_secret(host.config.secret),
+            read_secret(host.paths.secret),
             connect_if_running(),
         )
         if client is not None:
@@ -138,7 +138,7 @@ def init(
 
 def _create_cluster(host: Host, options: NodeOptions) -> None:
     """Generate a secret and start a node with it. Delete the secret if the node fails to start."""
-    file = host.config.secret
+    file = host.paths.secret
     try:
         write_secret(file, generate_secret())
         start_local_node(host, options)
@@ -197,7 +197,7 @@ def leave(
     """
     host = Host.of(ctx)
     with lock_membership(host, "leave"):
-        paths, client = host.config, connect_if_running()
+        paths, client = host.paths, connect_if_running()
         if client is None and not paths.secret.exists() and not paths.log.exists():
             host.console.info("this machine is not in a cluster")
             return
@@ -281,7 +281,7 @@ def rotate(
     """
     host = Host.of(ctx)
     with lock_membership(host, "rotate"):
-        if read_secret(host.config.secret) is None:
+        if read_secret(host.paths.secret) is None:
             raise ConflictError("this machine has no cluster secret", "exo cluster init")
         with Client(local_endpoint()) as client:
             reply = _request_rotation(host, client, yes=yes)
@@ -346,15 +346,15 @@ def join(
         build_node_options(listen)
         if secret_file is None:
             code, address = parse_invitation(_read_first_line() if invitation == "-" else invitation or "")
-            _check_can_join(host.config)
+            _check_can_join(host.paths)
             if listen is not None:
                 check_can_listen(listen)
             secret, peers = _redeem_join_code(code, *address)
         else:
             peers = tuple(peer or ())
             secret = _load_secret_file(secret_file, peers)
-            _check_can_join(host.config)
-        write_secret(host.config.secret, secret)
+            _check_can_join(host.paths)
+        write_secret(host.paths.secret, secret)
         _start_joining_node(host, build_node_options(listen, peers))
         reply = _wait_until_joined(host)
     if not host.allows_summary:
@@ -432,14 +432,14 @@ def _start_joining_node(host: Host, options: NodeOptions) -> None:
     try:
         start_local_node(host, options)
     except KeyboardInterrupt:
-        host.config.secret.unlink(missing_ok=True)  # allow a retry
+        host.paths.secret.unlink(missing_ok=True)  # allow a retry
         raise
     except ExoError as error:
         # `exo chat` may have started a node meanwhile. The code is spent, so keep the secret for a later start.
         first = "exo node stop && " if error.exit_code is ExitCode.CONFLICT else ""
         error.hints = (f"{first}exo node start --detach {' '.join(options.argv)}", *error.hints)
         raise
-    host.interrupted = "interrupted; the node is still joining in the background (exo node show)"
+    host.interrupt_message = "interrupted; the node is still joining in the background (exo node show)"
 
 
 def _wait_until_joined(host: Host) -> Message:

@@ -127,7 +127,7 @@ def network(
 
     host = Host.of(ctx)
     addresses = [_parse_peer_address(address) for address in peer] if peer else known_node_addresses(host)
-    items = [*probe_peers(host, addresses), *_probe_multicast(read_secret(host.config.secret) is not None)]
+    items = [*probe_peers(host, addresses), *_probe_multicast(read_secret(host.paths.secret) is not None)]
     host.show_list(PORT_PROBE, {"items": items})
     if not addresses:
         host.console.info("no known peers; check one with: exo doctor network HOST:PORT")
@@ -145,7 +145,7 @@ def probe_peers(host: Host, addresses: list[str]) -> list[Message]:
     from exo_cli.engine.client.port_probe import probe_node_ports
     from exo_cli.engine.system.cluster_files import read_secret
 
-    secret = read_secret(host.config.secret)
+    secret = read_secret(host.paths.secret)
     with ThreadPoolExecutor(MAX_CONCURRENT_PROBES) as pool:
         return [item for results in pool.map(partial(probe_node_ports, secret=secret), addresses) for item in results]
 
@@ -169,7 +169,7 @@ def known_node_addresses(host: Host) -> list[str]:
             local_node = client.call("node")["item"]
             members = [address for node in client.call("nodes")["items"] for address in node["addresses"][:1]]
     except ExoError:
-        return _valid_addresses(read_peers(peers_file(host.config)).addresses.values())
+        return _valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
     discovered = (local_node.get("beacon") or {}).get("heard") or []
     return _valid_addresses([local_node["listen"], *members, *local_node["tried"], *local_node["unmet"], *discovered])
 
@@ -257,7 +257,7 @@ def check_engines(host: Host) -> Iterator[CheckResult]:
     from exo_cli.engine.core.placement.engines import ENGINES
     from exo_cli.engine.system.hardware import probe_backends
 
-    available = probe_backends(host.config.cache)
+    available = probe_backends(host.paths.cache)
     if available.fault:
         yield CheckResult("engine", UNHEALTHY, available.fault, backend_install_command())
     else:
@@ -287,7 +287,7 @@ def check_disk(host: Host) -> Iterator[CheckResult]:
     """Check that the model and event log directories are writable and have free space."""
     from exo_cli.engine.system.hardware import free_disk_bytes
 
-    for name, directory in (("models", host.config.models), ("log", host.config.log)):
+    for name, directory in (("models", host.paths.models), ("log", host.paths.log)):
         existing = next(path for path in (directory, *directory.parents) if path.exists())
         free = free_disk_bytes(directory)
         state = UNHEALTHY if free < CRITICAL_BYTES else NOTE if free < LOW_BYTES else HEALTHY
@@ -306,12 +306,12 @@ def check_models(host: Host) -> Iterator[CheckResult]:
     from exo_cli.engine.store.inventory import scan_models
     from exo_cli.engine.store.locations import model_locations
 
-    for model in scan_models([place for place in model_locations(host.config.models, os.environ) if place.is_writable]):
+    for model in scan_models([place for place in model_locations(host.paths.models, os.environ) if place.is_writable]):
         if model.warning:
             yield CheckResult("models", NOTE, f"{model.name} {model.warning}", "exo models import FILE.gguf NEW_NAME")
-    if size := sum(entry.present_bytes for entry in ConversionCache(host.config.converted).entries()):
+    if size := sum(entry.present_bytes for entry in ConversionCache(host.paths.converted).entries()):
         yield CheckResult(
-            "models", HEALTHY, f"cached GGUF conversions take {format_bytes(size)} in {host.config.converted}"
+            "models", HEALTHY, f"cached GGUF conversions take {format_bytes(size)} in {host.paths.converted}"
         )
 
 
@@ -333,16 +333,14 @@ def check_ports(*, node_running: bool) -> Iterator[CheckResult]:
 
 def check_locks(host: Host, *, node_responds: bool) -> Iterator[CheckResult]:
     """Detect a hung process that holds the node lock, or a stale control socket."""
-    socket = host.config.control_socket
+    socket = host.paths.control_socket
     if node_responds:
         yield CheckResult("socket", HEALTHY, str(socket))
         return
-    if (pid := _find_lock_holder(host.config.lock)) is not None:
+    if (pid := _find_lock_holder(host.paths.lock)) is not None:
         from exo_cli.engine.client.endpoint import kill_hint
 
-        yield CheckResult(
-            "lock", UNHEALTHY, f"pid {pid} holds {host.config.lock} and is not responding", kill_hint(pid)
-        )
+        yield CheckResult("lock", UNHEALTHY, f"pid {pid} holds {host.paths.lock} and is not responding", kill_hint(pid))
     elif socket.exists():
         yield CheckResult("socket", NOTE, f"{socket} was left by a node that was killed", "exo node start --detach")
 
@@ -414,7 +412,7 @@ def _load_state(host: Host) -> object:
     from exo_cli.engine.replay import replay
 
     try:
-        return get_json_path(replay(str(host.config.log), at=-1, cache=host.config.sidecars), "item.state")
+        return get_json_path(replay(str(host.paths.log), at=-1, cache=host.paths.sidecars), "item.state")
     except ExoError:
         return None
 
@@ -423,7 +421,7 @@ def _tail_node_log(host: Host) -> list[str]:
     from exo_cli.engine.system.log_files import read_lines_after
 
     try:
-        return read_lines_after(host.config.output(), None, include_partial=True)[0][-REPORT_LOG_LINES:]
+        return read_lines_after(host.paths.output(), None, include_partial=True)[0][-REPORT_LOG_LINES:]
     except OSError as error:
         return [f"cannot read the node log: {error.strerror}"]
 
@@ -556,7 +554,7 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
 
     if "rdma_devices" not in (local := client.call("node")["item"]):
         return
-    status = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.config.cache).names)
+    status = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.paths.cache).names)
     yield from (CheckResult("rdma", NOTE if status.ports else UNHEALTHY, *problem) for problem in status.problems)
     if not status.ports:
         return

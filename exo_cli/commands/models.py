@@ -33,7 +33,7 @@ def call_model_rpc(host: Host, method: str, **params: Any) -> Message:
     try:
         client = host.connect()
     except UnavailableError as error:
-        if host.chosen is not None or error.details.get("reason") != "absent":
+        if host.selected_endpoint is not None or error.details.get("reason") != "absent":
             raise
         # Lazy: this import takes a second and is unnecessary when a node is running.
         from exo_cli.engine.rpc.handlers import models as handlers_models
@@ -285,7 +285,7 @@ def pull(
         if "@" in name:
             raise UsageError(f"{name!a} already specifies a revision", f"exo models pull {name}")
         name = f"{name}@{revision}"
-    host.interrupted = f"interrupted; resume the download with: exo models pull {name}"
+    host.interrupt_message = f"interrupted; resume the download with: exo models pull {name}"
     host.show_field(views.MODEL, call_model_rpc(host, "pull_model", model=name), "path")
 
 
@@ -359,7 +359,7 @@ def convert(
     Downloads the model first if needed. Takes a few minutes and as much memory as the model's largest file.
     """
     host, name = Host.of(ctx), normalize_model_name(model)
-    host.interrupted = f"interrupted; {name} was not converted"
+    host.interrupt_message = f"interrupted; {name} was not converted"
     name_param = {} if to is None else {"name": normalize_hub_name(to.removeprefix("model/"))}
     reply = call_model_rpc(host, "convert_model", model=name, bits=bits, **name_param)
     host.show_field(views.MODEL, reply, "path")

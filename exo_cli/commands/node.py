@@ -76,7 +76,7 @@ def drain(
 def _on_drain_event(host: Host, event: Message) -> None:
     if event.get("type") == "cordoned":
         name = sanitize(str((event.get("item") or {}).get("node_id")))
-        host.interrupted = (
+        host.interrupt_message = (
             f"interrupted; node {name} stays cordoned and keeps draining"
             f" (exo node drain {name} waits for it, exo node uncordon {name} cancels it)"
         )
@@ -130,7 +130,9 @@ def logs(
     """
     host = Host.of(ctx)
     log_lines = (
-        _stream_node_logs(host, node, lines, follow) if node or host.chosen else _read_local_logs(host, lines, follow)
+        _stream_node_logs(host, node, lines, follow)
+        if node or host.selected_endpoint
+        else _read_local_logs(host, lines, follow)
     )
     if not (host.allows_summary or follow):
         host.show_list(LOG_LINE, {"items": [_parse_log_line(line) for line in log_lines]})
@@ -165,7 +167,7 @@ def _read_local_logs(host: Host, count: int, follow: bool) -> Iterator[str]:
     """Yield lines from the local log file, which works even if the node is stopped."""
     from exo_cli.engine.system.log_files import read_lines_after  # imported lazily for start-up time
 
-    path = host.config.output()
+    path = host.paths.output()
     try:
         lines, position = read_lines_after(path, None, include_partial=not follow)
         if position is None:
@@ -416,7 +418,7 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     host, options = Host.of(ctx), parse_node_options(ctx.params)
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
-    spec = build_service_spec(host.config, options.argv, os.environ)
+    spec = build_service_spec(host.paths, options.argv, os.environ)
     service = create_service(sys.platform, spec, os.environ, system=system)
     if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
         raise UsageError(
@@ -442,7 +444,7 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
 def _uninstall_service(ctx: typer.Context) -> None:
     """Stop the node and remove its service."""
     host = Host.of(ctx)
-    service = find_installed_service(sys.platform, build_service_spec(host.config, (), os.environ), os.environ)
+    service = find_installed_service(sys.platform, build_service_spec(host.paths, (), os.environ), os.environ)
     host.console.info(
         f"removed {service.file}" if service and uninstall_service(service) else "no service is installed"
     )
@@ -496,7 +498,7 @@ def start(
         return
     from exo_cli.engine.node.node import run_node
 
-    host.interrupted = "stopped"
+    host.interrupt_message = "stopped"
     run_node(options, on_ready=lambda info: _print_ready(host, info))
 
 
@@ -510,7 +512,7 @@ def _print_ready(host: Host, info: dict[str, Any]) -> None:
 def _start_detached(host: Host, arguments: list[str]) -> None:
     check_no_node_running()
     # The arguments already include the settings. Disable config so that it cannot restore overridden ones.
-    item = start_detached_node(host.config.output(), *arguments, **{NO_CONFIG_ENV: "1"})
+    item = start_detached_node(host.paths.output(), *arguments, **{NO_CONFIG_ENV: "1"})
     for address, reason in item["tried"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
     if item.get("chaos"):

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import HeadersOption, Host, OutputOption, PluginFacts
+from exo_cli.api import HeadersOption, Host, OutputOption, PluginInfo
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import InternalError, NotFoundError
 from exo_cli.ui import views
@@ -109,12 +109,12 @@ def _unknown_plugin_error(name: str) -> NotFoundError:
     return NotFoundError(f"unknown plugin {name!a}", "exo plugin list")
 
 
-def _plugin_item(plugin: PluginFacts) -> Message:
+def _plugin_item(plugin: PluginInfo) -> Message:
     keys = ("name", "standing", "source", "dist", "version", "target", "summary")
     return {key: getattr(plugin, key) or None for key in keys}
 
 
-def _check_plugin(plugin: PluginFacts) -> Message:
+def _check_plugin(plugin: PluginInfo) -> Message:
     result: Message = {"import_ms": None, "error": None}
     if plugin.source == "entry point":
         result |= _probe_import(plugin)
@@ -130,7 +130,7 @@ def _check_plugin(plugin: PluginFacts) -> Message:
     }
 
 
-def _probe_import(plugin: PluginFacts) -> Message:
+def _probe_import(plugin: PluginInfo) -> Message:
     try:
         process = subprocess.run(
             [sys.executable, "-P", "-m", "exo_cli.plugins.loader", plugin.name, plugin.target],

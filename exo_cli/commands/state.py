@@ -45,9 +45,9 @@ def _replay_state(host: Host, index: int) -> object:
     """Replay the local log up to `index`. Raises UsageError for another node, NotFoundError for a missing record."""
     from exo_cli.engine.replay import replay
 
-    if host.endpoint.socket_path != str(host.config.control_socket):
+    if host.endpoint.socket_path != str(host.paths.control_socket):
         raise UsageError("--at reads the local event log and cannot target another node", "exo state --at INDEX")
-    log = host.config.log
+    log = host.paths.log
     if not log.exists():
         raise NotFoundError(f"no event log on this machine yet ({log})", "exo node start --detach")
-    return get_json_path(replay(str(log), at=index, cache=host.config.sidecars), "item.state")
+    return get_json_path(replay(str(log), at=index, cache=host.paths.sidecars), "item.state")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import typer
 
-from exo_cli.api import Host, PluginFacts
+from exo_cli.api import Host, PluginInfo
 from exo_cli.config.settings import apply_settings
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError
 from exo_cli.engine.system.installation import PACKAGE, pip_command
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExitCode
 
 
-def run_plugin(host: Host, plugin: PluginFacts, arguments: list[str]) -> int:
+def run_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> int:
     """Run a plugin and return its exit code. An executable plugin replaces this process."""
     if plugin.source == PROGRAM:
         _exec_plugin(host, plugin, arguments)
@@ -88,7 +88,7 @@ def _disable_rich_help(command: Any) -> Any:
     return command
 
 
-def load_plugin(plugin: PluginFacts) -> Any:
+def load_plugin(plugin: PluginInfo) -> Any:
     """Import a plugin's entry point. Any failure, including SystemExit, raises InternalError."""
     module, _, attribute = plugin.target.partition(":")
     try:
@@ -106,7 +106,7 @@ def load_plugin(plugin: PluginFacts) -> Any:
     return target
 
 
-def plugin_error(plugin: PluginFacts, failure: str, error: BaseException) -> InternalError:
+def plugin_error(plugin: PluginInfo, failure: str, error: BaseException) -> InternalError:
     """Build an error that names the failed plugin, with hints to diagnose or uninstall it."""
     summary = " ".join(f"{type(error).__name__}: {error}".split())[:300]
     hints = [f"exo plugin doctor {plugin.name}"]
@@ -127,13 +127,13 @@ def _is_expected_error(error: BaseException) -> bool:
     return isinstance(error, expected)
 
 
-def _exec_plugin(host: Host, plugin: PluginFacts, arguments: list[str]) -> NoReturn:
+def _exec_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> NoReturn:
     # Looking up a shadowed plugin by name would find the one that shadows it.
     match = _find_executable([plugin.name, *arguments]) if plugin.standing == ACTIVE else None
     path, n_consumed = match or (plugin.target, 1)
     environment = dict(os.environ, EXO_PLUGIN_API="1", EXO_BIN=sys.argv[0], EXO_COLOR=host.console.color)
-    if host.chosen is not None:
-        environment["EXO_ENDPOINT"] = host.chosen.address
+    if host.selected_endpoint is not None:
+        environment["EXO_ENDPOINT"] = host.selected_endpoint.address
     if host.output is not None:
         environment["EXO_OUTPUT"] = f"value=.{host.path}" if host.path else host.output.value
     sys.stdout.flush()

@@ -6,7 +6,6 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.core.lib.aliases import AliasOverrides
 from exo_cli.ui import views
 from exo_cli.ui.console import PROSE_CONTROLS, Console, sanitize, should_use_color
 
@@ -22,7 +21,7 @@ class AnswerFormat(StrEnum):
     JSONL = "jsonl"
 
 
-class AnswerWriter(AliasOverrides):
+class AnswerWriter:
     """Writes one streamed model response to the console.
 
     In text format, reasoning goes to stderr (dimmed on a terminal). `about` holds the request's `started` event.
@@ -38,7 +37,7 @@ class AnswerWriter(AliasOverrides):
         self.text = self.reasoning = ""
         self.calls = list[Message]()
         self.logprobs = list[object]()
-        self.about: Message = {}
+        self.metadata: Message = {}
         self._in_reasoning = self._has_partial_line = False
         self._renders_markdown = (
             markdown
@@ -153,12 +152,6 @@ class AnswerWriter(AliasOverrides):
         choice: Message = {"index": 0, "delta": delta, "finish_reason": item.get("finish_reason")}
         if logprobs:
             choice["logprobs"] = {"content": logprobs}
-        identity: Message = {"id": self.about.get("task_id"), "model": self.about.get("model")}
+        identity: Message = {"id": self.metadata.get("task_id"), "model": self.metadata.get("model")}
         stats: Message = {key: item[key] for key in ("usage", "seed") if key in item}
         self.console.json_line({"object": "chat.completion.chunk", **identity, "choices": [choice], **stats})
-
-    # Aliases for the names released in 0.1.0.
-    has_begun = has_output
-    chunk = write_text
-    think = write_reasoning
-    call = write_tool_call

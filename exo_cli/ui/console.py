@@ -17,7 +17,6 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, TextIO
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
-from exo_cli.engine.core.lib.aliases import AliasOverrides
 from exo_cli.ui.display_names import DisplayNames
 from exo_cli.ui.progress import ProgressRow
 from exo_cli.ui.table import Table, align_rows, truncate
@@ -100,7 +99,7 @@ def should_use_color(stream: TextIO, when: str, environ: Mapping[str, str]) -> b
     return stream.isatty() and environ.get("TERM") != "dumb"
 
 
-class Console(AliasOverrides):
+class Console:
     """The standard streams of this process. Only full-screen views and exports write to stdout without it."""
 
     def __init__(self) -> None:
@@ -184,8 +183,8 @@ class Console(AliasOverrides):
         """Whether stdin is an open terminal."""
         return sys.stdin is not None and not sys.stdin.closed and sys.stdin.isatty()
 
-    def read_stdin(self, most_bytes: int, *, beside_argument: bool) -> bytes | None:
-        """Read up to `most_bytes` from stdin, or return None if it is closed or a terminal.
+    def read_stdin(self, max_bytes: int, *, beside_argument: bool) -> bytes | None:
+        """Read up to `max_bytes` from stdin, or return None if it is closed or a terminal.
 
         Set `beside_argument` if an argument already supplies input. Then only a pipe or regular file is read, because
         other kinds of stdin may never reach EOF (e.g. under cron).
@@ -201,7 +200,7 @@ class Console(AliasOverrides):
         if not stat.S_ISREG(mode) and not select.select([sys.stdin], [], [], SLOW_STDIN_SECONDS)[0]:
             self.info("waiting for input on stdin (use --no-stdin to skip)")
         try:
-            return sys.stdin.buffer.read(most_bytes)
+            return sys.stdin.buffer.read(max_bytes)
         except OSError as error:
             raise BadDataError(f"cannot read stdin: {error.strerror}", "ls -lL /dev/stdin") from None
 
@@ -279,11 +278,11 @@ class Console(AliasOverrides):
         self._clear_progress()
         self._progress = ""
 
-    def error(self, error: ExoError, *, machine: bool = False) -> None:
-        """Print an error and its hints to stderr, as one line of JSON if `machine` is set."""
+    def error(self, error: ExoError, *, as_json: bool = False) -> None:
+        """Print an error and its hints to stderr, as one line of JSON if `as_json` is set."""
         self._clear_progress()
         causes = format_causes(error) if self.verbose else []
-        if machine:
+        if as_json:
             payload = error_to_dict(error) | ({"causes": causes} if causes else {})
             print(format_json({"error": payload}), file=self.err, flush=True)
             return
@@ -323,13 +322,6 @@ class Console(AliasOverrides):
             return os.get_terminal_size(self.out.fileno() if self.out.isatty() else self.err.fileno()).columns or 80
         except (OSError, ValueError):
             return 80
-
-    # Aliases for the names released in 0.1.0.
-    is_typed = stdin_is_tty
-    piped = read_stdin
-    typed = read_lines
-    say = info
-    redraws = can_redraw
 
 
 def error_to_dict(error: ExoError) -> dict[str, Any]:

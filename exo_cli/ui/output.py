@@ -10,7 +10,6 @@ from enum import StrEnum
 from typing import Any, TypeVar, cast
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.core.lib.aliases import AliasOverrides
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.ui import views
 from exo_cli.ui.console import Console, Format, format_json, sanitize
@@ -74,7 +73,7 @@ FormatT = TypeVar("FormatT", bound=StrEnum)
 TABLE_FORMATS = frozenset({Format.TABLE, Format.PLAIN, Format.WIDE})
 
 
-class OutputPrinter(AliasOverrides):
+class OutputPrinter:
     """Prints node responses according to the output options. `path` is the PATH of `-o value=PATH`."""
 
     def __init__(self, console: Console) -> None:
@@ -107,8 +106,8 @@ class OutputPrinter(AliasOverrides):
         """
         return type(own)(self.output) if not is_given and self.output in set(type(own)) else own
 
-    def show_list(self, kind: views.Kind, reply: Message, nothing: str = "") -> None:
-        """Print the reply's items. On a terminal, the message `nothing` replaces an empty table."""
+    def show_list(self, kind: views.Kind, reply: Message, empty_message: str = "") -> None:
+        """Print the reply's items. On a terminal, `empty_message` replaces an empty table."""
         items: list[Message] = reply.get("items") or []
         if self.format is Format.JSON:
             self.console.document(views.list_document(kind, reply.get("revision"), items))
@@ -116,7 +115,7 @@ class OutputPrinter(AliasOverrides):
             if self.path:
                 self._validate_path(f"{kind.document}List")
             self._show_lines(kind, items)
-        elif items or not (nothing and self.console.on_terminal):
+        elif items or not (empty_message and self.console.on_terminal):
             wide, is_piped = self.format is Format.WIDE, not self.console.on_terminal
             table = (
                 self._build_field_table(items)
@@ -125,7 +124,7 @@ class OutputPrinter(AliasOverrides):
             )
             self.console.table(table, headers=self.headers, plain=not self.truncates_lines)
         else:
-            self.console.info(nothing)
+            self.console.info(empty_message)
 
     def show_item(self, kind: views.Kind, reply: Message) -> None:
         """Print the reply's single item. Table formats print one row per field."""
@@ -182,11 +181,3 @@ class OutputPrinter(AliasOverrides):
     def _build_field_table(self, items: Sequence[Message]) -> Table:
 
         return build_field_table(items, self.fields)
-
-    # Aliases for the names released in 0.1.0.
-    takes_summary = allows_summary
-    is_cut = truncates_lines
-    format_among = resolve_format
-    show_word = show_field
-    lines = show_json_lines
-    picked = select_fields

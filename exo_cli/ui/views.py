@@ -431,23 +431,3 @@ MODEL_FIT = Kind(
         Column("REPOSITORY", field_formatter("model"), wide=True, elastic=True),
     ),
 )
-
-
-# Aliases for the names released in 0.1.0.
-said = format_cell
-shown = field_formatter
-size = size_formatter
-ranges = format_layer_ranges
-runner_status = format_runner_status
-table = build_table
-cell = format_field
-fields = build_item_table
-line_name = format_resource_name
-progress_line = format_instance_progress
-place_line = format_placement
-plan_line = format_dry_run
-force_line = format_force_warning
-chat_figures = format_chat_stats
-KIND_OF_PLAN = PLACEMENT_OPTION
-ON_NODE = NODE_MODEL
-FOUND = MODEL_SEARCH_RESULT

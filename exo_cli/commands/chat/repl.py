@@ -48,7 +48,7 @@ def run_session(host: Host, client: Client, conversation: Conversation, *, save_
             try:
                 _handle_entry(repl, replace_invalid_utf8(repl.read_entry(_PROMPT)))
             except ExoError as error:
-                host.console.error(error, machine=host.machine)
+                host.console.error(error, as_json=host.json_output)
             except KeyboardInterrupt:
                 if time.monotonic() - last_interrupt < _DOUBLE_INTERRUPT_SECONDS:
                     raise
@@ -68,7 +68,7 @@ def _open_input(repl: Repl) -> AbstractContextManager[Callable[[str], str]]:
     commands |= {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
     return open_editor(
         terminal,
-        InputHistory(repl.host.config.state / "chat-history.json", lambda: repl.save_history),
+        InputHistory(repl.host.paths.state / "chat-history.json", lambda: repl.save_history),
         CommandCompleter(commands, [name for name, command in SLASH_COMMANDS.items() if command.argument == "FILE"]),
         color=should_use_color(terminal, console.color, os.environ),
     )
@@ -121,20 +121,20 @@ def _run_turn(host: Host, client: Client, conversation: Conversation) -> bool:
     On failure, move that message from the history to `unanswered_prompt`.
     """
     conversation.start_turn()
-    interrupted = host.interrupted
+    interrupted = host.interrupt_message
     try:
         text = _stream_with_reconnect(host, client, conversation)
     except KeyboardInterrupt:
         conversation.unanswered_prompt = conversation.messages.pop()
-        if host.interrupted != interrupted:  # report work that continues in the background
-            host.console.info(host.interrupted)
-            host.interrupted = interrupted
+        if host.interrupt_message != interrupted:  # report work that continues in the background
+            host.console.info(host.interrupt_message)
+            host.interrupt_message = interrupted
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
         with suppress(ExoError):  # the next request reports the error
             client.reconnect()
     except ExoError as error:
         conversation.unanswered_prompt = conversation.messages.pop()
-        host.console.error(error, machine=host.machine)
+        host.console.error(error, as_json=host.json_output)
     else:
         conversation.messages.append({"role": "assistant", "content": text})
         conversation.unanswered_prompt = None

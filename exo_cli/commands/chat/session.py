@@ -157,7 +157,7 @@ def _wait_ready(host: Host, client: Client, conversation: Conversation, item: Me
 
 
 def _last_model_path(host: Host) -> Path:
-    return host.config.state / "last-model"
+    return host.paths.state / "last-model"
 
 
 def load_last_model(host: Host) -> str | None:
@@ -171,7 +171,7 @@ def save_last_model(host: Host, model: str) -> None:
     """Save the model as the default for the next chat, ignoring write errors."""
     if load_last_model(host) != model:
         with suppress(OSError, ExoError):
-            ensure_dir(host.config.state)
+            ensure_dir(host.paths.state)
             _last_model_path(host).write_text(f"{model}\n")
 
 
@@ -287,7 +287,7 @@ def _consume_stream(host: Host, stream: ResponseStream, writer: AnswerWriter, co
                 host.console.end_progress()
                 if event.get("warning"):
                     host.console.info(views.format_model_warning(event))
-                writer.about, conversation.served_model = event, event.get("model")
+                writer.metadata, conversation.served_model = event, event.get("model")
                 requested = conversation.requested_model
                 # An instance ID would not outlive its instance.
                 save_last_model(

@@ -25,7 +25,7 @@ def _normalize_subject(host: Host, subject: str, *, use_presets: bool) -> str:
     if use_presets:
         from exo_cli.engine.store.presets import PresetStore
 
-        if preset := PresetStore.in_model_directory(host.config.models).get(name):
+        if preset := PresetStore.in_model_directory(host.paths.models).get(name):
             name = preset.model
     if not name.startswith("/"):
         return name or subject
@@ -106,7 +106,7 @@ def replay(
     for name in ("why", "explain", "node"):
         if values[name]:
             values[name] = _normalize_subject(host, values[name], use_presets=not logs and name != "node")
-    values["logs"] = tuple(logs or (str(host.config.log),))
+    values["logs"] = tuple(logs or (str(host.paths.log),))
     values["output"] = host.resolve_format(output, is_given=is_option_set(ctx, "output"))
     args = ReplayArgs(host=host, implicit_options=frozenset(implicit_options(ctx)), **values)
     module, _, function = select_mode(args).handler.partition(":")

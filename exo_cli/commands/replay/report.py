@@ -62,7 +62,7 @@ def run_show(args: ReplayArgs) -> int:
 
 
 def _replay_log(args: ReplayArgs, query: ReplayQuery) -> Message:
-    cache = args.host.config.sidecars
+    cache = args.host.paths.sidecars
     result: Message = replay(
         args.path, at=args.stop_point, check=args.check, query=query, cache=cache, **args.strictness_kwargs
     )
@@ -73,7 +73,7 @@ def _replay_log(args: ReplayArgs, query: ReplayQuery) -> Message:
 
 def fill_in_log_path(args: ReplayArgs, item: Message, path: str) -> None:
     """Complete each incident's `next` command with the log's path and the options needed to read it."""
-    words = ["exo", "replay", *([] if path == str(args.host.config.log) else [path])]
+    words = ["exo", "replay", *([] if path == str(args.host.paths.log) else [path])]
     words += [flag for flag, is_set in (("--skip-bad", args.skip_bad), ("--skip-unknown", args.skip_unknown)) if is_set]
     for incident in item["incidents"]:
         incident["next"] = shlex.join(words) + incident["next"].removeprefix(REPLAY_COMMAND)

@@ -146,7 +146,7 @@ def run_timeline(args: ReplayArgs) -> int:
         at=args.stop_point,
         check=args.check,
         query=query,
-        cache=args.host.config.sidecars,
+        cache=args.host.paths.sidecars,
         **args.strictness_kwargs,
     )
     item: Message = result["item"]

@@ -26,7 +26,6 @@ from exo_cli.engine.client.endpoint import (
     unavailable_error,
 )
 from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutError
-from exo_cli.engine.core.lib.aliases import AliasOverrides
 
 
 class LocalConnection:
@@ -131,7 +130,7 @@ class ControlConnection(Protocol):
         ...
 
 
-class Client(AliasOverrides):
+class Client:
     """A blocking RPC client connected to one node."""
 
     def __init__(self, endpoint: Endpoint) -> None:
@@ -187,9 +186,6 @@ class Client(AliasOverrides):
     def __exit__(self, *_: object) -> None:
         """Close the connection."""
         self.close()
-
-    # Aliases for the names released in 0.1.0.
-    renew = reconnect
 
 
 def _open_connection(endpoint: Endpoint) -> ControlConnection:

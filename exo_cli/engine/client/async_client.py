@@ -24,7 +24,6 @@ from exo_cli.engine.client.endpoint import (
     parse_hello,
     unavailable_error,
 )
-from exo_cli.engine.core.lib.aliases import AliasOverrides
 
 # Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
 _MAX_CONCURRENT_CONNECTS = 64
@@ -54,7 +53,7 @@ class AsyncResponseStream:
         raise StopAsyncIteration
 
 
-class AsyncClient(AliasOverrides):
+class AsyncClient:
     """An async RPC client for a local or remote node. It holds no connection between requests."""
 
     def __init__(self, endpoint: Endpoint) -> None:
@@ -139,9 +138,6 @@ class AsyncClient(AliasOverrides):
         with frames:
             threading.Thread(target=run_request, daemon=True).start()
             yield receive
-
-    # Aliases for the names released in 0.1.0.
-    asking = stream
 
 
 class _FrameReader:

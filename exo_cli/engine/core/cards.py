@@ -185,7 +185,3 @@ def _require_positive_int(fields: Mapping[str, object], key: str, default: int |
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise ValueError(f"config.json: {key} must be a positive integer, got {value!a}")
     return value
-
-
-# Aliases for the names released in 0.1.0.
-size_of = parse_optional_size

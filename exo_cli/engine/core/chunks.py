@@ -155,9 +155,3 @@ class Finish(FrozenModel):
 
 Chunk = TokenChunk | CallChunk | ImageChunk | ProgressChunk | PromptChunk
 Frame = Annotated[Chunk | Finish, Field(discriminator="type")]
-
-
-# Aliases for the names released in 0.1.0.
-STREAMS_AT_ONCE = MAX_STREAMS_PER_POLL
-Chance = TokenLogprob
-Chosen = SampledTokenLogprob

@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING, Protocol
 
-from exo_cli.engine.core.lib.aliases import with_keyword_aliases
-
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
@@ -180,11 +178,3 @@ def format_validation_error(error: "ValidationError") -> str:
     """Format the first pydantic validation error as `FIELD: problem`."""
     problem = error.errors()[0]
     return f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}"[:300].removeprefix(": ")
-
-
-# Aliases for the names released in 0.1.0.
-Refused = Rejection
-Refusing = RejectionLike
-kind_of = error_class_for_exit_code
-first_problem = format_validation_error
-error_for = with_keyword_aliases(rejection_to_error, refusing="rejection")

@@ -165,9 +165,6 @@ class DownloadProgress(FrozenModel):
         """The download's identifier in event traces and findings: `node/org/model`."""
         return f"{self.node_id}/{self.model_id}"
 
-    # Aliases for the names released in 0.1.0.
-    serves = has_layers  # type: ignore[pydantic-field]
-
 
 class NodeDownloadProgress(FrozenModel):
     """A download started, progressed, completed or failed. Emitted on change, at most once per second."""

@@ -84,14 +84,3 @@ def _require_model_name(name: str) -> str:
 
 ModelName = Annotated[str, AfterValidator(_require_model_name)]
 """A validated model name, for input from users, peers, logs and files."""
-
-
-# Aliases for the names released in 0.1.0.
-derived = derive_id
-AnId = Identifier
-AModelName = ModelName
-instance_id_for = derive_instance_id
-runner_id_for = make_runner_id
-instance_id_in = instance_id_from_runner_id
-ids_in = extract_ids
-model_name_fault = validate_model_name

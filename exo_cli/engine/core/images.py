@@ -63,7 +63,3 @@ class InputImage(FrozenModel):
     data: str
     offset: int = Field(default=0, ge=0)
     optional: bool = False
-
-
-# Aliases for the names released in 0.1.0.
-IMAGE_CHARACTERS = MAX_IMAGE_CHARS

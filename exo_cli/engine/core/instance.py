@@ -65,9 +65,6 @@ class Shard(FrozenModel):
         """The layers whose weights this shard needs, or None if it needs the whole model."""
         return None if len(self.layers) == self.n_layers else self.layers
 
-    # Aliases for the names released in 0.1.0.
-    part = partial_layers  # type: ignore[pydantic-field]
-
 
 class Placement(FrozenModel):
     """The identity and node constraints that an instance passes on to its replacements.
@@ -170,11 +167,3 @@ class Instance(FrozenModel):
     def node_ids(self) -> tuple[NodeId, ...]:
         """The node IDs in rank order."""
         return tuple(NodeId(shard.node_id) for shard in self.shards)
-
-    # Aliases for the names released in 0.1.0.
-    shard_on = shard_on_node  # type: ignore[pydantic-field]
-    shard_of = shard_for_runner  # type: ignore[pydantic-field]
-
-
-# Aliases for the names released in 0.1.0.
-known_strategy = validate_strategy

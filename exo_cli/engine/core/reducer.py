@@ -407,10 +407,3 @@ def _record_outcome(state: State, command_id: str, record: Record) -> None:
     state.outcomes[command_id] = Outcome(index=record.index, subject=subject, changed=changed)
     if len(state.outcomes) > MAX_OUTCOMES:
         del state.outcomes[next(iter(state.outcomes))]
-
-
-# Aliases for the names released in 0.1.0.
-give_another_go = clear_terminal_failure
-note_service = track_recovery
-raise_failures = record_runner_failure
-applied = apply_to_copy

@@ -9,8 +9,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.lib.aliases import with_keyword_aliases
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 
 class RunnerIdle(FrozenModel):
@@ -145,9 +144,3 @@ def is_valid_transition(earlier: str, later: str) -> bool:
 
 
 SERVING = frozenset({"RunnerReady", "RunnerRunning"})
-
-
-# Aliases for the names released in 0.1.0.
-Value = FrozenModel
-may_follow = is_valid_transition
-changed = with_keyword_aliases(copy_with, told="updates")

@@ -27,9 +27,6 @@ class Sampling(FrozenModel):
         """Return these parameters with unset values filled in from `other`."""
         return other.model_copy(update=self.model_dump(exclude_none=True))
 
-    # Aliases for the names released in 0.1.0.
-    or_else = with_defaults  # type: ignore[pydantic-field]
-
 
 DEFAULT_SAMPLING = Sampling(
     temperature=0.7,

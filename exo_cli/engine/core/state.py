@@ -219,11 +219,6 @@ class State:
         text = json.dumps(strip_unhashed_fields(self.dump()), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         return hashlib.sha256(text.encode()).hexdigest()
 
-    # Aliases for the names released in 0.1.0.
-    is_all = is_sole_member
-    ended_unasked = was_deleted_automatically
-    last_ending = latest_tombstone
-
 
 ADAPTER: TypeAdapter[State] = TypeAdapter(State)
 _DICT_FIELDS = tuple(entry.name for entry in fields(State) if entry.default_factory is not MISSING)
@@ -251,9 +246,3 @@ def strip_unhashed_fields(value: object) -> object:
     if isinstance(value, list):
         return [strip_unhashed_fields(child) for child in cast("list[object]", value)]
     return value
-
-
-# Aliases for the names released in 0.1.0.
-OUTCOMES_KEPT = MAX_OUTCOMES
-ENDINGS_KEPT = MAX_TOMBSTONES
-without_times = strip_unhashed_fields

@@ -16,7 +16,7 @@ from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
-from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tools import ToolCall, ToolParams
 
 
@@ -339,13 +339,3 @@ class EmbeddingParams(FrozenModel):
 
 
 GenerationParams = ChatParams | ImageParams | EmbeddingParams
-
-
-# Aliases for the names released in 0.1.0.
-OPEN = ACTIVE_TASK_STATUSES
-PLAIN = DEFAULT_SAMPLING
-KINDS = GENERATION_TYPES_BY_KIND
-GENERATIONS = GENERATION_TYPES
-runner_of = get_task_runner_id
-SCHEMA_CHARACTERS = MAX_SCHEMA_CHARS
-Checkpoint = PartialResponse

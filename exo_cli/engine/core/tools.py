@@ -53,10 +53,3 @@ class ToolParams(FrozenModel):
         if self.tool_choice in {"auto", "required"}:
             return self.tools
         return tuple(tool for tool in self.tools if tool.name == self.tool_choice)
-
-    # Aliases for the names released in 0.1.0.
-    offered = enabled_tools  # type: ignore[pydantic-field]
-
-
-# Aliases for the names released in 0.1.0.
-Offer = ToolParams

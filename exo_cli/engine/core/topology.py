@@ -129,7 +129,3 @@ def is_significant_change(old: NodeFacts, new: NodeFacts) -> bool:
         return True
     deltas: list[int] = [abs((getattr(old, name) or 0) - (getattr(new, name) or 0)) for name in _MEMORY_FIELDS]
     return max(deltas) * 16 > max(1, new.memory_bytes)
-
-
-# Aliases for the names released in 0.1.0.
-changed_enough = is_significant_change

@@ -235,15 +235,3 @@ def create_engine(setting: EngineConfig) -> Engine:
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
     return factory(setting, argument)
-
-
-# Aliases for the names released in 0.1.0.
-CalledOffError = OperationCancelledError
-Own = RunnerOptions
-Setting = EngineConfig
-Loaded = LoadResult
-Piece = TextDelta
-Result = GenerationResult
-Made = EngineOutput
-engines_here = available_engines
-engine_for = create_engine

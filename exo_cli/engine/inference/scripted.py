@@ -536,7 +536,3 @@ def _exit_or_print(directive: Directive) -> None:
             sys.stdout.flush()
         case verb:
             raise AssertionError(f"unhandled directive {verb}")
-
-
-# Aliases for the names released in 0.1.0.
-Played = ScriptOutput

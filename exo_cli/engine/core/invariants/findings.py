@@ -111,6 +111,3 @@ class Findings:
     def sorted_by_index(self) -> list[Finding]:
         """Return all retained findings, sorted by start index."""
         return sorted([*self.resolved, *self.active.values()], key=lambda finding: finding.since_index)
-
-    # Aliases for the names released in 0.1.0.
-    in_order = sorted_by_index

@@ -39,7 +39,6 @@ from exo_cli.engine.core.events import (
     VotersChanged,
 )
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.aliases import with_keyword_aliases
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus
@@ -73,9 +72,6 @@ class IndexedEvent:
         """Convert to a log record, filling in UNKNOWN_TIME and UNKNOWN_AUTHOR where needed."""
         at, by = self.at or UNKNOWN_TIME, self.by or UNKNOWN_AUTHOR
         return Record(index=self.index, term=self.term or 0, at=at, by=by, cause=self.cause, event=self.event)
-
-    # Aliases for the names released in 0.1.0.
-    record = to_record
 
 
 def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
@@ -380,29 +376,3 @@ def _describe_final_runner_state(state: State, runner_id: str, shutdown_suffix: 
             f"its node {shard.node_id} is gone, and no RunnerShutdown {shutdown_suffix}"
         )
     return f"it has been {runner.status.type} {since}"
-
-
-# Aliases for the names released in 0.1.0.
-Placed = IndexedEvent
-MOMENTS_KEPT = MAX_HISTORY_ROWS
-Thing = EntityKey
-NOBODY = UNKNOWN_AUTHOR
-NO_TIME = UNKNOWN_TIME
-about = iter_related_entities
-told = with_keyword_aliases(describe_event, is_back="is_revived")
-row = with_keyword_aliases(build_event_row, placed="entry")
-
-
-class History(EntityHistory):
-    """`EntityHistory` with the member names released in 0.1.0."""
-
-    __init__ = with_keyword_aliases(EntityHistory.__init__, wanted="id_prefix", things="entities", left_out="n_omitted")
-    wanted = vars(EntityHistory)["id_prefix"]
-    things = vars(EntityHistory)["entities"]
-    left_out = vars(EntityHistory)["n_omitted"]
-    see = with_keyword_aliases(EntityHistory.observe, placed="entry")
-    take = with_keyword_aliases(EntityHistory.add_row, found="entities", moment="event_row")
-    fill = with_keyword_aliases(EntityHistory.fill_rows, rows="load_rows")
-    of = with_keyword_aliases(EntityHistory.get_rows, name="entity_id")
-    resumes_at = EntityHistory.resume_index
-    exact = EntityHistory.best_matches

@@ -13,7 +13,6 @@ from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.invariants.checker import InvariantChecker
 from exo_cli.engine.core.invariants.deadlock import check_deadlocks
 from exo_cli.engine.core.invariants.findings import Finding, Findings, Key, get_finding_key
-from exo_cli.engine.core.lib.aliases import with_keyword_aliases
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.replay.history import IndexedEvent, iter_related_entities
 from exo_cli.engine.core.state import State
@@ -87,12 +86,6 @@ class InMemoryLog:
                 result.append(entry)
         end, at = (self.placed[-1].index + 1, self.placed[-1].at) if self.placed else (self.base.index + 1, None)
         return result + [IndexedEvent(end, event, at) for event in insertions.get(end, ())]
-
-    # Aliases for the names released in 0.1.0.
-    see = observe
-    fold = apply_event
-    judge = check_invariants
-    edited = apply_edits
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,13 +181,3 @@ def find_first_index(log: InMemoryLog, predicate: Callable[[State], bool]) -> in
         if predicate(state):
             return entry.index
     return None
-
-
-# Aliases for the names released in 0.1.0.
-Recorded = InMemoryLog
-ROUNDS_MAX = MAX_SHRINK_ROUNDS
-Trial = EditResult
-reason_of = get_finding_signature
-tried = with_keyword_aliases(evaluate_edit, recorded="log")
-shrunk = with_keyword_aliases(minimize_events, recorded="log")
-first_index = with_keyword_aliases(find_first_index, recorded="log", holds="predicate")

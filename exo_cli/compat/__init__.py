@@ -1,0 +1,148 @@
+"""Keeps released Python names working after a rename or a move. `table` lists them.
+
+An import hook adds the old names to each module as it loads, so the modules themselves, and type checkers, see only
+the current ones. Shell completion imports this package, so keep its imports cheap.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from exo_cli.compat.table import MOVED_MODULES, RENAMED
+
+TYPE_CHECKING = False  # importing typing would slow down completion
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+    from typing import Any
+
+
+def install_import_hook() -> None:
+    """Apply the table to every module that is imported from now on."""
+    sys.meta_path.insert(0, _Finder())
+
+
+def adapt(implementation: object, protocol: type) -> None:
+    """Give the current member names to an object that implements a released `protocol` without inheriting from it."""
+    own = {*dir(type(implementation)), *getattr(implementation, "__dict__", ())}
+    for old, new, _ in _iter_renames(protocol.__module__, protocol.__name__):
+        if old in own and new not in own:
+            try:
+                setattr(type(implementation), new, _forward_to(old))
+            except TypeError:  # a built-in type, such as SimpleNamespace
+                setattr(implementation, new, getattr(implementation, old))
+
+
+class _Finder:
+    """Finds moved modules under their old names, and hooks the loading of modules with renamed contents."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name in MOVED_MODULES:
+            from importlib.machinery import ModuleSpec
+
+            return ModuleSpec(name, _MovedModuleLoader())  # type: ignore[arg-type]  # Loader is slow to import
+        if name in RENAMED:
+            for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+                if spec := finder.find_spec(name, path, target):
+                    spec.loader = _AliasingLoader(spec.loader)  # type: ignore[assignment]  # as above
+                    return spec
+        return None
+
+
+class _MovedModuleLoader:
+    """Makes the old name refer to the same module object as the new one."""
+
+    def create_module(self, _: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = _import(MOVED_MODULES[module.__name__])
+
+
+class _AliasingLoader:
+    """Wraps a module's loader to add the old names once the module has run."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        _alias_globals(module)
+        for class_name in {key.rpartition(".")[0] for key in RENAMED[module.__name__]} - {""}:
+            _alias_members(getattr(module, class_name), list(_iter_renames(module.__name__, class_name)))
+
+
+def _import(name: str) -> ModuleType:
+    __import__(name)
+    return sys.modules[name]
+
+
+def _iter_renames(module_name: str, class_name: str = "") -> Iterator[tuple[str, str, Mapping[str, str]]]:
+    """Yield (old name, new name, renamed keywords) for the members of a class, or by default the module's globals."""
+    for key, target in RENAMED.get(module_name, {}).items():
+        owner, _, old = key.rpartition(".")
+        if owner == class_name:
+            yield (old, target, {}) if isinstance(target, str) else (old, *target)
+
+
+def _alias_globals(module: ModuleType) -> None:
+    """Resolve old global names on first use, since a name may have moved to a module that imports this one."""
+    namespace, fallback = vars(module), vars(module).get("__getattr__")
+    renames = {old: (new, keywords) for old, new, keywords in _iter_renames(module.__name__)}
+
+    def resolve(name: str) -> object:
+        if name in renames:
+            new, keywords = renames[name]
+            home, _, attribute = new.rpartition(":")
+            namespace[name] = _accept_keywords(getattr(_import(home) if home else module, attribute), keywords)
+            return namespace[name]
+        if name == "__all__":  # for `import *`
+            return [key for key in namespace | renames if not key.startswith("_")]
+        if fallback:
+            return fallback(name)
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+
+    namespace["__getattr__"] = resolve
+    if "__all__" in namespace:
+        namespace["__all__"] += [old for old, (new, _) in renames.items() if new in namespace["__all__"]]
+    for name in renames.keys() & namespace.keys():  # functions that kept their name, but not their keywords
+        resolve(name)
+
+
+def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str]]]) -> None:
+    """Add old member names to a class, and let a subclass override a member under its old name."""
+    for old, new, keywords in renames:
+        # Sharing the function or property, rather than forwarding to it, lets an override call `super().old()`.
+        member = next((vars(base)[new] for base in cls.__mro__ if new in vars(base)), None)
+        is_descriptor = hasattr(member, "__get__")
+        setattr(cls, old, _accept_keywords(member, keywords) if is_descriptor else _forward_to(new))
+    own_hook = vars(cls).get("__init_subclass__")
+
+    def init_subclass(subclass: Any, /, **kwargs: object) -> None:
+        (own_hook.__get__(None, subclass) if own_hook else super(cls, subclass).__init_subclass__)(**kwargs)  # type: ignore[arg-type]  # mypy wants a literal class
+        for old, new, _ in renames:
+            owner = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
+            if new not in owner and owner[old] is not vars(cls)[old]:
+                setattr(subclass, new, owner[old])
+
+    cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, method-assign]  # the purpose
+
+
+def _forward_to(name: str) -> property:
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+
+
+def _accept_keywords(function: Any, new_names: Mapping[str, str]) -> Callable[..., object] | Any:
+    """Wrap a function so that it also accepts the old keywords in `new_names`, if there are any."""
+    if not new_names:
+        return function
+
+    def call(*args: object, **kwargs: object) -> object:
+        return function(*args, **{new_names.get(key, key): value for key, value in kwargs.items()})
+
+    call.__name__, call.__qualname__, call.__doc__ = function.__name__, function.__qualname__, function.__doc__
+    return call

@@ -1,3 +1,0 @@
-"""Alias of `exo_cli.engine.core.replay.history`."""
-
-from exo_cli.engine.core.replay.history import *  # noqa: F403

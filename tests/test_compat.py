@@ -1,0 +1,95 @@
+"""The alias table is consistent, and its names work however a program uses them."""
+
+import importlib
+import pickle
+import subprocess
+import sys
+from pkgutil import resolve_name
+from types import SimpleNamespace
+
+import pytest
+
+from exo_cli import compat
+from exo_cli.api import Console, Endpoint, Host
+from exo_cli.compat.table import MOVED_MODULES, RENAMED
+
+
+@pytest.mark.parametrize("module_name", RENAMED)
+def test_every_old_name_resolves(module_name):
+    module = importlib.import_module(module_name)
+    for key, target in RENAMED[module_name].items():
+        value = resolve_name(f"{module_name}:{key}")
+        if isinstance(target, str) and "." not in key:
+            assert value is (resolve_name(target) if ":" in target else getattr(module, target))
+
+
+def test_moved_module_is_the_same_object():
+    for old, new in MOVED_MODULES.items():
+        assert importlib.import_module(old) is importlib.import_module(new)
+
+
+def test_every_import_form_works_in_a_fresh_process():
+    program = """
+from exo_cli.engine.core.history import *
+from exo_cli.engine.core import experiments
+from exo_cli.engine.core.runners import Value
+from exo_cli.api import *
+from exo_cli.views import *
+import exo_cli.engine.replaying.trials
+assert Placed is IndexedEvent and experiments.Recorded is experiments.InMemoryLog and Value.__name__ == "FrozenModel"
+assert PluginFacts is PluginInfo and said is format_cell and exo_cli.engine.replaying.trials.at_of(None) is None
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_pickles_that_name_an_old_class_load():
+    assert pickle.loads(b"cexo_cli.engine.core.history\nPlaced\n.").__name__ == "IndexedEvent"
+
+
+def test_unknown_name_is_an_ordinary_error():
+    with pytest.raises(ImportError, match="cannot import name 'missing'"):
+        from exo_cli.api import missing  # noqa: F401
+
+
+def test_old_attributes_read_and_write_the_current_ones():
+    host, endpoint = Host(Console()), Endpoint("unix:/node", "test")
+    host.chosen, host.machine, host.interrupted = endpoint, True, "stopped"
+    assert (host.endpoint, host.console.json_output, host.interrupt_message) == (endpoint, True, "stopped")
+    assert host.chosen is endpoint
+    assert host.config.models == host.paths.models
+
+
+def test_old_keywords_of_a_method_that_kept_its_name():
+    events = []
+    Host(Console()).follow(waiting=(event for event in [{"n": 1}]), hear=events.append)
+    assert events == [{"n": 1}]
+
+
+def test_override_of_an_old_name_survives_further_subclassing():
+    class Quiet(Console):
+        def say(self, line):
+            return f"quiet {line}"
+
+    class Child(Quiet):
+        pass
+
+    class Loud(Quiet):
+        def info(self, line):
+            return f"loud {line}"
+
+    assert (Child().info("x"), Loud().info("x")) == ("quiet x", "loud x")
+
+
+def test_adapt_gives_current_names_to_a_structural_implementation():
+    class Plugin:
+        __slots__ = ("is_typed",)
+
+        def say(self, line):
+            return line
+
+    plugin, namespace = Plugin(), SimpleNamespace(say=len)
+    plugin.is_typed = True
+    compat.adapt(plugin, Console)
+    compat.adapt(namespace, Console)
+    assert (plugin.info("x"), plugin.stdin_is_tty, namespace.info("x")) == ("x", True, 1)
+    assert not hasattr(plugin, "read_lines")
