@@ -10,24 +10,24 @@ from typing import Annotated, Any, cast
 
 import typer
 
-from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name, parse_keep_alive
-from exo_cli.cmdutil.engine_options import normalize_draft, require_option_support
+from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name
+from exo_cli.cmdutil.option_flags import parse_option_text
 from exo_cli.config.input_files import load_toml
 from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.client.placement import call_place, require_option_support
+from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
-# File key -> (parameter of the `place` RPC, type).
-_PLACE_PARAMS: Mapping[str, tuple[str, type]] = {
-    "nodes": ("nodes", list), "min-nodes": ("min_nodes", int), "strategy": ("strategy", str),
-    "engine": ("engine", str), "context": ("context_tokens", int), "transport": ("transport", str),
-    "kv-bits": ("kv_bits", int), "draft": ("draft", str), "reschedule": ("reschedule", bool),
-}  # fmt: skip
-_KEY_TYPES: Mapping[str, type] = {
-    "replicas": int,
-    "keep-alive": str,
-    **{key: kind for key, (_, kind) in _PLACE_PARAMS.items()},
+FILE_OPTIONS = {
+    option.flag.removeprefix("--"): (param, option)
+    for param, option in options_of(PlacementOptions).items()
+    if option.in_files
+}
+"""The RPC parameter and the option for each key of a model's table."""
+_KEY_TYPES: Mapping[str, type] = {"replicas": int} | {
+    key: list if option.value_type is tuple else str if option.metavar == "TIME" else option.value_type
+    for key, (_, option) in FILE_OPTIONS.items()
 }
 _TYPE_NAMES = {int: "a number", str: "a string", list: "a list", bool: "true or false"}
 
@@ -41,7 +41,6 @@ class ModelSpec:
 
     name: str
     replicas: int
-    keep_alive_seconds: int | None
     params: Message
 
 
@@ -105,12 +104,14 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
     if not 0 <= replicas <= 1000:
         raise _file_error(f"{name}: replicas must be between 0 and 1000")
     try:
-        keep_alive = parse_keep_alive(table.get("keep-alive"))
-    except UsageError:
-        raise _file_error(f"{name}: keep-alive must be a duration (e.g. 10m, 1h) or 'forever'") from None
-    params = {param: table[key] for key, (param, _) in _PLACE_PARAMS.items() if key in table}
-    params |= {"draft": normalize_draft(table["draft"])} if "draft" in table else {}
-    return ModelSpec(name, replicas, keep_alive, {"model": normalize_model_name(name), **params})
+        params = {
+            param: parse_option_text(option, table[key])
+            for key, (param, option) in FILE_OPTIONS.items()
+            if key in table
+        }
+    except UsageError as error:
+        raise _file_error(f"{name}: {error.message.removeprefix('--')}") from None
+    return ModelSpec(name, replicas, {"model": normalize_model_name(name), **params})
 
 
 def _join_dotted_name(name: str, table: Mapping[str, object]) -> str:
@@ -137,12 +138,12 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
     all_instances = {str(item["instance_id"]): item for item in placements.values()}
     names, changes = dict[str, str](), list[InstanceChange]()
     for spec in specs:
+        require_option_support(client, spec.params)  # An old node is no fault of the file.
         # Force the dry run, since deletions may free the memory it needs.
         try:
             plan = call_place(client, **spec.params, dry_run=True, force=True)["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
-        require_option_support(spec.params, plan)
         model = str(plan["model"])
         if (other := names.setdefault(model, spec.name)) != spec.name:
             raise _file_error(f"{other} and {spec.name} are the same model")
@@ -162,7 +163,7 @@ def _plan_model_changes(
     retained_ids = sorted(matching_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")[
         : spec.replicas
     ]
-    seconds = spec.keep_alive_seconds
+    seconds = spec.params.get("keep_alive_seconds")
     for instance_id in retained_ids:
         is_current = seconds is None or (instances[instance_id]["keep_alive_seconds"] or 0) == seconds
         current_seconds = instances[instance_id]["keep_alive_seconds"]
@@ -172,11 +173,7 @@ def _plan_model_changes(
         params: Message = {} if is_current else {"keep_alive_seconds": seconds}
         yield InstanceChange("unchanged" if is_current else "changed", model, instance_id, reason, params)
     for index in range(len(retained_ids), spec.replicas):
-        params = {
-            **spec.params,
-            "new": index > 0 or bool(fitting_ids),
-            **({} if seconds is None else {"keep_alive_seconds": seconds}),
-        }
+        params = {**spec.params, "new": index > 0 or bool(fitting_ids)}
         yield InstanceChange("created", model, None, f"{index} of {spec.replicas} replicas exist", params)
     for instance_id in instances:
         if instance_id not in retained_ids:

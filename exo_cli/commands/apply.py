@@ -9,6 +9,7 @@ import typer
 from exo_cli.api import Client, EndpointOption, Host, InfeasibleError, NotFoundError, OutputOption
 from exo_cli.cmdutil.placement_file import (
     CHANGE,
+    FILE_OPTIONS,
     FileOption,
     InstanceChange,
     PruneOption,
@@ -20,9 +21,18 @@ from exo_cli.engine.client.placement import call_place
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
+_HELP = f"""Apply a placement file to the cluster.
+
+Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing.
+
+The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1) and these exo
+place options: {", ".join(FILE_OPTIONS)}.
+
+Old instances are deleted once the new ones are ready, or first if there is not enough memory for both.
+"""
 
 
-@app.command()
+@app.command(help=_HELP)
 def apply(
     ctx: typer.Context,
     file: FileOption,
@@ -37,15 +47,7 @@ def apply(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Apply a placement file to the cluster.
-
-    Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing.
-
-    The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1) and the exo
-    place options keep-alive, nodes, min-nodes, strategy, transport, kv-bits, draft, engine, context and reschedule.
-
-    Old instances are deleted once the new ones are ready, or first if there is not enough memory for both.
-    """
+    """Apply a placement file to the cluster."""
     host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
         changes = plan_changes(client, specs, prune=prune)

@@ -18,11 +18,13 @@ from exo_cli.api import (
     UsageError,
     normalize_model_name,
 )
-from exo_cli.cmdutil.engine_options import DraftOption, KvBitsOption, normalize_draft, require_option_support
+from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
 from exo_cli.config.input_files import load_json
 from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.client.placement import require_option_support
 from exo_cli.engine.core.lib.units import format_count, parse_logit_bias
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
+from exo_cli.engine.core.placement_options import PresetOptions, options_of
 from exo_cli.engine.rpc import STREAMING_METHODS
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
@@ -43,6 +45,7 @@ def call_model_rpc(host: Host, method: str, **params: Any) -> Message:
         finally:
             host.console.end_progress()
     with client:
+        require_option_support(client, params)
         if method in STREAMING_METHODS:
             return host.follow(client.stream(method, **params))
         return client.call(method, deadline_seconds=60, **params)
@@ -61,7 +64,6 @@ BaseModelOption = Annotated[
     str | None,
     typer.Option("--from", metavar="MODEL", help="Base model: a name, directory, GGUF file or preset."),
 ]
-Context = Annotated[int | None, typer.Option(min=1, metavar="TOKENS", help="Minimum context length in tokens.")]
 System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
 Temperature = Annotated[float | None, typer.Option(min=0, max=10, metavar="T", help="Sampling temperature.")]
 TopP = Annotated[float | None, typer.Option(min=0.001, max=1, metavar="P", help="Nucleus sampling probability mass.")]
@@ -92,13 +94,11 @@ PresetFileOption = Annotated[
 Replace = Annotated[bool, typer.Option("--replace", help="Overwrite an existing preset with this name.")]
 
 
+@with_option_flags(PresetOptions)
 def add(
     ctx: typer.Context,
     name: PresetNameArgument = None,
     source: BaseModelOption = None,
-    context: Context = None,
-    kv_bits: KvBitsOption = None,
-    draft: DraftOption = None,
     system: System = None,
     temperature: Temperature = None,
     top_p: TopP = None,
@@ -113,6 +113,7 @@ def add(
     replace: Replace = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
+    **flags: Any,
 ) -> None:
     """Create a preset (a model alias with its own settings) and print its name.
 
@@ -124,14 +125,9 @@ def add(
     """
     host = Host.of(ctx)
     params = {} if file is None else _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
-    overrides = {
-        "name": name,
-        "from": source and normalize_model_name(source),
-        "context_tokens": context,
-        "kv_bits": kv_bits and int(kv_bits),
-        "draft": draft and normalize_draft(draft),
-        "system": system,
-    }
+    overrides = {"name": name, "from": source and normalize_model_name(source), "system": system} | parse_option_flags(
+        flags
+    )
     params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias:
         params["logit_bias"] = [_parse_logit_bias(bias) for bias in logit_bias]
@@ -141,7 +137,6 @@ def add(
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
     reply = call_model_rpc(host, "add_preset", **params, replace=replace)
-    require_option_support(params, reply["item"])
     host.show_field(views.MODEL, reply, "model")
 
 
@@ -157,8 +152,7 @@ def _parse_preset_document(document: object) -> Message:
         case {"item": {"model": str(name), "from": str(source)} as item}:
             fields = cast("Mapping[str, Any]", item)
             settings = {
-                key: fields.get(key)
-                for key in ("context_tokens", "kv_bits", "draft", "sampling", "logit_bias", "system")
+                key: fields.get(key) for key in (*options_of(PresetOptions), "sampling", "logit_bias", "system")
             }
             if isinstance(settings["sampling"], dict | None):
                 return {"name": name, "from": source, **settings}

@@ -32,7 +32,7 @@ MOVED_MODULES = {
     "exo_cli.engine.replaying.trials": "exo_cli.engine.replay.debug_modes",
     "exo_cli.engine.rpc.handlers.capabilities": "exo_cli.engine.rpc.handlers.model_kind",
     "exo_cli.engine.rpc.views": "exo_cli.engine.rpc.node_json",
-    "exo_cli.engine_options": "exo_cli.cmdutil.engine_options",
+    "exo_cli.engine_options": "exo_cli.cmdutil.option_flags",
     "exo_cli.input_files": "exo_cli.config.input_files",
     "exo_cli.settings": "exo_cli.config.settings",
     "exo_cli.views": "exo_cli.ui.views",
@@ -96,6 +96,8 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "Instance.shard_on": "shard_on_node",
         "Instance.shard_of": "shard_for_runner",
         "known_strategy": "validate_strategy",
+        "DRAFT_KEYWORDS": "exo_cli.engine.core.placement_options:DRAFT_KEYWORDS",
+        "draft_name": ("display_value", {"draft": "value"}),
     },
     "exo_cli.engine.core.invariants.findings": {
         "Findings.in_order": "sorted_by_index",

@@ -9,8 +9,10 @@ from typing import Any, Literal
 from pydantic import BaseModel, Field
 
 from exo_cli.engine.core.chunks import Usage
+from exo_cli.engine.core.instance import OptionsModel
 from exo_cli.engine.core.placement.explain import KindOfPlan as BasePlanKind
 from exo_cli.engine.core.placement.explain import Nearest, NodeFit
+from exo_cli.engine.core.placement_options import InstanceOptions, PresetOptions
 from exo_cli.engine.core.topology import Edge
 from exo_cli.engine.runner.protocol import Memory
 
@@ -181,8 +183,8 @@ class Failure(BaseModel):
     causes: list[str] = Field(default=[], description="Underlying causes, included with --verbose.")
 
 
-class Instance(BaseModel):
-    """A placed model, or a planned one with its placement estimates. `wish` is the placement request."""
+class _InstanceSummary(BaseModel):
+    """The keys that precede an instance's options."""
 
     instance_id: str
     model: str | None = None
@@ -190,9 +192,11 @@ class Instance(BaseModel):
     strategy: str | None = None
     engine: str | None = None
     context_tokens: int | None = None
-    kv_bits: int | None = None
-    draft: str | None = None
-    transport: str | None = None
+
+
+class Instance(OptionsModel, InstanceOptions, _InstanceSummary):
+    """A placed model, or a planned one with its placement estimates. `wish` is the placement request."""
+
     encrypted: bool | None = None
     keep_alive_seconds: int | None = None
     placement_id: str | None = None
@@ -326,12 +330,8 @@ class Task(BaseModel):
     node: str
 
 
-class Model(BaseModel):
-    """A local model or preset.
-
-    `here_bytes` is the size present locally, `keeper` is the source of the files, and `right` lists the files that
-    passed verification.
-    """
+class _ModelSummary(BaseModel):
+    """The keys that precede a preset's options."""
 
     model: str
     status: str | None = None
@@ -346,9 +346,15 @@ class Model(BaseModel):
     instances: list[str] | None = None
     warning: str | None = None
     origin: str | None = Field(default=None, alias="from")
-    context_tokens: int | None = None
-    kv_bits: int | None = None
-    draft: str | None = None
+
+
+class Model(OptionsModel, PresetOptions, _ModelSummary):
+    """A local model or preset.
+
+    `here_bytes` is the size present locally, `keeper` is the source of the files, and `right` lists the files that
+    passed verification.
+    """
+
     sampling: JsonObject | None = None
     logit_bias: list[tuple[int, float]] | None = None
     system: str | None = None

@@ -50,9 +50,6 @@ OPTION_GROUPS = {
         "Sampling options": "--steps --guidance --seed",
     },
     "place": {
-        "Model options": "--engine --context --kv-bits --draft",
-        "Sharding options": "--min-nodes --nodes --layers --strategy --transport",
-        "Scheduling options": "--new --evict --force --keep-alive --reschedule",
         "Planning options": "--dry-run --all --plan",
         "Waiting options": "--wait --timeout",
     },
@@ -138,12 +135,15 @@ def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
             formatter, {**groups, "Commands" if path else "Plugin commands": others}, max(map(len, rows), default=0)
         )
     arguments, options = list[tuple[str, str]](), dict[str, tuple[str, str]]()
+    panels: dict[str, str] = {}  # Generated flags name their own group.
     for parameter in command.get_params(ctx):
         if (row := parameter.get_help_record(ctx)) and parameter.param_type_name == "argument":
             arguments.append(row)
         elif row:
-            options[max(parameter.opts, key=len)] = row
-    groups, others = _group_rows(options, OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS)
+            options[flag := max(parameter.opts, key=len)] = row
+            if title := getattr(parameter, "rich_help_panel", None):
+                panels[title] = f"{panels.get(title, '')} {flag}"
+    groups, others = _group_rows(options, panels | OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS)
     _write_groups(formatter, {"Arguments": arguments, "Options": others, **groups})
     if path in EXAMPLES:
         with formatter.section("Examples"):

@@ -14,10 +14,10 @@ from tests.support.fake_rpc_server import reply_with
         ("[model.a]", "'model' is not a table of models"),
         ("models = 3", "'models' is not a table"),
         ("[models]\na = 3", "'a' must be a table"),
-        ("[models.a]\nreplica = 3", "a: unknown key 'replica'; expected one of replicas, keep-alive, nodes"),
+        ("[models.a]\nreplica = 3", "a: unknown key 'replica'; expected one of replicas, nodes, min-nodes"),
         ("[models.a]\nreplicas = true", "a: replicas must be a number"),
         ("[models.a]\nreplicas = -1", "between 0 and 1000"),
-        ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive must be a duration"),
+        ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive: invalid duration 'soon'"),
         ("[models.a]\nnodes = 'a'", "a: nodes must be a list"),
     ],
 )

@@ -55,9 +55,6 @@ def test_place_prints_only_instance_id_to_stdout(exo, node):
         "strategy": "pipeline",
         "min_nodes": 2,
         "nodes": ["n-a", "n-b"],
-        "context_tokens": None,
-        "new": False,
-        "force": False,
         "dry_run": False,
     }
     assert requests[1]["params"] == {"instance_id": "i-abc", "for": "ready"}

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 
 Message = dict[str, Any]
 Method = Callable[[Message], Generator[Message, None, Message]]
@@ -22,6 +23,7 @@ HELLO: Message = {
     "product": "exo-cli",
     "version": "0.1.0",
     "control": 1,
+    "protocol": PROTOCOL_VERSION,
     "node_id": "n-aaaaaaaaaaaa",
     "name": "fake",
     "pid": os.getpid(),

@@ -4,13 +4,16 @@ An instance's shards cover the model exactly once: consecutive layers per rank w
 every layer with tensor parallelism. Layer ranges are half-open: [start_layer, end_layer).
 """
 
-from typing import Annotated, Literal
+from functools import partial
+from operator import eq
+from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, BaseModel, Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
 from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.placement_options import InstanceOptions, Transport, option_values, options_of
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 
@@ -28,14 +31,30 @@ RequestedStrategy = Annotated[
 Precision = Literal["stored", "float32"]
 Draft = ModelCard | Literal["lookup", "none"]
 """The source of draft tokens for speculative decoding: a draft model, prompt lookup, or none."""
-DRAFT_KEYWORDS = ("lookup", "none")
-Transport = Literal["tls", "tcp", "rdma"]
-"""How ranks exchange activations. Without a choice, they use TLS where they can."""
 
 
-def draft_name(draft: Draft) -> str:
-    """Return a draft source's keyword or model ID."""
-    return draft if isinstance(draft, str) else draft.model_id
+class OptionsModel(BaseModel):
+    """Base of pydantic models that inherit options from a mixin of `placement_options`."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Make each option that the class does not redeclare a field, with its default and bounds."""
+        super().__init_subclass__(**kwargs)
+        for key, option in options_of(cls).items():
+            if key not in vars(cls):
+                # Omitting later options while they are unset keeps the hashes of older states.
+                exclude_if = partial(eq, option.default) if option.since_protocol > 1 else None
+                setattr(cls, key, Field(option.default, ge=option.minimum, le=option.maximum, exclude_if=exclude_if))
+
+
+class ResolvedOptions(OptionsModel, FrozenModel, InstanceOptions):
+    """The options of a command or instance, in which each model's name has become its card."""
+
+    draft: Draft | None = None  # type: ignore[assignment]  # narrows a name to what it resolves to
+
+
+def display_value(value: object) -> object:
+    """Return an option's value as users see and compare it: a model is shown by its ID."""
+    return value.model_id if isinstance(value, ModelCard) else value
 
 
 class Shard(FrozenModel):
@@ -86,7 +105,7 @@ class Placement(FrozenModel):
     original_shards: tuple[Shard, ...] | None = None
 
 
-class Instance(FrozenModel):
+class Instance(ResolvedOptions):
     """A placed model: its card, its sharding strategy and its shards in rank order.
 
     `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
@@ -102,9 +121,6 @@ class Instance(FrozenModel):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     replaces: Identifier | None = None
     placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
-    kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
-    draft: Draft | None = Field(default=None, exclude_if=lambda value: value is None)
-    transport: Transport | None = Field(default=None, exclude_if=lambda value: value is None)
 
     @property
     def prefers_tls(self) -> bool:
@@ -122,6 +138,12 @@ class Instance(FrozenModel):
     def effective_draft(self) -> Draft:
         """The draft source in use. Prompt lookup is mlx's default, unless the instance may have 0.1.0 nodes."""
         return self.draft or ("lookup" if self.placement and self.engine == "mlx" else "none")
+
+    @property
+    def effective_options(self) -> dict[str, object]:
+        """The options in force, including the engine's defaults."""
+        defaults = {"transport": self.effective_transport, "draft": self.effective_draft}
+        return option_values(self, InstanceOptions) | defaults
 
     @property
     def placement_id(self) -> str:

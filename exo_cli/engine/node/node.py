@@ -28,7 +28,7 @@ from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.instance_json import Item
-from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION, CommandResult, Envelope, Message
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.state import State
@@ -464,6 +464,7 @@ class Node:
             "product": "exo-cli",
             "version": __version__,
             "control": 1,
+            "protocol": PROTOCOL_VERSION,
             "node_id": self.node_id,
             "name": self.name,
             "pid": os.getpid(),

@@ -8,13 +8,14 @@ import shlex
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
 
 from pydantic import Field, ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, UsageError, format_validation_error
 from exo_cli.engine.core.ids import ModelName, validate_model_name
+from exo_cli.engine.core.instance import OptionsModel
 from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.placement_options import PresetOptions
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import Bias, ChatMessage, ChatParams
 from exo_cli.engine.system.paths import ensure_dir
@@ -22,18 +23,15 @@ from exo_cli.engine.system.paths import ensure_dir
 _MAX_FILE_BYTES = 1 << 20
 
 
-class Preset(FrozenModel):
+class Preset(OptionsModel, FrozenModel, PresetOptions):
     """An alias for `model` (any name that `exo place` accepts) with a minimum context length.
 
-    `sampling`, `logit_bias` and `system` are defaults for requests that do not set them. `kv_bits` and `draft`
-    apply when the preset is placed.
+    `sampling`, `logit_bias` and `system` are defaults for requests that do not set them. The inherited
+    options apply when the preset is placed.
     """
 
     name: ModelName
     model: str = Field(min_length=1, max_length=4096)
-    context_tokens: int | None = Field(default=None, ge=1)
-    kv_bits: Literal[4, 8] | None = None
-    draft: str | None = Field(default=None, min_length=1, max_length=4096)
     sampling: Sampling = Sampling()
     logit_bias: tuple[Bias, ...] | None = Field(default=None, max_length=1024)
     system: str | None = Field(default=None, max_length=100_000)

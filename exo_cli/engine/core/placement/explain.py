@@ -6,11 +6,12 @@ from dataclasses import replace
 
 from pydantic import Field
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.instance import Draft, Instance
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import FrozenModel
-from exo_cli.engine.core.lib.units import format_bytes, format_duration
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import engine_profile
@@ -19,6 +20,7 @@ from exo_cli.engine.core.placement.memory import NodeMemory, has_failed_permanen
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.placement.throughput import DecodeModel, ring_hops
+from exo_cli.engine.core.placement_options import PlacementOptions, option_values, options_of
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
@@ -301,32 +303,32 @@ def suggest_alternative(state: State, command: PlaceInstance) -> Nearest | None:
     return None
 
 
-def format_model_argument(model: Draft) -> str:
-    """Return the command-line argument that names a model or draft source."""
-    if isinstance(model, str):
-        return model
+def format_model_argument(card: ModelCard) -> str:
+    """Return the command-line argument that names a model."""
     # A model given by path is named after its last component; a model bundled in a package is not.
-    basename = (model.path or "").rpartition("/")[2].removesuffix(".gguf")
-    return model.path if model.path and basename == model.model_id else model.model_id
+    basename = (card.path or "").rpartition("/")[2].removesuffix(".gguf")
+    return card.path if card.path and basename == card.model_id else card.model_id
+
+
+def place_params(command: PlaceInstance) -> dict[str, object]:
+    """Return the options that a command sets, as parameters of the `place` RPC."""
+    return {
+        key: format_model_argument(value) if isinstance(value, ModelCard) else value
+        for key, value in option_values(command, PlacementOptions).items()
+    }
 
 
 def format_place_command(command: PlaceInstance) -> str:
-    """Format a placement command as an `exo place` command line."""
-    argv = ["exo", "place", format_model_argument(command.model_card)]
+    """Format a placement command as an `exo place` command line. A hint never repeats `--force`."""
+    params = place_params(command) | {"force": None}
+    if not engine_profile(command.engine).is_optional:
+        del params["engine"]
     if command.layers is not None:
         shares = [f"{name}={count}" for name, count in zip(command.nodes, command.layers, strict=True)]
-        argv += ["--layers", ",".join(shares)]
-    elif command.nodes:
-        argv += ["--nodes", ",".join(command.nodes)]
-    argv += ["--min-nodes", str(command.min_nodes)] if command.min_nodes > 1 else []
-    argv += ["--strategy", command.strategy] if command.strategy else []
-    argv += ["--engine", command.engine] if engine_profile(command.engine).is_optional else []
-    argv += ["--context", str(command.context_tokens)] if command.context_tokens else []
-    argv += ["--transport", command.transport] if command.transport else []
-    argv += ["--kv-bits", str(command.kv_bits)] if command.kv_bits else []
-    argv += ["--draft", format_model_argument(command.draft)] if command.draft else []
-    argv += ["--keep-alive", format_duration(command.keep_alive_seconds)] if command.keep_alive_seconds else []
-    return shlex.join([*argv, *(["--new"] if command.new else []), *(["--evict"] if command.evict else [])])
+        params |= {"layers": shares, "nodes": None}
+    options = options_of(PlacementOptions)
+    arguments = [word for key, value in params.items() if value is not None for word in options[key].format(value)]
+    return shlex.join(["exo", "place", format_model_argument(command.model_card), *arguments])
 
 
 def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInstance]]:

@@ -368,7 +368,7 @@ class PlacementProblem:
             tp_size=parts,
             on_cpu=on_cpu,
             precision=precision,
-            kv_bits=self.command.kv_bits,
+            options=self.command,
         )
         if not isinstance(draft := self.command.draft, ModelCard):
             return cost

@@ -17,6 +17,7 @@ from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu, runs_on_cpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
+from exo_cli.engine.core.placement_options import EngineOptions
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
@@ -68,11 +69,11 @@ def estimate_memory(
     tp_size: int = 1,
     on_cpu: bool = True,
     precision: Precision | None = None,
-    kv_bits: int | None = None,
+    options: EngineOptions | None = None,
 ) -> MemoryCost:
     """Estimate a model's memory cost per rank. `tp_size` is the number of ranks that share each layer."""
     if engine == "mlx" and card.layout is not None:
-        runtime = RuntimeMemory(card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, kv_bits=kv_bits)
+        runtime = RuntimeMemory(card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=options)
         return _estimate_from_layout(card, runtime, tp_size, on_cpu=on_cpu, precision=precision)
     if engine == "mlx-embedding":
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)

@@ -7,6 +7,7 @@ from exo_cli.engine.core.ids import derive_instance_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.placement.feasibility import PlacementProblem
 from exo_cli.engine.core.placement.memory import weight_bytes_per_token
+from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,9 +64,7 @@ class Plan:
             context_tokens=self.context_tokens,
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
-            kv_bits=self.problem.command.kv_bits,
-            transport=self.problem.command.transport,
-            draft=self.problem.command.draft,
+            **option_values(self.problem.command, InstanceOptions),
         )
 
 

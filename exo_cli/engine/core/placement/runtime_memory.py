@@ -9,6 +9,7 @@ from functools import lru_cache
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention
+from exo_cli.engine.core.placement_options import EngineOptions
 
 CACHE_GROWTH_TOKENS = 256
 """The allocation step of mlx-lm's KV caches, and so the most unused positions that a sequence can have."""
@@ -27,10 +28,17 @@ class RuntimeMemory:
     """The sizes on one rank of an instance. `tp_size` ranks share each layer."""
 
     def __init__(
-        self, card: ModelCard, context_tokens: int, *, on_cpu: bool, tp_size: int = 1, kv_bits: int | None = None
+        self,
+        card: ModelCard,
+        context_tokens: int,
+        *,
+        on_cpu: bool,
+        tp_size: int = 1,
+        options: EngineOptions | None = None,
     ) -> None:
         self.layout = card.layout or _uniform_layout(card)
-        self._context_tokens, self._on_cpu, self._tp_size, self._kv_bits = context_tokens, on_cpu, tp_size, kv_bits
+        self._context_tokens, self._on_cpu, self._tp_size = context_tokens, on_cpu, tp_size
+        self._kv_bits = options.kv_bits if options else None
         is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tp_size > 1)
         self._element_bytes = 4 if is_float32 else 2
         # Until the next step, each sliding window and convolution state also keeps the whole chunk alive.

@@ -12,43 +12,35 @@ from pydantic import Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.instance import Draft, Instance, RequestedStrategy, Transport
+from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions
 from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
 
-class PlaceInstance(FrozenModel):
+class PlaceInstance(ResolvedOptions, PlacementOptions):
     """Place a model on nodes. If a matching instance exists, the outcome is `unchanged` unless `new` is set.
+
+    The options below differ from the request's, because the receiving node has resolved their names and defaults.
 
     Attributes:
         layers: The number of layers for each of `nodes`, in rank order.
         planned_at: The log index at which the plan was computed. A plan that no longer fits is a conflict.
-        evict: Allow deleting idle instances to free memory.
         keep_alive_seconds: The idle timeout of a newly created instance.
-        reschedule: Whether to place the model again after a node loss. Null in protocol 1, which has no placements.
-        kv_bits: The quantization of the KV cache, if any.
-        draft: The draft source for speculative decoding. Null matches any instance, or means the engine's default.
+        reschedule: Null in protocol 1, which has no placements.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
     model_card: ModelCard
+    planned_at: int | None = Field(default=None, ge=-1)
     strategy: RequestedStrategy | None = None
     engine: str = Field(default="mlx", max_length=4096)
-    min_nodes: int = Field(default=1, ge=1, le=1024)
     nodes: tuple[Identifier, ...] = ()
     layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
-    context_tokens: int | None = Field(default=None, ge=1)
-    planned_at: int | None = Field(default=None, ge=-1)
-    new: bool = False
-    force: bool = False
-    evict: bool = False
     keep_alive_seconds: int | None = Field(default=None, ge=1)
-    reschedule: bool | None = None
-    kv_bits: Literal[4, 8] | None = Field(default=None, exclude_if=lambda value: value is None)
-    transport: Transport | None = Field(default=None, exclude_if=lambda value: value is None)
-    draft: Draft | None = Field(default=None, exclude_if=lambda value: value is None)
+    reschedule: bool | None = None  # type: ignore[assignment]  # for recordings of protocol 1
 
 
 class DeleteInstance(FrozenModel):

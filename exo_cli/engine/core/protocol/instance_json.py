@@ -5,7 +5,8 @@ from datetime import datetime
 from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.instance import Instance, draft_name
+from exo_cli.engine.core.instance import Instance, display_value
+from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
 from exo_cli.engine.core.state import State
 
@@ -97,9 +98,7 @@ def instance_item(state: State, instance: Instance) -> Item:
         "strategy": instance.strategy,
         "engine": instance.engine,
         "context_tokens": instance.context_tokens,
-        **({"transport": instance.transport} if instance.transport else {}),
-        **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
-        **({"draft": draft_name(instance.draft)} if instance.draft else {}),
+        **{key: display_value(value) for key, value in option_values(instance, InstanceOptions).items()},
         "keep_alive_seconds": instance.keep_alive_seconds,
         "placement_id": instance.placement_id,
         "reschedule": instance.placement is None or instance.placement.reschedule,

@@ -17,7 +17,7 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
 )
 from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
-from exo_cli.engine.core.instance import Instance, Placement, draft_name
+from exo_cli.engine.core.instance import Instance, Placement, display_value
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import (
     Plan,
@@ -30,6 +30,7 @@ from exo_cli.engine.core.placement import (
 from exo_cli.engine.core.placement.context_length import extend_context, with_context
 from exo_cli.engine.core.placement.eligibility import is_expired, least_recently_used, prefer_not_draining
 from exo_cli.engine.core.placement.engines import has_gpu, runs_on, runs_on_cpu
+from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
     ForgetRunner,
@@ -68,9 +69,10 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
     return (
         instance.model_card.model_id == command.model_card.model_id
         and instance.engine == command.engine
-        and command.transport in (None, instance.effective_transport)
-        and command.kv_bits in (None, instance.kv_bits)
-        and (command.draft is None or draft_name(command.draft) == draft_name(instance.effective_draft))
+        and all(
+            display_value(value) == display_value(instance.effective_options.get(key))
+            for key, value in option_values(command, InstanceOptions).items()
+        )
         and len(instance.shards) >= command.min_nodes
         and command.strategy in (None, AUTO_STRATEGY, instance.strategy)
         and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
@@ -169,17 +171,17 @@ def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
 def replacement_command(instance: Instance) -> PlaceInstance:
     """Build the command that places an instance again with the same options, on as many nodes unless automatic."""
     auto = instance.placement if instance.placement and instance.placement.is_auto else None
-    return PlaceInstance(
-        model_card=instance.model_card,
-        strategy=AUTO_STRATEGY if auto else instance.strategy,
-        engine=instance.engine,
-        min_nodes=auto.min_nodes if auto else len(instance.shards),
-        context_tokens=instance.context_tokens,
-        keep_alive_seconds=instance.keep_alive_seconds,
-        kv_bits=instance.kv_bits,
-        draft=instance.draft,
-        transport=instance.transport,
-        new=True,
+    return PlaceInstance.model_validate(
+        {
+            **option_values(instance, InstanceOptions),
+            "model_card": instance.model_card,
+            "strategy": AUTO_STRATEGY if auto else instance.strategy,
+            "engine": instance.engine,
+            "min_nodes": auto.min_nodes if auto else len(instance.shards),
+            "context_tokens": instance.context_tokens,
+            "keep_alive_seconds": instance.keep_alive_seconds,
+            "new": True,
+        }
     )
 
 

@@ -388,7 +388,7 @@ class MlxEngine:
             instance.context_tokens,
             on_cpu=not self._all_on_gpu,
             tp_size=self._tensor_parallel_size,
-            kv_bits=instance.kv_bits,
+            options=instance,
         )
         return CacheBudget(memory, [shard.layers for shard in instance.shards])
 

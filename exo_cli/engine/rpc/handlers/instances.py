@@ -23,14 +23,26 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.ids import validate_model_name
-from exo_cli.engine.core.instance import DRAFT_KEYWORDS, Draft, Instance
+from exo_cli.engine.core.instance import Draft, Instance
 from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.capability_match import dedicated_engine
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
-from exo_cli.engine.core.placement.explain import explain_speed, format_model_argument, format_place_command
+from exo_cli.engine.core.placement.explain import (
+    explain_speed,
+    format_place_command,
+    place_params,
+)
+from exo_cli.engine.core.placement_options import (
+    DRAFT_KEYWORDS,
+    InstanceOptions,
+    PlacementOptions,
+    PresetOptions,
+    option_values,
+    options_of,
+)
 from exo_cli.engine.core.protocol.commands import (
     Command,
     DeleteInstance,
@@ -81,17 +93,8 @@ from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.random_ids import random_id
 
-_PARAM_FLAGS = {
-    "layers": "--layers",
-    "min_nodes": "--min-nodes",
-    "context_tokens": "--context",
-    "kv_bits": "--kv-bits",
-    "transport": "--transport",
-    "strategy": "--strategy",
-    "nodes": "--nodes",
-    "planned_at": "--plan",
-    "keep_alive_seconds": "--keep-alive",
-}
+_OPTIONS = options_of(PlacementOptions)
+_PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
 
 
 def build_place_command(
@@ -99,15 +102,15 @@ def build_place_command(
 ) -> PlaceInstance:
     """Build a placement command from RPC params, resolving node names to IDs.
 
-    `keep_alive_seconds` is the default for params that omit it.
+    `keep_alive_seconds` is the default for params that omit it. The draft source is left for the caller to resolve.
 
     Raises:
         UsageError: an option is invalid; the message names its flag.
         ConflictError: a node in a saved plan no longer exists.
     """
-    fields = {name: params[name] for name in (*_PARAM_FLAGS, "new", "force", "evict") if params.get(name) is not None}
-    fields["keep_alive_seconds"] = fields.get("keep_alive_seconds", keep_alive_seconds) or None
-    fields["reschedule"] = params.get("reschedule") is not False
+    fields = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
+    fields |= {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
+    fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None
     if isinstance(node_names := fields.get("nodes"), list):
         fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
     context = fields.get("context_tokens")
@@ -117,7 +120,7 @@ def build_place_command(
             "exo place --help",
         )
     try:
-        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine})
+        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine, "draft": None})
     except ValidationError as error:
         problem = error.errors()[0]
         option = _PARAM_FLAGS.get(str(problem["loc"][0]), str(problem["loc"][0]))
@@ -238,7 +241,7 @@ def _resolve_node_id(name: str, nodes: list[Item], fields: dict[str, object]) ->
         if (revision := fields.get("planned_at")) is not None:
             reason = f"the plan from revision {revision} is stale: {error.message}"
             raise ConflictError(reason, *error.hints) from None
-        option = "--layers" if "layers" in fields else "--nodes"
+        option = "--layers" if fields["layers"] is not None else "--nodes"
         code = error.code if isinstance(error, UsageError) else None
         raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
 
@@ -284,19 +287,21 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Ite
     splits_by_layer = load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards)) == 1
     return {
         "model": name,
-        "engine": instance.engine,
+        "new": False,
+        "force": False,
+        "evict": False,
+        # A reused instance may have options that the command leaves open.
+        **{
+            key: value
+            for key, value in option_values(instance, InstanceOptions).items()
+            if isinstance(value, int | str)
+        },
+        **place_params(command),
         "strategy": instance.strategy,
         "nodes": list(instance.node_ids),
         "min_nodes": len(instance.shards),
         "layers": [len(shard.layers) for shard in instance.shards] if splits_by_layer else None,
         "context_tokens": instance.context_tokens,
-        **({"kv_bits": instance.kv_bits} if instance.kv_bits else {}),
-        **({"transport": command.transport} if command.transport else {}),
-        **({"draft": format_model_argument(command.draft)} if command.draft else {}),
-        "new": command.new,
-        "force": command.force,
-        "evict": command.evict,
-        **({"reschedule": False} if command.reschedule is False else {}),
         "keep_alive_seconds": command.keep_alive_seconds or 0,
     }
 
@@ -366,8 +371,8 @@ class InstanceHandlers:
         name = await resolve_model_source(self._node, str_param(params, "model") or "")
         if preset := await find_preset(self._node, name):
             name = preset.model
-            defaults = {"context_tokens": preset.context_tokens, "kv_bits": preset.kv_bits, "draft": preset.draft}
-            params = {**params, **{key: params.get(key) or value for key, value in defaults.items()}}
+            defaults = option_values(preset, PresetOptions)
+            params = params | {key: value for key, value in defaults.items() if params.get(key) is None}
         engine = self._node.engine_name(str_param(params, "engine"))
         card = await self._resolve_card(name, engine)
         headers = await self._node.store.gguf_headers(card)

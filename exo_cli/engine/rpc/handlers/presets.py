@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UsageError, format_validation_error
-from exo_cli.engine.core.instance import DRAFT_KEYWORDS
+from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, PresetOptions, option_values
 from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.store.inventory import StoredModel
 
 _HELP = "exo models add --help"
-_SETTINGS = ("context_tokens", "kv_bits", "draft", "sampling", "logit_bias", "system")
+_SETTINGS = Preset.model_fields.keys() - {"name", "model"}
 
 
 def check_kv_quantization(card: ModelCard, hint: str) -> None:
@@ -70,7 +70,7 @@ class PresetHandlers:
             raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
         if preset.kv_bits and card.source != "gguf":  # A GGUF card gets its layout at placement.
             check_kv_quantization(card, _HELP)
-        if preset.draft and preset.draft not in DRAFT_KEYWORDS:
+        if preset.draft is not None and preset.draft not in DRAFT_KEYWORDS:
             await store.resolve(preset.draft)  # Compatibility depends on the engine, so placement checks it.
         await trio.to_thread.run_sync(store.presets.save, preset)
         [item] = await preset_items(self._node, name)
@@ -118,8 +118,7 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
         "instances": instance_ids,
         "from": preset.model,
         "context_tokens": preset.context_tokens,
-        **({"kv_bits": preset.kv_bits} if preset.kv_bits else {}),
-        **({"draft": preset.draft} if preset.draft else {}),
+        **option_values(preset, PresetOptions),
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,

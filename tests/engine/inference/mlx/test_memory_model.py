@@ -12,6 +12,7 @@ from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from tests.engine.inference import tiny_models
 from tests.support import tiny_architectures
+from tests.support.builders import make_place_command
 from tests.support.published_configs import PUBLISHED_CONFIGS
 
 TINY_CONFIGS = (
@@ -40,7 +41,7 @@ def measure_cache(model, tokens):
 
 
 def predict_cache(card, tokens, kv_bits=None):
-    memory = RuntimeMemory(card, tokens, on_cpu=False, kv_bits=kv_bits)
+    memory = RuntimeMemory(card, tokens, on_cpu=False, options=make_place_command(card, kv_bits=kv_bits))
     return CacheBudget(memory, [range(card.n_layers)]).sequence_bytes(tokens)[0]
 
 

@@ -1,0 +1,92 @@
+"""The command-line form of placement options, derived from `core.placement_options`."""
+
+import inspect
+import re
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, Literal, TypeVar, get_args
+
+import typer
+
+from exo_cli.api import UsageError, normalize_model_name, parse_keep_alive
+from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.placement_options import HelpGroup, Option, PlacementOptions, options_of
+
+_CommandT = TypeVar("_CommandT", bound=Callable[..., None])
+_HELP_HINT = "exo place --help"
+
+
+def with_option_flags(scope: type) -> Callable[[_CommandT], _CommandT]:
+    """Give a command a flag for each option of `scope`. The command receives them in its `**flags` parameter."""
+
+    def decorate(command: _CommandT) -> _CommandT:
+        own = [each for each in inspect.signature(command).parameters.values() if each.kind is not each.VAR_KEYWORD]
+        options = sorted(options_of(scope).items(), key=lambda item: get_args(HelpGroup).index(item[1].group))
+        flags = [_build_parameter(key, option) for key, option in options]
+        vars(command)["__signature__"] = inspect.Signature([*own, *flags])
+        return command
+
+    return decorate
+
+
+def _build_parameter(key: str, option: Option) -> inspect.Parameter:
+    value_type: Any = str if option.value_type is tuple or option.metavar == "TIME" else option.value_type
+    if option.choices:
+        value_type = Literal[option.choices]
+    flag = typer.Option(
+        f"{option.flag}/{option.flag_for(False)}" if option.default is True else option.flag,
+        help=option.help,
+        metavar=option.metavar,
+        min=option.minimum,
+        max=option.maximum,
+        show_default=option.default_help or True,
+        rich_help_panel=f"{option.group} options",
+    )
+    default = None if option.value_type is tuple else option.default
+    return inspect.Parameter(
+        key, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type, flag]
+    )
+
+
+def parse_option_flags(flags: Mapping[str, Any]) -> Message:
+    """Convert the values of option flags to RPC parameters, omitting unset ones. Raises UsageError."""
+    params: Message = {}
+    for key, option in options_of(PlacementOptions).items():
+        value: Any = flags.get(key)
+        if not option.is_set(value):
+            continue
+        if option.metavar == "NODE=N,...":
+            params |= parse_layer_split(value)
+        else:
+            params[key] = parse_node_list(value) if option.metavar == "NODE,NODE" else parse_option_text(option, value)
+    return params
+
+
+def parse_option_text(option: Option, value: Any) -> Any:
+    """Parse a duration or model name, as flags and placement files write them. Other values are unchanged."""
+    if option.metavar == "TIME":
+        return parse_keep_alive(value)
+    # A keyword takes precedence over a directory of the same name.
+    return normalize_model_name(value) if option.metavar == "MODEL" and value not in {*option.keywords, ""} else value
+
+
+def parse_node_list(nodes: str) -> list[str]:
+    """Parse a list such as `a,node/b` into node names or IDs. Raises UsageError."""
+    names = [entry.strip().removeprefix("node/") for entry in nodes.split(",")]
+    if not all(names):
+        raise UsageError(f"--nodes: {nodes!a} has an empty name", _HELP_HINT)
+    if duplicates := [name for name in names if names.count(name) > 1]:
+        raise UsageError(f"--nodes: {duplicates[0]!a} is listed twice", _HELP_HINT)
+    return names
+
+
+def parse_layer_split(layers: str) -> Message:
+    """Parse a split such as `a=2,b=38` into the `nodes` and `layers` RPC parameters. Raises UsageError."""
+    layer_counts: dict[str, int] = {}
+    for entry in layers.split(","):
+        name, _, count = entry.strip().removeprefix("node/").partition("=")
+        if not name or not re.fullmatch(r"0*[1-9][0-9]{0,3}", count):
+            raise UsageError(f"--layers: {entry!a} is not NODE=LAYERS with at least one layer", _HELP_HINT)
+        if name in layer_counts:
+            raise UsageError(f"--layers: {name!a} is listed twice", _HELP_HINT)
+        layer_counts[name] = int(count)
+    return {"nodes": list(layer_counts), "layers": list(layer_counts.values())}

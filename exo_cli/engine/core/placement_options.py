@@ -1,0 +1,205 @@
+"""The options of a placement, declared once.
+
+Flags, RPC parameters, placement file keys, presets, hints, JSON keys and the fields of `PlaceInstance` and `Instance`
+all derive from the classes below. The class that declares an option decides how far it travels. They are plain mixins,
+because short commands cannot afford to import pydantic; `instance.OptionsModel` turns them into validated fields.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cache
+from inspect import get_annotations
+from types import UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+from exo_cli.engine.core.lib.units import format_duration
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+
+Transport = Literal["tls", "tcp", "rdma"]
+"""How ranks exchange activations. Without a choice, they use TLS where they can."""
+DRAFT_KEYWORDS = ("lookup", "none")
+HelpGroup = Literal["Model", "Sharding", "Scheduling"]
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """The description of one option. `options_of` fills in `value_type`, and a literal's `choices`.
+
+    Attributes:
+        flag: The long flag. Without its dashes, it is also the key in placement files and in `config.toml`.
+        metavar: The value's placeholder, which also selects its syntax: `MODEL`, `TIME`, `NODE,NODE`, `NODE=N,...`.
+        keywords: Values of a `MODEL` option that do not name a model.
+        in_files: Whether placement files accept the option.
+        since_protocol: The first protocol that has the option. After protocol 1, it is serialized only when set.
+    """
+
+    flag: str
+    help: str
+    group: HelpGroup = "Model"
+    metavar: str | None = None
+    default: object = None
+    default_help: str | None = None
+    choices: tuple[object, ...] = ()
+    keywords: tuple[str, ...] = ()
+    minimum: int | None = None
+    maximum: int | None = None
+    in_files: bool = True
+    since_protocol: int = 1
+    value_type: type = str
+
+    def is_set(self, value: object) -> bool:
+        """Return whether a value differs from the default."""
+        return value is not None and value != self.default
+
+    def flag_for(self, value: object) -> str:
+        """Return the flag that sets the option to `value`."""
+        return self.flag.replace("--", "--no-") if value is False else self.flag
+
+    def format(self, value: Any) -> list[str]:
+        """Return the command-line arguments that set the option to `value`."""
+        if self.value_type is bool:
+            return [self.flag_for(value)]
+        if self.value_type is tuple:
+            return [self.flag, ",".join(value)]
+        return [self.flag, format_duration(value) if self.metavar == "TIME" else str(value)]
+
+
+def _action(flag: str, help_text: str) -> Option:
+    """Describe a switch that affects one call, and so has no place in a file of desired state."""
+    return Option(flag, help_text, "Scheduling", default=False, in_files=False)
+
+
+class EngineOptions:
+    """Options that presets can hold, instances store, and engines read from `EngineConfig.instance`."""
+
+    kv_bits: Annotated[
+        Literal[4, 8] | None,
+        Option("--kv-bits", "Quantize the KV cache. Requests then run one at a time.", since_protocol=3),
+    ]
+    draft: Annotated[
+        str | None,
+        Option(
+            "--draft",
+            "Speculative decoding: a small draft model, lookup (prompt lookup) or none.",
+            metavar="MODEL",
+            default_help="lookup on mlx",
+            keywords=DRAFT_KEYWORDS,
+            since_protocol=3,
+        ),
+    ]
+
+
+class InstanceOptions(EngineOptions):
+    """Options that an instance stores and passes on to its replacements. An unset one matches any instance."""
+
+    transport: Annotated[
+        Transport | None,
+        Option(
+            "--transport",
+            "How the nodes of a split model exchange activations. Only tls is encrypted.",
+            "Sharding",
+            default_help="tls for a pipeline in a cluster with a secret",
+            since_protocol=3,
+        ),
+    ]
+
+
+class PresetOptions(EngineOptions):
+    """The placement options of a preset."""
+
+    context_tokens: Annotated[
+        int | None,
+        Option(
+            "--context",
+            "Context length in tokens.",
+            metavar="TOKENS",
+            default_help="the model's, as memory allows",
+            minimum=1,
+        ),
+    ]
+
+
+class PlacementOptions(InstanceOptions, PresetOptions):
+    """All options, as the `place` RPC takes them: nodes and models are names, and a keep-alive of 0 means forever."""
+
+    engine: Annotated[
+        str | None,
+        Option(
+            "--engine",
+            "Inference engine: mlx, or llamacpp for a GGUF file on one node.",
+            metavar="NAME",
+            default_help="the node's setting, else auto",
+        ),
+    ]
+    min_nodes: Annotated[
+        int,
+        Option("--min-nodes", "Minimum number of nodes to use.", "Sharding", "N", minimum=1, maximum=1024, default=1),
+    ]
+    nodes: Annotated[
+        tuple[str, ...],
+        Option("--nodes", "Candidate nodes, in order of preference.", "Sharding", "NODE,NODE", default=()),
+    ]
+    layers: Annotated[
+        tuple[int, ...] | None,
+        Option("--layers", "Exact nodes and the number of layers on each.", "Sharding", "NODE=N,...", in_files=False),
+    ]
+    strategy: Annotated[
+        str | None,
+        Option(
+            "--strategy",
+            "Sharding strategy; auto picks the fastest plan.",
+            "Sharding",
+            default_help="pipeline",
+            choices=(*STRATEGIES, AUTO_STRATEGY),
+        ),
+    ]
+    new: Annotated[bool, _action("--new", "Create another instance even if one exists.")]
+    evict: Annotated[bool, _action("--evict", "Evict idle instances if memory is short, least used first.")]
+    force: Annotated[bool, _action("--force", "Place even if memory is insufficient, with a warning.")]
+    keep_alive_seconds: Annotated[
+        int | None,
+        Option(
+            "--keep-alive",
+            "Idle time before the model is unloaded, e.g. 90s, 10m, 1h or forever.",
+            "Scheduling",
+            "TIME",
+            default_help="the node's setting, else forever",
+        ),
+    ]
+    reschedule: Annotated[
+        bool, Option("--reschedule", "Place a new instance again after it loses a node.", "Scheduling", default=True)
+    ]
+
+
+# Recordings contain hints, so these keep their order. Other options follow them.
+_HINT_ORDER = (
+    "layers", "nodes", "min_nodes", "strategy", "engine", "context_tokens", "transport", "kv_bits", "draft",
+    "keep_alive_seconds", "new", "evict",
+)  # fmt: skip
+
+
+@cache
+def options_of(scope: type) -> Mapping[str, Option]:
+    """Return the options that a class declares or inherits, by field name."""
+    options = {
+        key: _complete_option(annotation.__origin__, option)
+        for base in reversed(scope.__mro__)
+        for key, annotation in get_annotations(base).items()
+        for option in getattr(annotation, "__metadata__", ())
+        if isinstance(option, Option)
+    }
+    return {key: options[key] for key in (*_HINT_ORDER, *options) if key in options}
+
+
+def _complete_option(annotation: Any, option: Option) -> Option:
+    if get_origin(annotation) in {Union, UnionType}:
+        annotation = get_args(annotation)[0]
+    if get_origin(annotation) is Literal:
+        choices = get_args(annotation)
+        return replace(option, value_type=type(choices[0]), choices=choices)
+    return replace(option, value_type=get_origin(annotation) or annotation)
+
+
+def option_values(source: EngineOptions, scope: type) -> dict[str, Any]:
+    """Return the options of `scope` that are set in a command, instance or preset."""
+    return {key: value for key, option in options_of(scope).items() if option.is_set(value := getattr(source, key))}

@@ -1,0 +1,57 @@
+"""Every surface of a placement option derives from its one declaration."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import exo_cli
+from exo_cli.engine.core.placement.explain import format_place_command, place_params
+from exo_cli.engine.core.placement_options import PlacementOptions, options_of
+from tests.support.builders import make_card, make_place_command
+from tests.support.fake_rpc_server import HELLO, reply_with
+
+ROOT = Path(exo_cli.__file__).parents[1]
+PLACED = reply_with({"revision": 1, "item": {"instance_id": "i", "model": "tiny"}})
+
+
+def test_a_new_option_needs_only_its_declaration():
+    result = subprocess.run(
+        [sys.executable, "-m", "tests.support.added_option"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert (result.returncode, result.stdout) == (0, "checked\n"), result.stderr
+
+
+def test_an_option_is_named_in_few_files():
+    files = [path for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
+    assert 0 < sum("kv_bits" in path.read_text("utf-8") for path in files) <= 10
+
+
+@pytest.mark.parametrize("nodes", [{"nodes": ["a", "b"], "min_nodes": 2}, {"nodes": ["a", "b"], "layers": [1, 3]}])
+def test_following_a_hint_repeats_every_option_but_force(exo, node, nodes):
+    params = {
+        "strategy": "tensor", "engine": "llamacpp", "context_tokens": 64, "transport": "tcp", "kv_bits": 4,
+        "draft": "lookup", "keep_alive_seconds": 600, "new": True, "evict": True, "reschedule": False, **nodes,
+    }  # fmt: skip
+    command = make_place_command(make_card("tiny"), force=True, **params)
+    requests = node(place=PLACED).requests
+    assert exo(*shlex.split(format_place_command(command))[1:], "--no-wait").code == 0
+    [sent] = (request["params"] for request in requests)
+    assert {key: sent[key] for key in options_of(PlacementOptions) if key in sent} == params
+    assert place_params(command).keys() == {*params, "force"}
+
+
+@pytest.mark.parametrize(
+    "argv", [("place", "tiny", "--no-wait"), ("models", "add", "small", "--from", "tiny")], ids=["place", "preset"]
+)
+@pytest.mark.parametrize(("facts", "code"), [({}, 2), ({"protocol": 3}, 0)], ids=["0.1.0", "0.2.0"])
+def test_a_node_that_would_ignore_an_option_is_not_called(exo, node, argv, facts, code):
+    server = node(
+        place=PLACED, add_preset=PLACED, state=reply_with({"item": {"nodes": {HELLO["node_id"]: {"facts": facts}}}})
+    )
+    server.hello = {key: value for key, value in HELLO.items() if key != "protocol"}
+    outcome = exo(*argv, "--kv-bits", "8")
+    assert (outcome.code, len(server.requests)) == (code, 1 if code else 2)
+    assert ("--kv-bits: the running node is too old" in outcome.err) == bool(code)
