@@ -5,13 +5,11 @@ import itertools
 import os
 import re
 import signal
-from contextlib import closing
 
 import hypothesis
 import pytest
 
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
-from tests.support.fork_server import ForkServer
 
 pytest_plugins = ["tests.support.cli_fixtures"]
 
@@ -72,12 +70,6 @@ def shared_tmp(tmp_path_factory, request):
     """A temporary directory that all workers of this run share."""
     base = tmp_path_factory.getbasetemp()
     return base.parent if hasattr(request.config, "workerinput") else base
-
-
-@pytest.fixture(scope="session")
-def fork_server():
-    with closing(ForkServer()) as server:
-        yield server
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -308,13 +307,6 @@ def test_main_returns_exit_code_of_raised_error(monkeypatch, capsys):
     assert main(["runners"]) == 12
     assert typer.Exit(9).exit_code == 9
     assert "torn" in capsys.readouterr().err
-
-
-def test_help_starts_within_three_seconds(program):
-    """This loose limit catches only gross regressions; `bench/cli.py` measures startup time."""
-    start = time.monotonic()
-    program("--help")
-    assert time.monotonic() - start < 3
 
 
 @pytest.mark.parametrize(("argv", "command"), [("node start --listen", "node start"), ("chat hi --stop", "chat")])

@@ -14,8 +14,9 @@ _ROWS: list[tuple[str, str, str]] = []
 
 
 @pytest.fixture(scope="session")
-def fork_server():
+def forks():
     """Acceptance tests measure time and memory, so they run the real executable."""
+    return False
 
 
 @pytest.fixture

@@ -2,9 +2,10 @@
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
+
+from tests.support import fork_server
 
 RELEASES = V0_1, V0_2 = [Path(__file__).parents[1] / "data" / "compat" / commit for commit in ("579156e", "f07effbc")]
 RELEASE = V0_1
@@ -65,11 +66,9 @@ def plugin_environment():
 
 def run_exo(*args, exit_code=0, **variables):
     """Run a command, check its exit code and return its stdout."""
-    result = subprocess.run(
-        [EXO, *map(str, args)], env=os.environ | variables, input="", capture_output=True, text=True, check=False
-    )
+    result = fork_server.run([EXO, *args], env=os.environ | variables, input=b"")
     assert result.returncode == exit_code, result.stdout[-3000:] + result.stderr
-    return result.stdout
+    return result.stdout.decode()
 
 
 def run_exo_json(*args, **options):

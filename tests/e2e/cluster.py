@@ -25,10 +25,10 @@ from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
 from tests.engine.inference import smollm
+from tests.support import fork_server
 from tests.support.fast_clock import FAST_SIGNAL, NORMAL_SIGNAL
-from tests.support.fork_server import ForkedProcess, ForkServer
 
-PROGRAM = Path(sys.executable).with_name("exo")
+PROGRAM = fork_server.PROGRAM
 UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
 """Options that keep a chat generating until the test interrupts it."""
 Item = dict[str, Any]
@@ -112,11 +112,11 @@ class RunningCommand:
     ) -> None:
         self.argv, self._started_at = argv, time.monotonic()
         self._out, self._err = output_dir / "out", output_dir / "err"
-        read_end, write_end = (os.open(os.devnull, os.O_RDWR), None) if stdin is None else os.pipe()
-        with os.fdopen(read_end, "rb") as source, self._out.open("wb") as out, self._err.open("wb") as err:
+        with self._out.open("wb") as out, self._err.open("wb") as err:
+            source = subprocess.DEVNULL if stdin is None else subprocess.PIPE
             self.process = spawn(argv, env=environment, stdin=source, stdout=out, stderr=err)
         if stdin is not None:
-            with os.fdopen(write_end, "wb") as pipe:
+            with self.process.stdin as pipe:
                 pipe.write(stdin.encode())
 
     @property
@@ -148,15 +148,13 @@ class RunningCommand:
 class Home:
     """An isolated EXO_HOME with its node and CLI processes."""
 
-    def __init__(
-        self, path: Path, scratch: Path, cache: Path | None = None, fork_server: ForkServer | None = None
-    ) -> None:
+    def __init__(self, path: Path, scratch: Path, cache: Path | None = None, *, forks: bool = False) -> None:
         """Create the home. Homes given the same `cache` directory share compiled artifacts.
 
-        Without a `fork_server`, every command runs the real executable.
+        With `forks`, commands come from the fork server, which is much faster but hides start-up time and memory use.
         """
         self.path, self._scratch = path, scratch
-        self._popen = subprocess.Popen if fork_server is None else fork_server.spawn
+        self._popen = fork_server.spawn if forks else subprocess.Popen
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
         models = smollm.link_model(scratch / "local-models")
         overrides = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
@@ -268,7 +266,7 @@ class Home:
         The node must have no live peer, because it would miss that peer's heartbeats.
         """
         assert self.node is not None
-        if not isinstance(self.node.process, ForkedProcess):
+        if not isinstance(self.node.process, fork_server.ForkedProcess):
             yield
             return
         self.node.process.send_signal(FAST_SIGNAL)

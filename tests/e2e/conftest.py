@@ -16,17 +16,20 @@ def cache(shared_tmp):
     return shared_tmp / "cache"
 
 
+@pytest.fixture(scope="session")
+def forks():
+    return True
+
+
 @pytest.fixture(scope="module")
-def new_home(homes_root, cache, fork_server):
+def new_home(homes_root, cache, forks):
     """Factory for homes. Their processes are terminated when the test module finishes."""
     created_homes = []
 
     def make(name="", **options):
         number = next(_IDS)
         path = homes_root / (name or f"e{number}")
-        home = Home(
-            path, homes_root / f"s{number}", options.get("cache", cache), options.get("fork_server", fork_server)
-        )
+        home = Home(path, homes_root / f"s{number}", options.get("cache", cache), forks=options.get("forks", forks))
         created_homes.append(home)
         return home
 

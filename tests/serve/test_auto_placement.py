@@ -50,7 +50,7 @@ async def test_infeasible_placement_returns_400(node, context, api):
 @pytest.fixture(scope="module")
 def home(homes_root):
     """A node whose models take a moment to load."""
-    home = Home(homes_root / "placing", homes_root / "placing-scratch", homes_root / "cache")
+    home = Home(homes_root / "placing", homes_root / "placing-scratch", homes_root / "cache", forks=True)
     script = homes_root / "placing.txt"
     script.write_text("seats 4\non load sleep 1\necho\n")
     home.start(engine=script)

@@ -21,7 +21,7 @@ PENDING_REQUESTS = [
 def pair(homes_root):
     """A master and a follower, each running one model."""
     pair = [
-        Home(homes_root / f"master-{name}", homes_root / f"master-{name}-scratch", homes_root / "cache")
+        Home(homes_root / f"master-{name}", homes_root / f"master-{name}-scratch", homes_root / "cache", forks=True)
         for name in "ab"
     ]
     master, follower = pair

@@ -36,7 +36,7 @@ PHASES = {
 @pytest.fixture(scope="module")
 def home(homes_root):
     """A node with an instance of each script."""
-    home = Home(homes_root / "serve", homes_root / "serve-scratch", homes_root / "cache")
+    home = Home(homes_root / "serve", homes_root / "serve-scratch", homes_root / "cache", forks=True)
     home.start()
     for name in SCRIPTS:
         place(home, homes_root, name)

@@ -12,9 +12,10 @@ import pytest
 
 from exo_cli.app import main
 from exo_cli.engine.system.paths import find_paths
+from tests.support import fork_server
 from tests.support.fake_rpc_server import FakeNode, Method
 
-PROGRAM = Path(sys.executable).with_name("exo")
+PROGRAM = fork_server.PROGRAM
 
 
 @dataclass(frozen=True)
@@ -72,15 +73,7 @@ def program() -> Callable[..., CommandResult]:
 
     def run(*argv: str, stdin: str | bytes | None = None, timeout: float = 30, **environment: str) -> CommandResult:
         data = stdin.encode() if isinstance(stdin, str) else stdin
-        process = subprocess.run(
-            [PROGRAM, *argv],
-            input=data,
-            stdin=subprocess.DEVNULL if data is None else None,
-            capture_output=True,
-            env={**os.environ, **environment},
-            timeout=timeout,
-            check=False,
-        )
+        process = fork_server.run([PROGRAM, *argv], input=data, env={**os.environ, **environment}, timeout=timeout)
         return CommandResult(process.returncode, process.stdout.decode(), process.stderr.decode())
 
     return run
@@ -93,7 +86,7 @@ def start_program() -> Iterator[Callable[..., "subprocess.Popen[bytes]"]]:
 
     def start(*argv: str, **popen_options: Any) -> "subprocess.Popen[bytes]":
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        processes.append(subprocess.Popen([PROGRAM, *argv], **{**pipes, **popen_options}))
+        processes.append(fork_server.spawn([PROGRAM, *argv], **{**pipes, **popen_options}))
         return processes[-1]
 
     yield start

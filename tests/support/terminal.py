@@ -3,9 +3,10 @@
 import os
 import pty
 import select
-import subprocess
 import termios
 import time
+
+from tests.support import fork_server
 
 
 class Terminal:
@@ -15,7 +16,7 @@ class Terminal:
         self.master_fd, self.slave_fd = pty.openpty()
         termios.tcsetwinsize(self.master_fd, (30, 120))
         self.initial_attributes = termios.tcgetattr(self.slave_fd)
-        self.process = subprocess.Popen(
+        self.process = fork_server.spawn(
             [program, *argv],
             stdin=self.slave_fd,
             stdout=self.slave_fd,

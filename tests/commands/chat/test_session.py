@@ -14,6 +14,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import wait_until
+from tests.support import fork_server
 from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with_chat, reply_with_events
 
 
@@ -22,7 +23,7 @@ class Session:
 
     def __init__(self, path, *args):
         self.terminal, child_fd = pty.openpty()
-        self.process = subprocess.Popen(
+        self.process = fork_server.spawn(
             [path, "chat", *args],
             stdin=child_fd,
             stdout=child_fd,

@@ -35,15 +35,20 @@ def prints(state, record):
 """
 
 
+@pytest.fixture(scope="module")
+def zstd_bomb():
+    return zstandard.ZstdCompressor().compress(bytes(1 << 28))
+
+
 @pytest.fixture
-def bad_inputs(tmp_path, monkeypatch):
+def bad_inputs(tmp_path, monkeypatch, zstd_bomb):
     """Change to a directory of invalid inputs: FIFOs, a zstd bomb, deeply nested JSON, faulty reducers and more."""
     monkeypatch.chdir(tmp_path)
     Path("empty").touch()
     Path("loop").symlink_to("loop")
     os.mkfifo("pipe")
     os.mkfifo("pipe2")
-    Path("bomb.zst").write_bytes(zstandard.ZstdCompressor().compress(bytes(1 << 28)))
+    Path("bomb.zst").write_bytes(zstd_bomb)
     Path("deep.json").write_text(DEEP_JSON)
     Path("hostile_reducers.py").write_text(REDUCERS_SOURCE)
     shutil.copy(STALE, "a b;$(c).bin")

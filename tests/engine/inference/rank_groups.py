@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from exo_cli.engine.runner.protocol import Assign, Cancel, Connect, Generate, Load, Memory, Stop, Warmup
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_chat_params, make_instance
+from tests.support import fork_server
 
 RING_TIMEOUT_SECONDS = 90
 
@@ -38,10 +39,9 @@ def compute_sharded_logits(
     with ExitStack() as stack:
         ranks = []
         for rank in range(size):
-            process = subprocess.Popen(
+            process = fork_server.spawn(
                 [sys.executable, "-m", module, strategy, str(rank), ",".join(addresses), *map(str, folders)],
                 stdout=subprocess.PIPE,
-                text=True,
                 env={**os.environ, "OPENBLAS_NUM_THREADS": "1", **(env or {})},
             )
             stack.callback(process.wait, 10)

@@ -26,6 +26,7 @@ from exo_cli.engine.runner.protocol import (
     Warmup,
     encode,
 )
+from tests.support import fork_server
 
 TIMEOUT_SECONDS = 60
 
@@ -63,7 +64,7 @@ class RunnerProcess:
 
     def __init__(self, *arguments, env=None, cache=None, module="exo_cli.engine.runner.child"):
         cache_args = ["--cache", str(cache)] if cache else []
-        self._process = subprocess.Popen(
+        self._process = fork_server.spawn(
             [sys.executable, "-P", "-m", module, *cache_args, *arguments],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env={**os.environ, **(env or {})},
         )  # fmt: skip
