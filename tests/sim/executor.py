@@ -181,7 +181,8 @@ class SimExecutor:
         self.report_status(process, "Loading", layers_loaded=0, total_layers=total)
         delay = self.world.rng.uniform(0.1, 1.5)
         if "bad-load" in process.instance.model_card.model_id:
-            self._report_status_after(delay, process, "Failed", error_message="no such tensor", phase="Loading")
+            cause = {"error_message": "no such tensor", "is_permanent": self.world.has_permanent_errors or None}
+            self._report_status_after(delay, process, "Failed", phase="Loading", **cause)
             return
         self._report_status_after(delay / 2, process, "Loading", layers_loaded=total // 2, total_layers=total)
         self._report_status_after(delay, process, "Loaded")

@@ -48,6 +48,7 @@ class World:
         self.epochs = 0
         self.admin_operations = False
         self.has_placements = False
+        self.has_permanent_errors = False
         self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []

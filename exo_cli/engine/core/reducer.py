@@ -84,17 +84,24 @@ def clear_terminal_failure(state: State, runner_id: str) -> None:
 def record_runner_failure(
     state: State, instance: Instance, runner_id: str, status: RunnerFailed, index: int, at: datetime | None
 ) -> None:
-    """Increment an instance's consecutive failure count. `FAILURES_MAX` non-network failures are terminal."""
+    """Count an instance's consecutive failures. A permanent failure or `FAILURES_MAX` others are terminal.
+
+    Network errors do not count toward that limit.
+    """
     instance_id = instance.instance_id
     siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
     failed = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
-    if failed and (status.is_network_error or not all(other.is_network_error for other in failed)):
-        return  # a failure reported by several ranks counts once
     previous = state.failures.get(instance_id)
+    # A failure reported by several ranks counts once.
+    is_repeat = failed and (status.is_network_error or not all(other.is_network_error for other in failed))
+    if is_repeat and (not status.is_permanent or (previous and previous.terminal)):
+        return
     count, network_count = 0, 0
     if previous is not None and not _has_recovered(previous, at):
         count, network_count = previous.count, previous.network_count or 0
-    if failed and network_count:
+    if is_repeat:
+        count = max(count, 1)
+    elif failed and network_count:
         network_count -= 1  # this crash caused the network error that a sibling reported first
     else:
         count, network_count = count + 1, network_count + bool(status.is_network_error)
@@ -105,7 +112,7 @@ def record_runner_failure(
         last_error=status.error_message,
         runner_id=runner_id,
         phase=status.phase,
-        terminal=count - network_count >= FAILURES_MAX,
+        terminal=bool(status.is_permanent) or count - network_count >= FAILURES_MAX,
         network_count=network_count or None,
     )
 

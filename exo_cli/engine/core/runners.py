@@ -78,7 +78,8 @@ class RunnerShutdown(FrozenModel):
 class RunnerFailed(FrozenModel):
     """The process died or reported a fatal error. `phase` is its status at the time.
 
-    `is_network_error` marks a failed connection to another rank. The node sets it; the runner never sends it.
+    `is_network_error` marks a failed connection to another rank, and `is_permanent` an error that a retry would repeat.
+    The node sets them; the runner never sends them.
     """
 
     type: Literal["RunnerFailed"] = "RunnerFailed"
@@ -87,6 +88,7 @@ class RunnerFailed(FrozenModel):
     signal: int | None = None
     exit_code: int | None = None
     is_network_error: bool | None = Field(default=None, exclude_if=lambda value: value is None)
+    is_permanent: bool | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 RunnerStatus = Annotated[

@@ -84,6 +84,11 @@ class Failures(FrozenModel):
     terminal: bool = False
     network_count: int | None = None
 
+    @property
+    def summary(self) -> str:
+        """How a terminal failure came about, as a phrase such as `failed 5 times in a row`."""
+        return "failed" if self.count == 1 else f"failed {self.count} times in a row"
+
 
 class Outcome(FrozenModel):
     """A command's result, retained to deduplicate retries. `index` is its last record, or -1 if it produced none."""

@@ -7,7 +7,8 @@
     python -m exo_cli.engine.runner.child --pack SRC DST BITS  quantize a model
 
 The engine is imported when Assign names it. Each task gets exactly one Done, and a task error fails only that task.
-Any other error, including the loss of a rank, is reported as RunnerFailed with the current status and exits with 1.
+Any other error, including the loss of a rank, is reported as RunnerFailed with the current status. The process then
+exits with 1, or with one of `PERMANENT_EXIT_CODES`.
 
 Stderr goes to a log file, which must never contain request content. Task errors are logged as class and traceback
 only; the message goes to the client in Done.
@@ -59,6 +60,7 @@ from exo_cli.engine.runner.worker import (
     Worker,
     detach_stdio_pipes,
     format_exception,
+    select_exit_code,
 )
 from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
 
@@ -94,12 +96,10 @@ class RunnerLoop:
                 oneshot.print_redacted_traceback(error)
             else:
                 traceback.print_exc()
-            self._writer.send(
-                StatusReport(
-                    status=RunnerFailed(error_message=format_exception(error), phase=self._status.type, exit_code=1)
-                )
-            )
-            return 1
+            code = select_exit_code(error)
+            status = RunnerFailed(error_message=format_exception(error), phase=self._status.type, exit_code=code)
+            self._writer.send(StatusReport(status=status))
+            return code
         return 0
 
     def _step_until_command(self) -> InboxEntry:

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 from pydantic import Field, TypeAdapter
 
 from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance
@@ -20,6 +21,14 @@ from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
+
+PERMANENT_EXIT_CODES = {
+    "bad_model": ExitCode.BAD_DATA,
+    **dict.fromkeys(("unsupported_model", "unsupported_strategy"), ExitCode.INFEASIBLE),
+    **dict.fromkeys(("no_backend", "no_engine"), ExitCode.UNAVAILABLE),
+    "foreign_code": ExitCode.AUTH,
+}
+"""A runner's exit code for each engine error that a retry would repeat. Released nodes reject new report fields."""
 
 
 class Assign(FrozenModel):

@@ -29,6 +29,7 @@ from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
 from exo_cli.engine.runner.protocol import (
     MAX_REPORT_BYTES,
+    PERMANENT_EXIT_CODES,
     REPORT_ADAPTER,
     Assign,
     Report,
@@ -287,10 +288,11 @@ class RunnerSupervisor:
         if not isinstance(status, RunnerFailed):
             return status
         exit_fields = {"signal": -code} if code is not None and code < 0 else {"exit_code": code}
-        is_network_error = bool(_NETWORK_ERROR.search(status.error_message or "")) or None
-        return status.model_copy(
-            update={"phase": status.phase or self._phase, "is_network_error": is_network_error, **exit_fields}
-        )
+        # Only a reported exit code counts: a library may exit with any.
+        is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
+        is_network_error = not is_permanent and bool(_NETWORK_ERROR.search(status.error_message or ""))
+        kinds = {"is_network_error": is_network_error or None, "is_permanent": is_permanent or None}
+        return status.model_copy(update={"phase": status.phase or self._phase, **kinds, **exit_fields})
 
     def _request_stop(self) -> None:
         self._final_status = self._final_status or RunnerShutdown()

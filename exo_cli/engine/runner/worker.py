@@ -23,6 +23,7 @@ from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.protocol import (
     COMMAND_ADAPTER,
     MAX_COMMAND_BYTES,
+    PERMANENT_EXIT_CODES,
     Cancel,
     Done,
     Generate,
@@ -372,6 +373,13 @@ def format_exception(error: BaseException) -> str:
     if isinstance(error, EngineError | RunnerCommandError):
         return text
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+def select_exit_code(error: BaseException) -> int:
+    """Return the exit code for a fatal error: 1, unless it is permanent. I/O and memory errors may pass."""
+    if not isinstance(error, EngineError) or isinstance(error.__cause__, OSError | MemoryError):
+        return 1
+    return int(PERMANENT_EXIT_CODES.get(error.code, 1))
 
 
 def _prompt_digest(params: GenerationParams) -> str:

@@ -120,6 +120,18 @@ def test_failures_are_counted_and_the_fifth_is_terminal():
     assert "i" not in fold(state, status_event("Shutdown", attempt=5)).failures, "shutdown resets a terminal failure"
 
 
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("sibling", [{}, {"is_network_error": True}, {"is_permanent": True}])
+def test_permanent_failure_is_terminal_whatever_a_sibling_reports(sibling, is_first):
+    events = [
+        status_event("Failed", "i-0", 1, error_message="bad", is_permanent=True),
+        status_event("Failed", "i-1", 1, error_message="bad" if "is_permanent" in sibling else "lost", **sibling),
+    ]
+    state = fold(make_state(instances=[make_instance("i", ("a", "b"))]), *(events if is_first else events[::-1]))
+    failures = state.failures["i"]
+    assert (failures.count, failures.terminal, failures.last_error, failures.network_count) == (1, True, "bad", None)
+
+
 def test_sibling_shutdown_keeps_terminal_failure():
     """The failure itself shuts down the sibling; resetting then would restart a sharded model forever."""
     state = make_state(instances=[make_instance("i", ("a", "b"))])

@@ -424,6 +424,14 @@ async def test_abnormal_exit_is_reported_with_cause(tmp_path, mode, message):
         assert Memory(resident_bytes=7) in recorder.reports
 
 
+@pytest.mark.parametrize(("reported", "is_permanent"), [(12, True), (9, True), (1, None), (None, None)])
+async def test_only_a_reported_exit_code_makes_a_failure_permanent(tmp_path, reported, is_permanent):
+    report = StatusReport(status=RunnerFailed(exit_code=reported)).model_dump_json() if reported else ""
+    command, recorder = ("sh", "-c", 'printf "${0:+%s\\n}" "$0"; exit 12', report), Recorder()
+    await ProcessHost(tmp_path, command=command).run(make_assign(), recorder.started, recorder.report)
+    assert (recorder.final_status.exit_code, recorder.final_status.is_permanent) == (12, is_permanent)
+
+
 @pytest.mark.parametrize("command", [("/nowhere/python",), ("/",)])
 async def test_spawn_failure_is_reported_without_leaking_fds(tmp_path, command):
     recorder, before = Recorder(), count_open_fds()

@@ -6,9 +6,9 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference import GenerationResult, TextDelta
+from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.runner.protocol import REPORT_ADAPTER, Done, Generate, encode_command
-from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worker
+from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worker, select_exit_code
 
 
 class FakeEngine:
@@ -78,3 +78,18 @@ def test_unencodable_request_is_rejected_and_keeps_queue_position(pipe):
     inbox._handle_line(encode_command(Generate(task_id="a", params=params)))
     assert [(done.task_id, done.code) for done in reports] == [("a", "bad_request")]
     assert inbox.next() == SkippedTask("a")
+
+
+@pytest.mark.parametrize(
+    ("code", "cause", "exit_code"),
+    [
+        ("bad_model", ValueError(), 12),
+        ("unsupported_model", None, 9),
+        ("bad_model", OSError(), 1),
+        ("no_ring", None, 1),
+    ],
+)
+def test_exit_code_marks_permanent_errors(code, cause, exit_code):
+    error = EngineError("no", code)
+    error.__cause__ = cause
+    assert select_exit_code(error) == exit_code

@@ -152,7 +152,7 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         return "pending", describe_pending(state, pending)
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
-        return "failed", f"failed {failures.count} times in a row: {failures.last_error}"
+        return "failed", f"{failures.summary}: {failures.last_error}"
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     ready = sum(runner is not None and runner.status.type in SERVING for runner in runners)
     if ready == len(runners):

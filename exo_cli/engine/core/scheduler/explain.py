@@ -149,7 +149,7 @@ def _explain_no_cancel(context: _RunnerContext) -> str:
 def _explain_no_kill(context: _RunnerContext) -> str:
     failures = context.view.state.failures.get(context.instance.instance_id)
     if failures is not None and failures.terminal:
-        summary = f"{failures.runner_id} failed {failures.count} times in a row"
+        summary = f"{failures.runner_id} {failures.summary}"
         return f"{summary}; restart or delete {context.instance.instance_id} to clear the failure"
     return f"instance {context.instance.instance_id} is placed and no rank has failed"
 
@@ -160,7 +160,7 @@ def _explain_no_create(context: _RunnerContext) -> str:
         return f"already exists: {context.describe_rank(context.shard)}"
     failures = state.failures.get(instance_id)
     if failures is not None and failures.terminal:
-        return f"instance {instance_id} failed {failures.count} times in a row; last error: {failures.last_error}"
+        return f"instance {instance_id} {failures.summary}; last error: {failures.last_error}"
     failed_sibling = next(
         (sibling for sibling in context.siblings() if context.view.runner_status(sibling.runner_id) == "RunnerFailed"),
         None,

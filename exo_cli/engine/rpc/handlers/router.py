@@ -12,6 +12,7 @@ import trio
 from exo_cli.engine.core.desired_state import describe_pending
 from exo_cli.engine.core.errors import (
     BadStateError,
+    ExitCode,
     ExoError,
     InfeasibleError,
     NotFoundError,
@@ -21,9 +22,11 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
+from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
 from exo_cli.engine.core.protocol.instance_json import Item, instance_item, instance_status
+from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
@@ -283,7 +286,11 @@ class RequestRouter:
         item = instance_item(self._node.state, instances[0])
         return BadStateError(
             f"no ready instance of {item['model']}: {item['instance_id']} {item['progress']}",
-            f"exo runners restart {item['instance_id']}",
+            *(
+                failure_hints(self._node.state, instances[0])
+                if item["status"] == "failed"
+                else [f"exo runners restart {item['instance_id']}"]
+            ),
             code="not_ready",
         )
 
@@ -333,6 +340,25 @@ def _require_rescheduling(state: State, pending: Sequence[PendingPlacement]) -> 
         f"exo delete {instance.instance_id}  # to place it differently",
         code="placement_pending",
     )
+
+
+def failure_hints(state: State, instance: Instance) -> list[str]:
+    """Return what to do about an instance whose runner or download will not be retried."""
+    restart = f"exo runners restart {instance.instance_id}  # after fixing the cause"
+    if (failures := state.failures.get(instance.instance_id)) is None:
+        return [restart]
+    logs, runner = f"exo runners logs {failures.runner_id}", state.runners.get(failures.runner_id)
+    if runner is None or not isinstance(runner.status, RunnerFailed) or not runner.status.is_permanent:
+        return [logs, restart]
+    match runner.status.exit_code:
+        case ExitCode.INFEASIBLE:
+            return ["exo models search  # find a supported model", logs]
+        case ExitCode.UNAVAILABLE:
+            return ["exo doctor  # on the runner's machine", restart]
+        case ExitCode.AUTH:
+            return [f"exo node start {TRUST_REMOTE_CODE_FLAG}  # on the runner's machine", restart]
+        case _:
+            return [logs, restart]
 
 
 def instance_deleted_error(instance_id: str) -> BadStateError:

@@ -39,7 +39,7 @@ from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import ClusterView, EventLogReader, RunnerView, WatchContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.router import instance_deleted_error
+from exo_cli.engine.rpc.handlers.router import failure_hints, instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
 from exo_cli.engine.rpc.node_json import node_items
@@ -87,12 +87,9 @@ def _instance_error(instance_id: str, item: Item | None, state: State) -> ExoErr
     item = instance_item(state, instance)
     if item["status"] != "failed":
         return None
-    failures = state.failures.get(instance_id)
-    logs_hint = f"exo runners logs {failures.runner_id if failures else instance.runner_ids[0]}"
-    restart_hint = f"exo runners restart {instance_id}"
     return BadStateError(
         f"instance {instance_id} failed: {item['error']}",
-        logs_hint if failures else f"{restart_hint}  # after fixing the cause",
+        *failure_hints(state, instance),
         f"exo delete {instance_id}",
         code="instance_failed",
         details={"instance_id": instance_id},
