@@ -11,7 +11,6 @@ from exo_cli.engine.core.consensus.effects import (
     AddressChanged,
     CommandSubmitted,
     Effects,
-    EndTask,
     Input,
     MessageReceived,
     Now,
@@ -39,6 +38,7 @@ from exo_cli.engine.core.protocol.messages import (
     Snapshot,
     decode_envelope,
 )
+from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request
 from tests.sim.disk import Disk

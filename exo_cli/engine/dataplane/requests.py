@@ -10,7 +10,7 @@ from contextlib import nullcontext
 import trio
 
 from exo_cli.engine.core.chunks import Finish, FinishReason, Frame
-from exo_cli.engine.core.consensus.effects import EndTask, Input, TaskAdmitted, TaskCancelled, TaskEnded
+from exo_cli.engine.core.consensus.effects import Input, TaskAdmitted, TaskCancelled, TaskEnded
 from exo_cli.engine.core.errors import BadStateError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.messages import (
@@ -24,6 +24,7 @@ from exo_cli.engine.core.protocol.messages import (
     StartGeneration,
 )
 from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, Migration, TaskStatus
 from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests

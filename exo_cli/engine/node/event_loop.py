@@ -15,7 +15,6 @@ from exo_cli.engine.core.consensus.effects import (
     Appended,
     AppendFailed,
     Effects,
-    EndTask,
     Input,
     JournalEntry,
     MessageReceived,
@@ -49,6 +48,7 @@ from exo_cli.engine.core.protocol.messages import (
     encode_envelope,
 )
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
+from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request, verify_repair

@@ -95,7 +95,7 @@ class LinkProber:
     async def _update(self, link: TrackedLink) -> None:
         result: Measurement | ProbeStatus
         try:
-            result = await self._measure(link) if link.needs_measurement else await self._check(link)
+            result = await self._measure(link) if link.needs_measurement else await self._probe_reachability(link)
         except _TRANSPORT_ERRORS:
             result = ProbeStatus.BUSY
         except OSError as error:
@@ -107,7 +107,7 @@ class LinkProber:
         is_alive = members.is_alive(link.sink, now) or members.is_indirectly_reachable(link.sink, state, now)
         self._tracker.record(link, result, now, is_peer_alive=is_alive)
 
-    async def _check(self, link: TrackedLink) -> ProbeStatus:
+    async def _probe_reachability(self, link: TrackedLink) -> ProbeStatus:
         with suppress(*_TRANSPORT_ERRORS):
             await self._request(link, LinkProbe(), _PING_SECONDS)
             return ProbeStatus.OK

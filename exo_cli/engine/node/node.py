@@ -12,15 +12,7 @@ from pathlib import Path
 import trio
 
 from exo_cli import __version__
-from exo_cli.engine.core.consensus.effects import (
-    CommandSubmitted,
-    EndTask,
-    FactsChanged,
-    Now,
-    StopNode,
-    TaskCancelled,
-    Tick,
-)
+from exo_cli.engine.core.consensus.effects import CommandSubmitted, FactsChanged, Now, StopNode, TaskCancelled, Tick
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
 from exo_cli.engine.core.events import Record
@@ -31,6 +23,7 @@ from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION, CommandResult, Envelope, Message
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
+from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Endpoint, NodeFacts
 from exo_cli.engine.dataplane.requests import RequestManager

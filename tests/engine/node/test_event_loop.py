@@ -8,7 +8,6 @@ from exo_cli.engine.core.consensus.effects import (
     AppendFailed,
     ClientResponse,
     Effects,
-    EndTask,
     Publish,
     ResponseReceived,
     SendRequest,
@@ -19,6 +18,7 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.events import TaskDeleted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Ack, CommandResult, Vote
+from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport

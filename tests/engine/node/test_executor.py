@@ -2,7 +2,7 @@
 
 import trio.testing
 
-from exo_cli.engine.core.consensus.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from exo_cli.engine.core.tasks import DownloadModel
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.node.executor import ActionExecutor

@@ -10,12 +10,13 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.follower import Follower
 from exo_cli.engine.core.consensus.log import ReplicaLog
-from exo_cli.engine.core.consensus.reconciler import Reconciler, ReportTracker
+from exo_cli.engine.core.consensus.reports import ReportTracker
 from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.protocol.commands import ReportDownload, ReportNode, ReportRunner
 from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentHeader
 from exo_cli.engine.core.protocol.messages import Message
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -95,9 +96,30 @@ class ReplicaContext:
         return any(isinstance(submission.command, ReportNode) for submission in queued)
 
     @property
-    def manages_placements(self) -> bool:
-        """Whether placements are desired state. False only when rerunning a protocol 1 recording."""
-        return self.facts.protocol is not None
+    def protocol_version(self) -> int:
+        """The protocol that this replica follows. It is older than the current one only when rerunning a recording."""
+        return self.facts.protocol or 1
+
+    def set_facts(self, facts: NodeFacts) -> None:
+        """Replace this node's hardware and address facts."""
+        self.facts = self.follower.facts = facts
+
+    def set_address(self, address: str) -> None:
+        """Replace the address that this node advertises."""
+        self.former_addresses = (self.former_addresses | {self.address}) - {address}
+        self.address = address
+        self.follower.change_address(address)
+
+    def restore(self, state: State, term: int) -> None:
+        """Replace the committed state with a snapshot's, and continue the log from it."""
+        self.state = state
+        self.discard_tentative()
+        self.log.restore(term, state.index)
+        self.follower.reorder_buffer.reset(state.index + 1)
+
+    def discard_tentative(self) -> None:
+        """Forget the effect of proposed records that will not become durable."""
+        self.tentative = self.state.copy()
 
     def record_master_contact(self, now: float) -> None:
         """Reset the election timer."""
@@ -127,14 +149,6 @@ class ReplicaContext:
             if isinstance(command, ReportRunner | ReportDownload):
                 self.reconciler.settle_report(command, self.state)
 
-    def is_pending_report(self, command_id: str) -> bool:
-        """Return whether the command is a local report that the master has not acknowledged."""
-        return self.reports.is_pending(command_id)
-
-    def postpone_report(self, command_id: str) -> bool:
-        """Queue a local report for retry after a failed append. Return False for any other command."""
-        return self.reports.postpone(command_id)
-
     def propose(self, events: Iterable[Event], by: By, now: Now, effects: Effects) -> list[Record]:
         """Assign log indexes to events, apply them to the tentative state and request their append."""
         records = self.log.propose(events, by, now.at)
@@ -149,7 +163,7 @@ class ReplicaContext:
         `adopted_from` is the index and term of the log that a snapshot replaced.
         """
         return SegmentHeader(
-            format=min(LOG_FORMAT_VERSION, self.facts.protocol or 1),  # older only when rerunning a recording
+            format=min(LOG_FORMAT_VERSION, self.protocol_version),
             version=self.version,
             cluster_id=self.state.cluster_id or "c-none",
             node_id=self.node_id,

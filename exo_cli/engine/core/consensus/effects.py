@@ -15,6 +15,7 @@ from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, LogRepair, Message, Vote
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
+from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -201,15 +202,6 @@ class Subscribe:
     address: str
     topic: Literal["events", "gossip"]
     enabled: bool = True
-
-
-@dataclass(frozen=True, slots=True)
-class EndTask:
-    """Abort a task and write the terminal frame of its stream."""
-
-    task_id: str
-    code: str
-    error: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,12 +60,12 @@ class Election:
         progress: ProgressTracker,
         last_vote: Vote,
     ) -> None:
-        """Start from the persisted vote. A campaign can only win a term above `_highest_voter_term`."""
+        """Start from the persisted vote, with no campaign in progress."""
         self._context, self.last_vote = context, last_vote
         self._identity = identity
         self._transitions = transitions
         self._progress = progress
-        self._highest_voter_term = -1
+        self._highest_voter_term = -1  # a campaign can only win a term above this
         self.is_expected_master = self.has_masterless_peer = False
         self._current_campaign: _Campaign | None = None
         self._last_tick: Now | None = None
@@ -80,6 +80,10 @@ class Election:
         """The current term: the higher of the log's term and the last vote's."""
         return max(self._context.log.term, self.last_vote.term)
 
+    def is_stale(self, term: int) -> bool:
+        """Return whether a master of `term` has been superseded, so that this node must not follow it."""
+        return term < self.term
+
     def has_master(self, now: float) -> bool:
         """Return whether this node is the master or recently heard from one."""
         return self._context.is_master or now - self._context.last_master_contact <= SUSPECT_SECONDS
@@ -90,8 +94,7 @@ class Election:
         context.last_master_contact += slept_seconds
         last_tick, self._last_tick = self._last_tick or now, now
         if context.is_master:
-            # Protocol 1 consulted only the monotonic clock.
-            was_suspended = has_slept(last_tick, now) if context.manages_placements else slept_seconds > LOST_SECONDS
+            was_suspended = has_slept(last_tick, now) if context.protocol_version >= 2 else slept_seconds > LOST_SECONDS
             self._check_quorum(now, effects, was_suspended=was_suspended)
             return
         state, elapsed = context.state, now.seconds - context.last_master_contact

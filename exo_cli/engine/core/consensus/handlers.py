@@ -80,28 +80,37 @@ class PeerMessageHandler:
             )
             return
         if isinstance(body, PeerHeartbeat):
-            peer = self._context.membership.record_contact(
-                envelope.source, envelope.incarnation, body.address, now.seconds
-            )
-            if peer is not None:
-                peer.memory_available_bytes, peer.open_streams = body.memory_available_bytes, body.open_streams
-                peer.busy_instances, peer.unreachable_peers = frozenset(body.busy or ()), frozenset(body.misses)
-                peer.term, peer.head, peer.follower_count = body.term, body.head, body.leads
-                self._election.handle_peer_heartbeat(envelope, body, now, effects)
-                if self._context.is_master:
-                    self._master_role.acknowledge_committed(now, effects)
-        elif not self._context.is_master and isinstance(body, Heartbeat) and body.term >= self._election.term:
-            self._context.record_master_contact(now.seconds)
-            self._context.follower.handle_heartbeat(body, self._context.state.term, now, effects)
-            if self._context.follower.link.log_matches:
-                self._context.set_fully_replicated_index(body.held)
+            self._handle_peer_heartbeat(envelope, body, now, effects)
+        elif isinstance(body, Heartbeat | LogBatch) and not (
+            self._context.is_master or self._election.is_stale(body.term)
+        ):
+            self._step_follower(body, now, effects)
+
+    def _handle_peer_heartbeat(self, envelope: Envelope, body: PeerHeartbeat, now: Now, effects: Effects) -> None:
+        peer = self._context.membership.record_contact(envelope.source, envelope.incarnation, body.address, now.seconds)
+        if peer is None:
+            return
+        peer.memory_available_bytes, peer.open_streams = body.memory_available_bytes, body.open_streams
+        peer.busy_instances, peer.unreachable_peers = frozenset(body.busy or ()), frozenset(body.misses)
+        peer.term, peer.head, peer.follower_count = body.term, body.head, body.leads
+        self._election.handle_peer_heartbeat(envelope, body, now, effects)
+        if self._context.is_master:
+            self._master_role.acknowledge_committed(now, effects)
+
+    def _step_follower(self, body: Heartbeat | LogBatch, now: Now, effects: Effects) -> None:
+        """Handle a message that the master of the current or a later term published."""
+        context, follower = self._context, self._context.follower
+        context.record_master_contact(now.seconds)
+        if isinstance(body, Heartbeat):
+            follower.handle_heartbeat(body, context.state.term, now, effects)
+            if follower.link.log_matches:
+                context.set_fully_replicated_index(body.held)
             self._verify_state_hash(body, effects)
             self._join_if_caught_up(now, effects)
-        elif not self._context.is_master and isinstance(body, LogBatch) and body.term >= self._election.term:
-            self._context.follower.link.master_seen_at = now.seconds
-            self._context.record_master_contact(now.seconds)
-            if self._context.follower.check_log_match(body.term, self._context.state.term, effects):
-                self._append_records(self._context.follower.receive_records(body, effects), effects)
+        else:
+            follower.link.master_seen_at = now.seconds
+            if follower.check_log_match(body.term, context.state.term, effects):
+                self._append_records(follower.receive_records(body, effects), effects)
 
     def _verify_state_hash(self, heartbeat: Heartbeat, effects: Effects) -> None:
         """Request a snapshot if the local state hash differs from the master's at the same index."""
@@ -135,7 +144,7 @@ class PeerMessageHandler:
                 pass  # requested as a follower; this node has since decided its forwarded commands itself
             case Snapshot():
                 self._install_snapshot(body, now, effects)
-            case LogTail() if self._context.follower.link.term >= self._election.term:
+            case LogTail() if not self._election.is_stale(self._context.follower.link.term):
                 self._resubmit_if_new_term(self._context.state.index, now, effects)
                 self._append_records(self._context.follower.receive_records(body, effects), effects)
                 self._join_if_caught_up(now, effects)
@@ -175,7 +184,7 @@ class PeerMessageHandler:
         self._identity.clear_rejection()
         if response.envelope is not None and response.envelope.cluster == self._context.state.cluster_id:
             self._election.is_expected_master |= rejection.details.get("expects") == self._context.node_id
-            self._election.has_masterless_peer = self._context.manages_placements
+            self._election.has_masterless_peer = self._context.protocol_version >= 2
         peer_can_bootstrap = rejection.details.get("seeks") is True
         if (
             self._context.is_master
@@ -199,7 +208,7 @@ class PeerMessageHandler:
         self._identity.clear_rejection()
         if welcome.master == self._context.node_id:
             return  # the peer still considers this node master, but it must win an election first
-        if welcome.cluster_id == self._context.state.cluster_id and welcome.term < self._election.term:
+        if welcome.cluster_id == self._context.state.cluster_id and self._election.is_stale(welcome.term):
             # Never follow a master of an older term. Once it sees our term, it steps down or moves to a higher one.
             if address != welcome.master_address:
                 self._context.follower.contact_master(welcome.master_address, effects)
@@ -225,7 +234,7 @@ class PeerMessageHandler:
             self._context.follower.link.phase = "seeking"
             return
         local = self._context.state
-        if local.cluster_id == state.cluster_id and snapshot.term < self._election.term:
+        if local.cluster_id == state.cluster_id and self._election.is_stale(snapshot.term):
             self._context.follower.link.phase = "seeking"  # that master will raise its term or step down
             return
         if self._submit_placement_changes(state, effects):
@@ -262,9 +271,7 @@ class PeerMessageHandler:
         if self._context.state.cluster_id != state.cluster_id:
             self._election.reset_vote(effects)
         previous_position = {"index": self._context.state.index, "term": self._context.state.term}
-        self._context.state, self._context.tentative = state, state.copy()
-        self._context.log.restore(term, state.index)
-        self._context.follower.reorder_buffer.reset(state.index + 1)
+        self._context.restore(state, term)
         effects.reset_log = self._context.build_header(previous_position)
 
     def subscribe_to_new_members(self, records: Iterable[Record], effects: Effects) -> None:
@@ -399,7 +406,7 @@ class PeerRequestHandler:
                 "fresh": context.state.index < 0,
             }
             details["expects"] = context.state.master
-            if context.manages_placements and request.envelope.cluster == context.state.cluster_id != "":
+            if context.protocol_version >= 2 and request.envelope.cluster == context.state.cluster_id != "":
                 # The sender may have restarted at a new address, and an election may need its vote.
                 effects.messages.append(Subscribe(hello.address, "gossip"))
             return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)

@@ -11,7 +11,7 @@ from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import CommandSubmitted, Effects, JournalEntry, Now, Publish, Subscribe
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals, PendingRequest, rejected_result
-from exo_cli.engine.core.consensus.reconciler import failure_journal_entries
+from exo_cli.engine.core.consensus.reports import failure_journal_entries
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import By, Record
 from exo_cli.engine.core.placement.eligibility import is_expired
@@ -51,7 +51,7 @@ class MasterRole:
     """Decides commands while this node is master, and forwards them to the master otherwise."""
 
     def __init__(self, context: ReplicaContext, proposals: PendingProposals, progress: ProgressTracker) -> None:
-        """Start with no pending commands."""
+        """Connect the role to the trackers of client requests and of replication progress."""
         self._context = context
         self._proposals = proposals
         self._progress = progress
@@ -241,7 +241,7 @@ class MasterRole:
 
     def _postpone_or_reject(self, command_id: str, error: str, effects: Effects) -> None:
         """Handle a command that could not be logged: retry a local report later, and reject anything else."""
-        if not self._context.postpone_report(command_id):
+        if not self._context.reports.postpone(command_id):
             rejection = Rejection("read_only", f"the log cannot be written: {error}", "df -h", ExitCode.FAILED)
             self._proposals.resolve(rejected_result(command_id, rejection), effects)
 
@@ -288,7 +288,7 @@ class MasterRole:
                 self._decide_internal_command(overdue[name], f"settle-{name}-{context.state.index}", now, effects)
 
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
-        if not self._context.manages_placements or not self._context.term_started:
+        if self._context.protocol_version < 2 or not self._context.term_started:
             return
         state = self._context.tentative
         for command in self._rescheduler.due_commands(state, partial(self._is_reachable, now), now.seconds):
@@ -297,9 +297,9 @@ class MasterRole:
             self._decide_internal_command(command, command_id, now, effects)
 
     def _is_address_reused(self, address: str, now: Now) -> bool:
-        """Return whether a live peer now has a lost node's address, e.g. from DHCP. Protocol 1 did not check this."""
+        """Return whether a live peer now has a lost node's address, e.g. from DHCP."""
         members = self._context.membership
-        return self._context.facts.protocol is not None and any(
+        return self._context.protocol_version >= 2 and any(
             peer.address == address and members.is_alive(peer_id, now.seconds)
             for peer_id, peer in members.peers.items()
         )

@@ -77,7 +77,7 @@ class PendingProposals:
             if (
                 rejection is not None
                 and rejection.code == "read_only"
-                and self._context.is_pending_report(result.command_id)
+                and self._context.reports.is_pending(result.command_id)
             ):
                 follower.delay_submit(now)
             elif result.status != "unknown":

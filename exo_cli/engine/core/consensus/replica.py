@@ -39,13 +39,13 @@ from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals
-from exo_cli.engine.core.consensus.reconciler import Reconciler
 from exo_cli.engine.core.consensus.roaming import AddressAnnouncer
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts, is_significant_change
 
@@ -182,7 +182,7 @@ class Replica:
                     self.reconciler.downloads.handle_progress(event.progress, now.seconds), now, effects
                 )
             case FactsChanged():
-                self.context.facts = self.follower.facts = self.announcer.with_current_address(event.facts)
+                self.context.set_facts(self.announcer.with_current_address(event.facts))
                 if self.is_member and is_significant_change(self.master_role.reported_facts, self.facts):
                     self.master_role.report_node(now, effects)
             case AddressChanged():
@@ -234,7 +234,7 @@ class Replica:
     def _repair_logged_facts(self, now: Now, effects: Effects) -> None:
         """Report this node's facts again if the log has other ones, as it can after a partition heals."""
         context = self.context
-        if now.seconds < self._next_facts_check_at or not context.manages_placements:
+        if now.seconds < self._next_facts_check_at or context.protocol_version < 2:
             return
         self._next_facts_check_at = now.seconds + FACTS_CHECK_SECONDS
         is_current = context.term_started if self.is_master else self.follower.link.phase == "following"
@@ -269,7 +269,7 @@ class Replica:
     def _handle_append_failure(self, error: str, now: Now, effects: Effects) -> None:
         dropped = self.context.log.drop_unstable()
         if self.is_master:
-            self.context.tentative = self.state.copy()
+            self.context.discard_tentative()
             self._next_retry_at = now.seconds + APPEND_RETRY_SECONDS
             self.master_role.handle_append_failure(dropped, error, effects)
         else:

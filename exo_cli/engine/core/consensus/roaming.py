@@ -27,10 +27,8 @@ class AddressAnnouncer:
         """Advertise `address` from now on."""
         context = self._context
         effects.journal.append(JournalEntry("address changed", {"address": address, "why": f"was {context.address}"}))
-        context.former_addresses = (context.former_addresses | {context.address}) - {address}
-        context.address = address
-        context.follower.change_address(address)
-        context.facts = context.follower.facts = self.with_current_address(context.facts)
+        context.set_address(address)
+        context.set_facts(self.with_current_address(context.facts))
         # A peer may have had this address before.
         effects.messages += [Subscribe(address, topic, enabled=False) for topic in ("events", "gossip")]
         self._restart_rings(effects)

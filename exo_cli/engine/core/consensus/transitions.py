@@ -36,7 +36,8 @@ class RoleTransitions:
                 since = next_epoch_term(next_epoch_term(term, context.node_id), context.node_id)
             context.master_since_term = context.follower.master_since_term = since
         context.log.become_master(term)
-        context.tentative, self._is_sole_voter = context.state.copy(), sole_voter
+        context.discard_tentative()
+        self._is_sole_voter = sole_voter
         peers = context.membership.peer_addresses(context.state, context.node_id)
         context.membership.track(peers, now.seconds)
         effects.messages += [Subscribe(address, "gossip") for address in peers.values()]
@@ -81,7 +82,7 @@ class RoleTransitions:
     def step_down_after_suspend(self, now: Now, effects: Effects) -> None:
         """Step down, and give up this node's seniority over any master that replaced it while it slept."""
         context = self._context
-        if context.manages_placements:
+        if context.protocol_version >= 2:
             self._suspended_term = context.state.term
             context.follower.follower_count = 0  # or this tick's `Hello` would claim the former followers
         self.step_down("", now, effects)

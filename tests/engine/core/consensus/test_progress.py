@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.core.consensus.effects import Effects, MessageReceived
 from exo_cli.engine.core.consensus.progress import MIN_STABLE_SECONDS
-from exo_cli.engine.core.consensus.reconciler import ReportTracker
+from exo_cli.engine.core.consensus.reports import ReportTracker
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import ReportNodeLost
 from exo_cli.engine.core.protocol.messages import PeerHeartbeat

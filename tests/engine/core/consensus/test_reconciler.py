@@ -2,10 +2,10 @@
 
 import pytest
 
-from exo_cli.engine.core.consensus.reconciler import STABLE_SECONDS, Reconciler
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner, ReportTask
 from exo_cli.engine.core.scheduler.planner import CancelDownload, KeyedBackoff
+from exo_cli.engine.core.scheduler.reconciler import STABLE_SECONDS, Reconciler
 from exo_cli.engine.core.state import Ending, Runner, State
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.support.builders import make_download, make_instance, make_state, make_status, make_task

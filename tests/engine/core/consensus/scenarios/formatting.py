@@ -2,11 +2,12 @@
 
 import re
 
-from exo_cli.engine.core.consensus.effects import Effects, EndTask, Publish, SendRequest
+from exo_cli.engine.core.consensus.effects import Effects, Publish, SendRequest
 from exo_cli.engine.core.events import Event, InstanceCreated, NodeDownloadProgress, RunnerStatusUpdated
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.protocol.messages import LogBatch
+from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State
 
 _INSTANCE_ID = re.compile(r"\bi-[a-z0-9]{12}\b")

@@ -4,13 +4,12 @@ Local status changes become reports to the master, and the planner turns the com
 report is settled once the master has acknowledged it and the local state reflects the result.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from exo_cli.engine.core.consensus.effects import EndTask, JournalEntry
-from exo_cli.engine.core.events import By, DeleteReason, DownloadKind, DownloadProgress
+from exo_cli.engine.core.events import DeleteReason, DownloadKind, DownloadProgress
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask, Submission
+from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner, LocalState, plan_next_action
 from exo_cli.engine.core.state import State
@@ -26,6 +25,15 @@ from exo_cli.engine.core.tasks import (
     StartWarmup,
     TaskStatus,
 )
+
+
+@dataclass(frozen=True, slots=True)
+class EndTask:
+    """Abort a task and write the terminal frame of its stream."""
+
+    task_id: str
+    code: str
+    error: str
 
 
 class DownloadTracker:
@@ -112,100 +120,6 @@ class DownloadTracker:
             self._instance_ids = set(state.instances)
 
 
-MAX_SETTLED_REPORTS = 1024
-"""Bounds the retained reports, which would otherwise accumulate while a live node is not replicating."""
-
-
-class ReportTracker:
-    """Retains this node's reports, in order, until every live node has replicated them.
-
-    A lost master may take its log tail with it, so acknowledged reports can be resubmitted: delivery is at least once.
-    `postponed` holds reports whose append failed.
-    """
-
-    def __init__(self, prefix: str) -> None:
-        """Use command IDs of the form `prefix-1`, `prefix-2` and so on."""
-        self.postponed: list[Submission] = []
-        self._prefix, self._count = prefix, 0
-        self._submissions: dict[str, Submission] = {}
-        self._acknowledged_indexes: dict[str, int] = {}
-        self._settled: dict[str, None] = {}
-
-    def add(self, command: Command, by: By) -> Submission:
-        """Assign a command ID to a report and start tracking it."""
-        self._count += 1
-        submission = Submission(command_id=f"{self._prefix}-{self._count}", by=by, command=command)
-        self._submissions[submission.command_id] = submission
-        return submission
-
-    def is_pending(self, command_id: str) -> bool:
-        """Return whether the command is a tracked report that has not been acknowledged."""
-        return command_id in self._submissions and command_id not in self._acknowledged_indexes
-
-    def acknowledge(self, command_id: str, index: int) -> None:
-        """Record the log index at which a report was committed, or -1 if it was rejected."""
-        if command_id in self._submissions:
-            self._acknowledged_indexes[command_id] = index
-
-    def take_settled(self, state_index: int) -> list[Command]:
-        """Return the reports acknowledged at or below `state_index`, each only once."""
-        settled_ids = [
-            command_id
-            for command_id, index in self._acknowledged_indexes.items()
-            if index <= state_index and command_id not in self._settled
-        ]
-        self._settled |= dict.fromkeys(settled_ids)
-        commands = [self._submissions[command_id].command for command_id in settled_ids]
-        self._remove(list(self._settled)[:-MAX_SETTLED_REPORTS])
-        return commands
-
-    def discard_replicated(self, index: int) -> None:
-        """Drop the settled reports up to `index`, which every live node has."""
-        self._remove(
-            [
-                command_id
-                for command_id in self._settled
-                if command_id in self._acknowledged_indexes and self._acknowledged_indexes[command_id] <= index
-            ]
-        )
-
-    def unsettle_runner_reports(self, after_index: int) -> list[ReportRunner]:
-        """Mark the settled runner reports beyond `after_index` as unsettled, and return them."""
-        commands = {
-            entry: self._submissions[entry].command
-            for entry in self._settled
-            if self._acknowledged_indexes.get(entry, -1) > after_index
-        }
-        reports = {command_id: entry for command_id, entry in commands.items() if isinstance(entry, ReportRunner)}
-        for command_id in reports:
-            del self._settled[command_id]
-        return list(reports.values())
-
-    def reopen_after(self, after_index: int) -> list[Submission]:
-        """Drop the acknowledgments beyond `after_index`, and return all pending reports in order."""
-        for command_id in [entry for entry, index in self._acknowledged_indexes.items() if index > after_index]:
-            del self._acknowledged_indexes[command_id]
-        return [
-            entry for command_id, entry in self._submissions.items() if command_id not in self._acknowledged_indexes
-        ]
-
-    def postpone(self, command_id: str) -> bool:
-        """Queue a report for retry after a failed append. Return False if it is not tracked."""
-        if command_id in self._submissions:
-            self.postponed.append(self._submissions[command_id])
-        return command_id in self._submissions
-
-    def take_postponed(self) -> list[Submission]:
-        """Remove and return the reports queued for retry."""
-        postponed, self.postponed = self.postponed, []
-        return postponed
-
-    def _remove(self, command_ids: Iterable[str]) -> None:
-        for command_id in command_ids:
-            for table in (self._submissions, self._acknowledged_indexes, self._settled):
-                table.pop(command_id, None)
-
-
 DEBOUNCE_SECONDS = 1.0
 STABLE_SECONDS = 60.0
 
@@ -228,29 +142,6 @@ class _DebouncedStatus:
 
     status: RunnerStatus
     since: float
-
-
-def failure_journal_entries(command: Command, state: State) -> Iterator[JournalEntry]:
-    """Yield a journal entry for a runner or download failure, since its report may never reach the log."""
-    match command:
-        case ReportRunner(status=RunnerFailed() as status):
-            instance = state.instance_of_runner(command.runner_id)
-            yield JournalEntry(
-                "failed",
-                {
-                    "index": state.index,
-                    "id": command.runner_id,
-                    "instance": instance.instance_id if instance else "",
-                    "attempt": command.attempt,
-                    "error": status.error_message or "",
-                },
-            )
-        case ReportDownload(progress=progress) if progress.kind == DownloadKind.FAILED:
-            yield JournalEntry(
-                "failed", {"index": state.index, "id": progress.name, "error": progress.error_message or ""}
-            )
-        case _:
-            pass
 
 
 class Reconciler:
