@@ -2,7 +2,8 @@
 
 Commands and options come from the generated command table. Node, model, instance and runner names come from the local
 node, or from a cache if it does not respond within 80 ms. Completion never prints errors, starts a node or uses the
-network. Names are untrusted, so those with unsafe characters are dropped.
+network. Names are untrusted, so those with unsafe characters are dropped, and our own shell scripts never
+evaluate them.
 """
 
 import sys

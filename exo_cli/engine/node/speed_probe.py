@@ -1,4 +1,7 @@
-"""Measures this node's speed in a subprocess when a placement first needs it, and caches the result on disk."""
+"""Measures this node's speed in a subprocess when a placement first needs it, and caches the result on disk.
+
+The measurement takes seconds of every core, which a starting node should not.
+"""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""Client for the hub subprocess. Cancelling a call kills the subprocess.
+"""Client for the hub subprocess. A stalled library call cannot be canceled, so canceling kills the subprocess.
 
 The subprocess also exits when this process dies, because only this process holds its stdin open.
 """

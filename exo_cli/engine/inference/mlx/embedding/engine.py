@@ -1,4 +1,7 @@
-"""The engine for embedding and reranking requests. It runs a model on one node."""
+"""The engine for embedding and reranking requests. It runs a model on one node.
+
+Results travel in the terminal frame, so an interrupted task has no partial output and can rerun on any replica.
+"""
 
 import ctypes
 import sys
