@@ -155,6 +155,19 @@ def test_prompt_token_count_is_the_same_when_counted_reported_and_billed(child):
 
 
 @every_real_engine
+def test_control_token_text_is_a_token_only_in_a_raw_prompt(child):
+    """The model's ordinary tokens are single characters."""
+    text = "x<end> y<think>"
+    counts = [
+        run_request(child, f"t{index}", content, **fields).usage.prompt_tokens
+        for index, (content, fields) in enumerate(
+            [("-" * len(text), {}), (text, {}), (text, {"count_only": True}), (text, {"raw": True})]
+        )
+    ]
+    assert counts == [counts[0], counts[0], counts[0], 5]
+
+
+@every_real_engine
 def test_raw_prompt_accepts_text_or_token_ids(child):
     assert run_request(child, "text", "xyz", raw=True).usage.prompt_tokens == 3
     assert run_request(child, "ids", "", raw=True, prompt_token_ids=(5, 6)).usage.prompt_tokens == 2

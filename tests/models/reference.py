@@ -119,6 +119,12 @@ def llama_cpp_logprobs(program, gguf_file, prompt, completion):
     return rows
 
 
+def llama_cpp_tokenize(program, gguf_file, bodies):
+    """Return the tokens for each body of a /tokenize request."""
+    with _llama_server(program, gguf_file) as port:
+        return [_request(port, "POST", "/tokenize", json.dumps(body))[1]["tokens"] for body in bodies]
+
+
 @contextmanager
 def _llama_server(program, gguf_file):
     port = free_port()

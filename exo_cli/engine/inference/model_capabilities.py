@@ -9,7 +9,7 @@ from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.inference.text.chat_template import is_valid_template
 from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
-from exo_cli.engine.inference.text.tokenizer import read_chat_templates
+from exo_cli.engine.inference.text.tokenizer import read_chat_templates, uses_deepseek_template
 
 
 def detect_capabilities(path: Path) -> list[str]:
@@ -22,12 +22,13 @@ def detect_capabilities(path: Path) -> list[str]:
     """
     if path.is_file():
         metadata = TokenizerMetadata(path)
-        can_chat = is_valid_template(metadata.template.tool_source)
+        can_chat = metadata.template.is_python or is_valid_template(metadata.template.tool_source)
         markers, infill_format = metadata.reasoning_markers, metadata.infill_format
     else:
         config = load_optional_model_json(path, "tokenizer_config.json")
         source, tool_source = read_chat_templates(path, config)
-        can_chat = "chat_template_type" in config or is_valid_template(tool_source or source)
+        is_deepseek = uses_deepseek_template(path, load_optional_model_json(path, "config.json"), config)
+        can_chat = is_deepseek or "chat_template_type" in config or is_valid_template(tool_source or source)
         has_token = _create_token_lookup(path)
         markers, infill_format = detect_reasoning_markers(has_token, source), detect_infill_format(has_token)
     supported = {"completion": True, "tools": can_chat, "thinking": can_chat and markers, "insert": infill_format}

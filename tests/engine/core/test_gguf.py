@@ -23,7 +23,7 @@ def card_from_gguf(name, head, file_bytes, path=None):
 
 
 def pack_string(value):
-    return struct.pack("<Q", len(value)) + value.encode()
+    return struct.pack("<Q", len(value.encode())) + value.encode()
 
 
 def pack_metadata_entry(name, kind, value):

@@ -144,7 +144,7 @@ class Request:
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
         self._prompt: list[int | str] = (
-            tokenizer_metadata.split_leading_special_token(prompt.content, raw=bool(params.raw))
+            tokenizer_metadata.split_prompt(prompt.content, raw=bool(params.raw))
             if isinstance(prompt.content, str)
             else list(prompt.content)
         )

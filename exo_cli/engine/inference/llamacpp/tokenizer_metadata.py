@@ -1,6 +1,7 @@
 """Read the chat template and special tokens from a GGUF header."""
 
 import mmap
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -9,15 +10,20 @@ from exo_cli.engine.inference import (
     EngineError,
 )
 from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
+from exo_cli.engine.inference.text.control_tokens import BREAK, ControlTokens
+from exo_cli.engine.inference.text.deepseek_template import create_deepseek_template
 from exo_cli.engine.inference.text.generation_config import parse_gguf_sampling
 from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import (
     detect_reasoning_markers,
 )
+from exo_cli.engine.inference.text.structured_output import UNICODE_TO_BYTE
 
 _TOKENS_KEY, _TOKEN_TYPES_KEY = "tokenizer.ggml.tokens", "tokenizer.ggml.token_type"
 _TEMPLATE_VARIABLES = {"bos": "bos_token", "eos": "eos_token", "unknown": "unk_token", "padding": "pad_token"}
 _EOS_TOKEN_NAMES = ("eos", "eot", "eom")
+_UNKNOWN = 2
+_BYTE_TO_UNICODE = {byte: character for character, byte in UNICODE_TO_BYTE.items()}
 
 
 class TokenizerMetadata:
@@ -68,10 +74,50 @@ class TokenizerMetadata:
             variable: tokens[ids_by_name[name]] for name, variable in _TEMPLATE_VARIABLES.items() if name in ids_by_name
         }
         self.template = ChatTemplate(source, variables | thinking_defaults(vocab.__contains__), tool_source)
+        if metadata.get("general.architecture") == "deepseek32" and not self.template.source:
+            self.template = create_deepseek_template()
+        types = dict(zip(tokens, token_types, strict=False))
+        self.control_tokens = ControlTokens(
+            [*(token for token in types if types[token] in (CONTROL, _UNKNOWN)), *map(str, variables.values())],
+            # llama.cpp also treats tokens as special if they look like the end of a turn.
+            (token for token in tokens if types.get(token) == USER_DEFINED or token.startswith(("<|", "<end_of"))),
+            source + tool_source,
+        )
+        self._character_ids = {token: token_id for token_id, token in enumerate(tokens) if len(token) == 1}
+        self._is_byte_level = metadata.get("tokenizer.ggml.model") == "gpt2"
         self._bos_token = variables.get("bos_token")
         # SentencePiece tokens include a leading space, which must be stripped from the first one.
         is_sentencepiece = metadata.get("tokenizer.ggml.model") == "llama"
         self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
+
+    def split_prompt(self, prompt: str, *, raw: bool = False) -> list[int | str]:
+        """Return token IDs and texts, which the server tokenizes one by one. The last part is a text."""
+        first, *pieces = prompt.split(BREAK)
+        parts = self.split_leading_special_token(first, raw=raw)
+        for piece in pieces:
+            if self.adds_space_prefix:
+                # The server puts a space before each text, so a text can start only at a space or a control token.
+                end = self.control_tokens.find(piece)
+                space = piece.find(" ", 0, max(0, end - 1))
+                head, rest = (piece[:end], piece[end:]) if space < 0 else (piece[:space], piece[space + 1 :])
+            else:
+                # Without any token ID, the server would take the texts for a batch of prompts.
+                length = int(len(parts) == 1)
+                head, rest = piece[:length], piece[length:]
+            parts += [*self._spell(head), rest]
+        return parts
+
+    def _spell(self, text: str) -> Iterator[int]:
+        """Yield a token for each character, or else for each of its bytes."""
+        is_bytes = self._is_byte_level
+        characters = text.encode().decode("latin-1").translate(_BYTE_TO_UNICODE) if is_bytes else text
+        for character in characters.replace(" ", "\u2581"):
+            if character in self._character_ids:
+                yield self._character_ids[character]
+            elif self.first_byte_token is not None:
+                yield from (self.first_byte_token + byte for byte in character.encode())
+            else:
+                raise EngineError(f"the model's vocabulary cannot represent {character!a} as text", "bad_request")
 
     def split_leading_special_token(self, prompt: str, *, raw: bool = False) -> list[int | str]:
         """Replace a leading special token with its ID, so that llama.cpp does not prepend a second BOS.

@@ -59,7 +59,7 @@ class ChatTemplate:
     ) -> None:
         """Use `tool_source` for requests with tools. `override` replaces Jinja if the template is Python code."""
         self.source, self.tool_source = source or tool_source, tool_source or source
-        self._variables, self._override = dict(variables), override
+        self._variables, self._override, self.is_python = dict(variables), override, override is not None
         self._compiled: dict[str, RenderFunction] = {}
 
     def render(
@@ -95,7 +95,10 @@ class ChatTemplate:
                 if (with_parts := with_image_parts(plain)) != plain:
                     with suppress(Exception):  # The templates of some fine-tunes accept only strings.
                         return render_function({**defaults, **variables, "messages": with_parts})
-                return render_function({**defaults, **variables, "messages": plain})
+                try:
+                    return render_function({**defaults, **variables, "messages": plain})
+                except TypeError:  # DeepSeek's templates concatenate a call's arguments.
+                    return render_function({**defaults, **variables, "messages": with_string_arguments(plain)})
             except Exception as error:  # Templates can raise any exception.
                 raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
 
@@ -223,6 +226,18 @@ def to_template_messages(messages: Sequence[ChatMessage]) -> list[dict[str, Any]
     """Convert messages to the transformers format, adding the tool name to each tool result."""
     tool_names = {call.id: call.name for message in messages for call in message.calls}
     return [_to_template_message(message, tool_names) for message in messages]
+
+
+def with_string_arguments(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Serialize the arguments of the tool calls in template messages."""
+
+    def serialize(call: dict[str, Any]) -> dict[str, Any]:
+        return call | {"function": call["function"] | {"arguments": _tojson(call["function"]["arguments"])}}
+
+    return [
+        turn | {"tool_calls": list(map(serialize, turn["tool_calls"]))} if "tool_calls" in turn else turn
+        for turn in messages
+    ]
 
 
 def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from pydantic import ValidationError
 
-from exo_cli.engine.core.tasks import Sampling
+from exo_cli.engine.core.sampling import Sampling
 
 _CONFIG_KEYS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty")
 _GGUF_KEYS = {

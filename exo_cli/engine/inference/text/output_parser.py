@@ -464,7 +464,10 @@ def _create_tool_parser(
         raise EngineError("this model's tokenizer does not support strict tools or JSON schemas", "bad_request")
     tool_format = select_tool_format(params, get_tool_format())
     is_constrained = supports_grammar and needs_tool_grammar(params, tool_format)
-    return ToolCallParser(task_id, tool_format, params.enabled_tools, is_constrained=is_constrained)
+    n_calls = sum(len(message.calls) for message in params.messages)
+    return ToolCallParser(
+        task_id, tool_format, params.enabled_tools, is_constrained=is_constrained, n_earlier_calls=n_calls
+    )
 
 
 def _create_harmony_parser(

@@ -1,5 +1,6 @@
 """Build a request's prompt and the parser for its output, for any engine."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -7,6 +8,7 @@ from typing import Protocol
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, ChatTemplate
+from exo_cli.engine.inference.text.control_tokens import ControlTokens
 from exo_cli.engine.inference.text.infill import InfillFormat
 from exo_cli.engine.inference.text.output_parser import (
     MAX_MARKER_CHARACTERS,
@@ -16,6 +18,7 @@ from exo_cli.engine.inference.text.output_parser import (
     resolve_enable_thinking,
 )
 from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_parser import ToolCallFormat
 from exo_cli.engine.inference.text.tool_prompt import inline_tools
 
 
@@ -25,6 +28,10 @@ class ModelFormats(Protocol):
     @property
     def template(self) -> ChatTemplate:
         """The chat template."""
+
+    @property
+    def control_tokens(self) -> ControlTokens:
+        """The tokens that text from a request must not become."""
 
     @property
     def infill_format(self) -> InfillFormat | None:
@@ -41,7 +48,10 @@ class ModelFormats(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
-    """Prompt text or token IDs. If the output continues text, it must keep its leading space."""
+    """Prompt text, which may contain `control_tokens.BREAK`, or token IDs.
+
+    If the output continues text, it must keep its leading space.
+    """
 
     content: str | tuple[int, ...]
     continues_text: bool
@@ -62,13 +72,14 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         params = params.model_copy(update={"messages": params.messages[:-1]})
     prefill = _get_prefill(params)
     get_tool_format = partial(detect_tool_format, formats.template)
-    template_params = inline_tools(params, get_tool_format)
+    is_output_marker = partial(_is_output_marker, formats.reasoning_markers, get_tool_format)
+    template_params = inline_tools(formats.control_tokens.escape_request(params, is_output_marker), get_tool_format)
     text = formats.template.render(
         template_params.messages,
         template_params.enabled_tools,
         resolve_enable_thinking(params),
-        reasoning_effort=params.reasoning_effort,
-        template_kwargs=params.template_kwargs,
+        reasoning_effort=template_params.reasoning_effort,
+        template_kwargs=template_params.template_kwargs,
         prefill=bool(prefill),
     )
     markers, prompt_end = formats.reasoning_markers, text[-MAX_MARKER_CHARACTERS:]
@@ -81,6 +92,14 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         request_id, params, prompt_end, markers, get_tool_format, supports_grammar=formats.supports_grammar
     )
     return Prompt(text + forced_start, continues_text=bool(prefill)), parser
+
+
+def _is_output_marker(
+    reasoning: ReasoningMarkers | None, get_tool_format: Callable[[], ToolCallFormat], token: str
+) -> bool:
+    """Whether a token delimits reasoning or a tool call, which clients that parse those themselves send back."""
+    markers = (reasoning.start, reasoning.end, reasoning.content_start, *reasoning.ignored) if reasoning else ()
+    return any(token in marker for marker in markers) or any(token in marker for marker in get_tool_format().markers)
 
 
 def _resolve_think(params: ChatParams) -> bool | None:

@@ -8,8 +8,9 @@ import json
 import re
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
 from exo_cli.engine.core.errors import UsageError
@@ -89,7 +90,7 @@ def _tighten_keyword(keyword: str, value: Any) -> Any:
 
 _PRINTABLE_BYTES = (*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100))
 _UNPRINTABLE_BYTES = [byte for byte in range(256) if byte not in _PRINTABLE_BYTES]
-_UNICODE_TO_BYTE = {
+UNICODE_TO_BYTE = {
     **{byte: byte for byte in _PRINTABLE_BYTES},
     **{256 + i: byte for i, byte in enumerate(_UNPRINTABLE_BYTES)},
 }
@@ -98,42 +99,56 @@ _SPECIAL_TOKEN_PREFIX = b"\xff"
 """Marks special tokens for llguidance. This byte never occurs in UTF-8."""
 
 
+@dataclass(slots=True)
 class ByteLevelVocabulary:
     """The bytes of each token in a byte-level BPE vocabulary, in the form llguidance's `TokenizerWrapper` expects."""
 
-    bos_token_id = None
-
-    def __init__(self, tokenizer: Any, eos_token_id: int) -> None:
-        """Extract token bytes from a `tokenizers.Tokenizer`."""
-        self._tokenizer, self.eos_token_id = tokenizer, eos_token_id
-        added = tokenizer.get_added_tokens_decoder()
-        # Some tokenizer files do not flag their special tokens.
-        special_by_id = {
-            token_id: token.special or re.fullmatch("<.*>", token.content) for token_id, token in added.items()
-        }
-        self.special_token_ids = [token_id for token_id, is_special in special_by_id.items() if is_special]
-        vocab = tokenizer.get_vocab(with_added_tokens=True)
-        self.tokens = [b""] * (max(vocab.values()) + 1)
-        for text, token_id in vocab.items():
-            if token_id in added:
-                self.tokens[token_id] = (_SPECIAL_TOKEN_PREFIX if special_by_id[token_id] else b"") + text.encode()
-            else:
-                self.tokens[token_id] = text.translate(_UNICODE_TO_BYTE).encode("latin-1")
+    tokens: list[bytes]
+    special_token_ids: list[int]
+    eos_token_id: int
+    encode: Callable[[str], list[int]]
+    bos_token_id: None = None
 
     def __call__(self, text: str) -> list[int]:
         """Encode `text` without adding special tokens."""
-        return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
+        return self.encode(text)
 
 
 def export_vocabulary(tokenizer: Any, eos_token_id: int) -> ByteLevelVocabulary | str:
-    """Export token bytes for llguidance, or tokenizer.json if the tokenizer is not byte-level.
+    """Export a `tokenizers.Tokenizer` for llguidance: its token bytes, or tokenizer.json if it is not byte-level.
 
     Loading tokenizer.json takes three times as long and holds the GIL.
     """
     from tokenizers import decoders
 
-    is_byte_level = isinstance(tokenizer.decoder, decoders.ByteLevel)
-    return ByteLevelVocabulary(tokenizer, eos_token_id) if is_byte_level else str(tokenizer.to_str())
+    if not isinstance(tokenizer.decoder, decoders.ByteLevel):
+        return str(tokenizer.to_str())
+    added = tokenizer.get_added_tokens_decoder()
+    # Some tokenizer files do not flag their special tokens.
+    special_ids = {index for index, token in added.items() if token.special or re.fullmatch("<.*>", token.content)}
+    vocab = tokenizer.get_vocab(with_added_tokens=True)
+    tokens = [b""] * (max(vocab.values()) + 1)
+    for text, token_id in vocab.items():
+        if token_id in added:
+            tokens[token_id] = (_SPECIAL_TOKEN_PREFIX if token_id in special_ids else b"") + text.encode()
+        else:
+            tokens[token_id] = text.translate(UNICODE_TO_BYTE).encode("latin-1")
+    return ByteLevelVocabulary(
+        tokens, sorted(special_ids), eos_token_id, lambda text: tokenizer.encode(text, add_special_tokens=False).ids
+    )
+
+
+def export_tiktoken_vocabulary(encoding: Any, eos_token_id: int) -> ByteLevelVocabulary:
+    """Export the token bytes of a `tiktoken.Encoding` for llguidance."""
+    special_ids = {encoding.encode(token, allowed_special="all")[0] for token in encoding.special_tokens_set}
+    tokens = [b""] * encoding.n_vocab
+    for token_id in range(len(tokens)):
+        with suppress(KeyError):  # IDs can have gaps.
+            prefix = _SPECIAL_TOKEN_PREFIX if token_id in special_ids else b""
+            tokens[token_id] = prefix + encoding.decode_single_token_bytes(token_id)
+    return ByteLevelVocabulary(
+        tokens, sorted(special_ids), eos_token_id, partial(encoding.encode, allowed_special="all")
+    )
 
 
 _POLL_SECONDS = 0.005

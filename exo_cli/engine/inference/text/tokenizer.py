@@ -5,9 +5,10 @@ transformers, which take over a second to import. Only that fallback runs remote
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -18,9 +19,17 @@ from exo_cli.engine.inference import EngineError, model_files
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
+from exo_cli.engine.inference.text.control_tokens import ControlTokens, encode_escaped
+from exo_cli.engine.inference.text.deepseek_template import DEEPSEEK_V32, create_deepseek_template
 from exo_cli.engine.inference.text.infill import InfillFormat, detect_infill_format
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, detect_reasoning_markers
-from exo_cli.engine.inference.text.structured_output import Constraint, Grammar, GrammarCompiler, export_vocabulary
+from exo_cli.engine.inference.text.structured_output import (
+    Constraint,
+    Grammar,
+    GrammarCompiler,
+    export_tiktoken_vocabulary,
+    export_vocabulary,
+)
 from exo_cli.engine.inference.text.tool_formats import detect_tool_format
 from exo_cli.engine.inference.text.tool_grammar import needs_tool_grammar, validate_strict_tools
 
@@ -30,7 +39,7 @@ _MAX_TOKENS_PER_CHARACTER = 16
 
 
 class TextEncoder(Protocol):
-    """Tokenizes plain text."""
+    """Tokenizes text, which may contain `control_tokens.BREAK`."""
 
     def __call__(self, text: str, /, *, add_special_tokens: bool = False) -> list[int]:
         """Return token IDs. `add_special_tokens` has no effect if the text already starts with BOS."""
@@ -40,8 +49,8 @@ class TextEncoder(Protocol):
 class ModelTokenizer:
     """A model's tokenizer, chat template and output formats.
 
-    `grammar_compiler` is None without a tokenizer.json. `vocab_size` comes from the model config and may differ from
-    the tokenizer's.
+    `grammar_compiler` is None unless the tokenizer is built on `tokenizers` or tiktoken. `vocab_size` comes from the
+    model config and may differ from the tokenizer's.
     """
 
     template: ChatTemplate
@@ -51,6 +60,7 @@ class ModelTokenizer:
     reasoning_markers: ReasoningMarkers | None
     grammar_compiler: GrammarCompiler | None
     infill_format: InfillFormat | None = None
+    control_tokens: ControlTokens = field(default_factory=ControlTokens)
     vocab_size: int | None = None
 
     @property
@@ -147,7 +157,8 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
             folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code
         )
     eos_token_ids = _to_id_set(config.get("eos_token_id"))
-    has_python_template = "chat_template_type" in tokenizer_config
+    is_deepseek = uses_deepseek_template(folder, config, tokenizer_config)
+    has_python_template = "chat_template_type" in tokenizer_config and not is_deepseek
     is_native = not has_remote_code and not has_python_template and is_known_architecture(config)
     if is_native and (folder / "tokenizer.json").is_file():
         tokenizer = _load_tokenizer_json(folder, tokenizer_config, eos_token_ids)
@@ -155,8 +166,38 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
         tokenizer = _load_with_mlx_lm(
             folder, eos_token_ids, trust_remote_code=has_remote_code, has_python_template=has_python_template
         )
+    if is_deepseek:
+        tokenizer = replace(tokenizer, template=create_deepseek_template())
     size = get_text_config(config).get("vocab_size")
     return replace(tokenizer, vocab_size=size if isinstance(size, int) else None)
+
+
+def uses_deepseek_template(folder: Path, config: dict[str, Any], tokenizer_config: dict[str, Any]) -> bool:
+    """Whether a model asks for the template of DeepSeek V3.2, or has that architecture and no template of its own."""
+    if "chat_template_type" in tokenizer_config:
+        return bool(tokenizer_config["chat_template_type"] == DEEPSEEK_V32)
+    return config.get("model_type") == DEEPSEEK_V32 and not any(read_chat_templates(folder, tokenizer_config))
+
+
+def _create_encoder(encode_text: Callable[..., list[int]], bos_token: str | None) -> TextEncoder:
+    def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
+        if add_special_tokens and not (bos_token and text.startswith(bos_token)):
+            return encode_text(text, add_special_tokens=True)  # Only raw prompts ask for this, and have no breaks.
+        return encode_escaped(text, partial(encode_text, add_special_tokens=False))
+
+    return encode
+
+
+def _find_control_tokens(
+    added_tokens: Iterable[Any], template: ChatTemplate, special: Iterable[object], vocab: Iterable[str] = ()
+) -> ControlTokens:
+    """Classify `AddedToken`s. `vocab` is for tokenizer code, which can reserve tokens without declaring them."""
+    flags = {token.content: token.special for token in added_tokens}
+    return ControlTokens(
+        [*filter(flags.get, flags), *(token for token in special if isinstance(token, str) and token in flags)],
+        [*flags, *(token for token in vocab if token.startswith("<|"))],
+        template.source + template.tool_source,
+    )
 
 
 def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_token_ids: set[int]) -> ModelTokenizer:
@@ -187,9 +228,8 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     defaults = thinking_defaults(has_token) | thinking_defaults(has_token, "<|channel>", "<channel|>")
     template = ChatTemplate(source, {**special_tokens, **defaults}, tool_source)
 
-    def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
-        has_bos = "bos_token" in special_tokens and text.startswith(special_tokens["bos_token"])
-        return list(tokenizer.encode(text, add_special_tokens=add_special_tokens and not has_bos).ids)
+    def encode(text: str, *, add_special_tokens: bool) -> list[int]:
+        return list(tokenizer.encode(text, add_special_tokens=add_special_tokens).ids)
 
     def decode(tokens: list[int]) -> str:
         return str(tokenizer.decode(tokens, skip_special_tokens=False))
@@ -198,12 +238,13 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     compiler = GrammarCompiler(lambda: export_vocabulary(tokenizer, min(eos_token_ids)), eos_token_ids)
     return ModelTokenizer(
         template,
-        encode,
+        _create_encoder(encode, special_tokens.get("bos_token")),
         decode,
         frozenset(eos_token_ids),
         reasoning_markers,
         compiler,
         detect_infill_format(has_token),
+        _find_control_tokens(tokenizer.get_added_tokens_decoder().values(), template, special_tokens.values()),
     )
 
 
@@ -227,27 +268,28 @@ def _load_with_mlx_lm(
         defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
         template = ChatTemplate(source, tokenizer.special_tokens_map | defaults, tool_source)
 
-    def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
-        has_bos = bool(tokenizer.bos_token) and text.startswith(tokenizer.bos_token)
-        return list(tokenizer.encode(text, add_special_tokens=add_special_tokens and not has_bos))
-
-    has_token = tokenizer.get_vocab().__contains__
-    reasoning_markers = detect_reasoning_markers(has_token, template.source)
-
-    all_eos_ids = frozenset(tokenizer.eos_token_ids)
-    backend = getattr(tokenizer, "backend_tokenizer", None)
-    compiler = (
-        None if backend is None else GrammarCompiler(lambda: export_vocabulary(backend, min(all_eos_ids)), all_eos_ids)
-    )
+    vocab, all_eos_ids = tokenizer.get_vocab(), frozenset(tokenizer.eos_token_ids)
     return ModelTokenizer(
         template,
-        encode,
+        _create_encoder(tokenizer.encode, tokenizer.bos_token),
         tokenizer.decode,
         all_eos_ids,
-        reasoning_markers,
-        compiler,
-        detect_infill_format(has_token),
+        detect_reasoning_markers(vocab.__contains__, template.source),
+        _create_grammar_compiler(tokenizer._tokenizer, all_eos_ids),
+        detect_infill_format(vocab.__contains__),
+        _find_control_tokens(tokenizer.added_tokens_decoder.values(), template, tokenizer.all_special_tokens, vocab),
     )
+
+
+def _create_grammar_compiler(tokenizer: Any, eos_token_ids: frozenset[int]) -> GrammarCompiler | None:
+    """Find the library behind a transformers tokenizer. Tokenizer code keeps a tiktoken encoding under any name."""
+    from tiktoken import Encoding
+
+    if (backend := getattr(tokenizer, "backend_tokenizer", None)) is not None:
+        return GrammarCompiler(lambda: export_vocabulary(backend, min(eos_token_ids)), eos_token_ids)
+    if encoding := next((value for value in vars(tokenizer).values() if isinstance(value, Encoding)), None):
+        return GrammarCompiler(lambda: export_tiktoken_vocabulary(encoding, min(eos_token_ids)), eos_token_ids)
+    return None
 
 
 def _prepare_for_remote_code() -> None:

@@ -3,9 +3,9 @@
 import ast
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from exo_cli.engine.core.tasks import ChatMessage
@@ -13,6 +13,7 @@ from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated
 from exo_cli.engine.inference.text.tool_parser import (
+    INDEX,
     NAME,
     PYTHON_TAG,
     ToolCallFormat,
@@ -146,6 +147,24 @@ def _invoke_format(tag: str, namespace: str = "") -> ToolCallFormat:
     return _tagged_format(namespace + tag, call, argument)
 
 
+def _section_format(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolCallFormat:
+    """Build a format in which each call of a section has delimiters, and a header that the pattern `name` matches."""
+    start, call_start, separator, call_end, end = markers
+    header = rf"(?:\s*{re.escape(call_end)})?\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
+    parse = partial(_parse_header_calls, header)
+    return ToolCallFormat(
+        start, end, parse, (call_id or NAME) + separator, call_start=call_start, call_end=call_end, call_id=call_id
+    )
+
+
+_DEEPSEEK_MARKERS = [
+    f"<\uff5ctool {name}\uff5c>".replace(" ", "\u2581")
+    for name in ("calls begin", "call begin", "sep", "call end", "calls end")
+]
+_KIMI_MARKERS = [
+    f"<|tool_{name}|>"
+    for name in ("calls_section_begin", "call_begin", "call_argument_begin", "call_end", "calls_section_end")
+]
 _DSML = "\uff5cDSML\uff5c"
 _XML_FUNCTION = r"<function=([^>\s]+)>(.*?)</function>\s*(?=<function=|$)"
 TOOL_FORMATS = {
@@ -160,6 +179,7 @@ TOOL_FORMATS = {
     "apertus": ToolCallFormat("<|tools_prefix|>", "<|tools_suffix|>", _parse_keyed_calls, f'{{"{NAME}":'),
     "apriel": ToolCallFormat("<tool_calls>", "</tool_calls>", _parse_json_calls),
     "cohere": ToolCallFormat("<|START_ACTION|>", "<|END_ACTION|>", _parse_json_calls),
+    "deepseek_v31": _section_format(_DEEPSEEK_MARKERS),
     "deepseek_v32": _invoke_format("function_calls", _DSML),
     "deepseek_v4": _invoke_format("tool_calls", _DSML),
     "function_gemma": _mlx_lm_format("function_gemma", "<start_function_call>", "<end_function_call>"),
@@ -169,7 +189,7 @@ TOOL_FORMATS = {
     "hunyuan": _key_value_format("{}:opensource"),
     "inkling": ToolCallFormat("<|content_invoke_tool_json|>", "<|end_message|>", _parse_json_calls, recipient=NAME),
     "k2_horizon": _key_value_format("ifm|{}"),
-    "kimi_k2": _mlx_lm_format("kimi_k2", "<|tool_calls_section_begin|>", "<|tool_calls_section_end|>"),
+    "kimi_k2": _section_format(_KIMI_MARKERS, r"(?:functions\.)?(\S+?):\d+", f"functions.{NAME}:{INDEX}"),
     "kimi_k3": _mlx_lm_format("kimi_k3", "<|open|>tools<|sep|>", "<|close|>tools<|sep|>"),
     "longcat": _mlx_lm_format("longcat", "<longcat_tool_call>", "</longcat_tool_call>"),
     "minicpm5": _mlx_lm_format("minicpm5", "<function name=", "</function>"),
@@ -184,7 +204,7 @@ TOOL_FORMATS = {
     "llama": ToolCallFormat("", "", _parse_json_calls, f'{{"name": "{NAME}", "parameters":'),
 }
 """Detection tries these in order, so a strict parser precedes a lenient one with the same markers."""
-GENERIC_FORMAT = replace(TOOL_FORMATS["hermes"], is_generic=True)
+GENERIC_FORMAT = replace(TOOL_FORMATS["hermes"], needs_tool_prompt=True, is_generic=True)
 
 _PROBE_TOOL = Tool(
     name="probe_tool",
@@ -201,31 +221,45 @@ _PROBE_TOOL = Tool(
 _PROBE_ARGUMENTS = {"city": "San Jose", "days": 3}
 _PROBE_CALL = ToolCall(id="probe0001", name=_PROBE_TOOL.name, arguments=json.dumps(_PROBE_ARGUMENTS))
 _PROBE_QUESTION = ChatMessage(role="user", content="Probe question")
-_PROBE_RESULT = ChatMessage(role="tool", content="Probe result", call_id=_PROBE_CALL.id)
 
 
 @lru_cache(1)
 def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     """Render a tool call with a chat template and return the format that parses it back.
 
-    Return the generic format if none does, or if the template omits the tool's definition or result.
+    Return the generic format if none does, or if the template omits the result. A template that omits the tool's
+    definition keeps its format only if `tool_prompt` can describe that format.
     """
-    call = ChatMessage(role="assistant", content="", reasoning="Probe reasoning", calls=(_PROBE_CALL,))
     try:
         prompt = template.render([_PROBE_QUESTION], [_PROBE_TOOL], normalize=False)
-        conversation = template.render([_PROBE_QUESTION, call, _PROBE_RESULT], [_PROBE_TOOL], normalize=False)
     except EngineError:
         return GENERIC_FORMAT
-    turn, result, _ = conversation.partition(_PROBE_QUESTION.content)[2].partition(_PROBE_RESULT.content)
-    if not result or _PROBE_TOOL.name not in prompt:
-        return GENERIC_FORMAT
     generation_prompt = prompt.partition(_PROBE_QUESTION.content)[2]
+    render_turn = cache(partial(_render_probe_turn, template))
     for tool_format in TOOL_FORMATS.values():
         parser = ToolCallParser("probe", tool_format, [_PROBE_TOOL])
+        turn = render_turn(tool_format.format_call_id(_PROBE_CALL, 0))
         for text in _find_calls(turn.removeprefix(generation_prompt), tool_format):
             if [json.loads(parsed.arguments) for parsed in parser.parse(text)] == [_PROBE_ARGUMENTS]:
-                return tool_format
-    return GENERIC_FORMAT
+                if _PROBE_TOOL.name in prompt:
+                    return tool_format
+                return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT
+    # SmolLM3's template asks for calls in the generic format, but does not render them.
+    describes_format = all(text in prompt for text in (_PROBE_TOOL.name, GENERIC_FORMAT.start, '"arguments"'))
+    return replace(GENERIC_FORMAT, needs_tool_prompt=False) if describes_format else GENERIC_FORMAT
+
+
+def _render_probe_turn(template: "ChatTemplate", call_id: str) -> str:
+    """Return the text between the question and the tool's result, or "" if the template omits the result."""
+    calls = (_PROBE_CALL.model_copy(update={"id": call_id}),)
+    call = ChatMessage(role="assistant", content="", reasoning="Probe reasoning", calls=calls)
+    result = ChatMessage(role="tool", content="Probe result", call_id=call_id)
+    try:
+        conversation = template.render([_PROBE_QUESTION, call, result], [_PROBE_TOOL], normalize=False)
+    except EngineError:
+        return ""
+    turn, has_result, _ = conversation.partition(_PROBE_QUESTION.content)[2].partition(result.content)
+    return turn if has_result else ""
 
 
 def _find_calls(turn: str, tool_format: ToolCallFormat) -> Iterator[str]:

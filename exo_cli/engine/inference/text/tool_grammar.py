@@ -98,15 +98,15 @@ class ConstrainedCalls:
     def __init__(self, parser: ToolCallParser, tool: Tool | None = None) -> None:
         """Start at the header of a call, or at the arguments of `tool`."""
         self._parser = parser
-        self._headers = {
-            parser.format.format_header(name).lstrip(_HEADER_PADDING): item for name, item in parser.tools.items()
-        }
+        self._headers = self._format_headers()
         self._separators = {"},{": "{", "}{": "{"}
         """The text between two calls, without whitespace, and the part of it that belongs to the next header."""
         if parser.start:
             for closing in ("", "}", "}]"):
                 for end in ("", parser.end):
                     self._separators["".join(f"{closing}{end}{parser.start}".split())] = ""
+        if call_start := parser.format.call_start:
+            self._separators[parser.format.call_end + call_start] = call_start
         self._buffer = ""
         self._tool = tool
         self._is_between_calls = self.is_finished = False
@@ -117,7 +117,7 @@ class ConstrainedCalls:
         """The text of the incomplete call, if any."""
         if self._is_between_calls:
             return ""
-        header = self._parser.format.format_header(self._tool.name) if self._tool else ""
+        header = self._parser.format_next_header(self._tool.name) if self._tool else ""
         return self._parser.start + header + self._buffer
 
     def feed(self, text: str) -> list[ToolCall]:
@@ -127,6 +127,10 @@ class ConstrainedCalls:
         while self._read_separator() and (tool := self._read_header()) and (call := self._read_arguments(tool, text)):
             calls.append(call)
         return calls
+
+    def _format_headers(self) -> dict[str, Tool]:
+        tools = self._parser.tools.values()
+        return {self._parser.format_next_header(tool.name).lstrip(_HEADER_PADDING): tool for tool in tools}
 
     def _read_separator(self) -> bool:
         """Skip to the next call. Return whether a call is open."""
@@ -169,4 +173,5 @@ class ConstrainedCalls:
         except (ValueError, RecursionError):
             return None
         self._buffer, self._tool, self.constraint, self._is_between_calls = text[end:], None, None, True
+        self._headers = self._format_headers()
         return call

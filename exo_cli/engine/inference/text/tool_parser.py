@@ -96,8 +96,8 @@ def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any]) -> Any:
     return text
 
 
-NAME = "$name"
-"""The placeholder for a tool's name in a `ToolCallFormat`."""
+NAME, INDEX = "$name", "$index"
+"""Placeholders in a `ToolCallFormat` for a tool's name and for the number of earlier calls in the conversation."""
 PYTHON_TAG = "<|python_tag|>"
 CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
@@ -112,7 +112,10 @@ class ToolCallFormat:
     Attributes:
         header: The text between `start` and the JSON arguments of a constrained call.
         recipient: A message header that may precede `start`.
-        is_generic: Tools are described by our own prompt instead of the chat template.
+        call_start, call_end: The delimiters of each call, if `start` and `end` enclose several.
+        call_id: The ID that the template must be given for a call, if it writes that instead of the name.
+        needs_tool_prompt: Our own prompt describes the tools, instead of the chat template.
+        is_generic: Calls and results are rendered as plain messages, and a grammar always constrains calls.
     """
 
     start: str
@@ -120,18 +123,38 @@ class ToolCallFormat:
     parse: Callable[[str, Any], Any]
     header: str = f'{{"name": "{NAME}", "arguments":'
     recipient: str = ""
+    call_start: str = ""
+    call_end: str = ""
+    call_id: str = ""
+    needs_tool_prompt: bool = False
     is_generic: bool = False
 
-    def format_header(self, name: str) -> str:
+    @property
+    def markers(self) -> tuple[str, ...]:
+        """The fixed parts of a call."""
+        return self.start or PYTHON_TAG, self.end, self.header, self.recipient, self.call_start, self.call_end
+
+    def format_header(self, name: str, index: int = 0) -> str:
         """Return the header of a call to the tool `name`."""
-        return self.header.replace(NAME, json.dumps(name, ensure_ascii=False)[1:-1])
+        header = self.call_start + self.header.replace(INDEX, str(index))
+        return header.replace(NAME, json.dumps(name, ensure_ascii=False)[1:-1])
+
+    def format_call_id(self, call: ToolCall, index: int) -> str:
+        """Return the ID under which a call appears in the prompt."""
+        return self.call_id.replace(INDEX, str(index)).replace(NAME, call.name) or call.id
 
 
 class ToolCallParser:
     """Parses the tool calls of one response, accepting only the request's tools."""
 
     def __init__(
-        self, task_id: str, tool_format: ToolCallFormat, tools: Sequence[Tool], *, is_constrained: bool = False
+        self,
+        task_id: str,
+        tool_format: ToolCallFormat,
+        tools: Sequence[Tool],
+        *,
+        is_constrained: bool = False,
+        n_earlier_calls: int = 0,
     ) -> None:
         self.format, self.is_constrained = tool_format, is_constrained
         self.start, self.end = tool_format.start, tool_format.end
@@ -141,7 +164,11 @@ class ToolCallParser:
         self.start_markers = tuple(sorted(recipient + (self.start or PYTHON_TAG) for recipient in recipients))
         self._task_id = task_id
         self._openai_tools = to_openai_tools(tools)
-        self._count = 0
+        self._count, self._n_earlier_calls = 0, n_earlier_calls
+
+    def format_next_header(self, name: str) -> str:
+        """Return the header that the response's next call has if it is to the tool `name`."""
+        return self.format.format_header(name, self._n_earlier_calls + self._count)
 
     def parse(self, text: str) -> list[ToolCall]:
         """Parse the calls in `text`, which includes the delimiters. Return [] if any call is invalid."""

@@ -1,7 +1,8 @@
-"""The generic tool prompt, for models whose chat template has no known tool call format."""
+"""Supply what a chat template lacks for tool use: the definitions, call IDs in its form, or a whole generic format."""
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
@@ -20,6 +21,16 @@ To call a tool, reply in exactly this format, including the <tool_call> tags:
 {{"name": "tool_name", "arguments": {{"argument": "value"}}}}
 </tool_call>
 The result will be sent to you in the next message. If no tool is needed, answer in plain text."""
+_SECTION_INSTRUCTIONS = """\
+## Tools
+You have access to the following tools:
+
+{tools}
+
+Write tool calls in exactly this format, with a name from above and JSON arguments that follow its parameters:
+{format.start}{header}tool_call_arguments{format.call_end}{format.end}
+Further calls follow the first one directly, before the last marker."""
+"""The layout in which DeepSeek V3.1 expects its tools."""
 
 
 def select_tool_format(params: ChatParams, model_format: ToolCallFormat) -> ToolCallFormat:
@@ -31,18 +42,44 @@ def select_tool_format(params: ChatParams, model_format: ToolCallFormat) -> Tool
 def inline_tools(params: ChatParams, get_tool_format: Callable[[], ToolCallFormat]) -> ChatParams:
     """Return the request to render. The generic format turns tools, calls and results into plain messages."""
     has_tools = params.enabled_tools or any(message.calls or message.role == "tool" for message in params.messages)
-    if not has_tools or not select_tool_format(params, get_tool_format()).is_generic:
+    if not has_tools:
         return params
-    messages = [_inline_message(message) for message in params.messages]
-    if params.enabled_tools:
+    tool_format, tools = select_tool_format(params, get_tool_format()), params.enabled_tools
+    messages = list(_renumber_calls(params.messages, tool_format) if tool_format.call_id else params.messages)
+    if tool_format.is_generic:
+        messages = [_inline_message(message) for message in messages]
+    if not tool_format.needs_tool_prompt:
+        return params.model_copy(update={"messages": tuple(messages)})
+    if tools:
         turns = (index for index, message in enumerate(messages) if message.role not in {"system", "developer"})
-        messages.insert(next(turns, len(messages)), _describe_tools(params.enabled_tools))
+        description = ChatMessage(role="system", content=_describe_tools(tools, tool_format))
+        messages.insert(next(turns, len(messages)), description)
     return params.model_copy(update={"messages": tuple(messages), "tools": ()})
 
 
-def _describe_tools(tools: Sequence[Tool]) -> ChatMessage:
-    lines = (json.dumps(tool, ensure_ascii=False) for tool in to_openai_tools(tools))
-    return ChatMessage(role="system", content=_INSTRUCTIONS.format(tools="\n".join(lines)))
+def _renumber_calls(messages: Sequence[ChatMessage], tool_format: ToolCallFormat) -> Iterator[ChatMessage]:
+    """Give calls and their results the IDs that the model would have written, whatever IDs the client has for them."""
+    new_ids, indexes = dict[str | None, str](), count()
+    for message in messages:
+        calls = []
+        for call in message.calls:
+            new_ids[call.id] = tool_format.format_call_id(call, next(indexes))
+            calls.append(call.model_copy(update={"id": new_ids[call.id]}))
+        call_id = new_ids.get(message.call_id, message.call_id)
+        yield message.model_copy(update={"calls": tuple(calls), "call_id": call_id})
+
+
+def _describe_tools(tools: Sequence[Tool], tool_format: ToolCallFormat) -> str:
+    definitions = to_openai_tools(tools)
+    if tool_format.is_generic:
+        return _INSTRUCTIONS.format(tools="\n".join(json.dumps(tool, ensure_ascii=False) for tool in definitions))
+    sections = (
+        f"### {tool['name']}\nDescription: {tool['description']}\n\n"
+        f"Parameters: {json.dumps(tool['parameters'], ensure_ascii=False)}"
+        for tool in (definition["function"] for definition in definitions)
+    )
+    header = tool_format.format_header("tool_call_name")
+    return _SECTION_INSTRUCTIONS.format(tools="\n\n".join(sections), format=tool_format, header=header)
 
 
 def _inline_message(message: ChatMessage) -> ChatMessage:

@@ -11,7 +11,7 @@ from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult
 from exo_cli.engine.inference.llamacpp.engine import MAX_CONCURRENT_REQUESTS, LlamaCppEngine
 from exo_cli.engine.inference.llamacpp.request import Request, StepwiseCompletion
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from tests.engine.core.test_gguf import STRING, make_gguf, make_metadata
+from tests.engine.core.test_gguf import ARRAY, STRING, UINT32, make_gguf, make_metadata, pack_string_array
 from tests.engine.inference.tiny_models import TOOL_RESPONSE_TOKENS, write_gguf_model
 from tests.engine.runner.child_harness import make_instance
 
@@ -215,6 +215,36 @@ def test_sentencepiece_leading_space_is_stripped_only_in_a_new_turn(tmp_path, ra
     assert extract_deltas(
         feed_chunks(request, make_text_chunk(" Hi", 1), make_text_chunk(" you", 2), make_final_chunk("stop", 3))
     ) == [(first, 1), (" you", 1)]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("a</s> b c", ["a</s", 1, "b c</s>"]),
+        ("</s>\u00e9 ", ["</s", 1, 3 + 0xC3, 3 + 0xA9, 2, "</s>"]),
+        ("</s></s>", ["</s", 1, 3 + ord("<"), 3 + ord("/"), 3 + ord("s"), "", 1, "</s>"]),
+    ],
+)
+def test_sentencepiece_adds_no_space_inside_control_token_text(tmp_path, text, expected):
+    """The server puts a space before each text of a prompt, unless it starts with a control token."""
+    fields = make_metadata(
+        tokenizer__ggml__model=(STRING, "llama"),
+        tokenizer__ggml__tokens=(ARRAY, pack_string_array("</s>", ">", "\u2581", "<0x00>", "x" * 9)),
+        tokenizer__ggml__eos_token_id=(UINT32, 0),
+        tokenizer__chat_template=(STRING, "{{ messages[0].content }}</s>"),
+    )
+    (tmp_path / "m.gguf").write_bytes(make_gguf(fields))
+    params = ChatParams(messages=(ChatMessage(role="user", content=text),))
+    request = Request("t-1", params, lambda: False, CONTEXT, TokenizerMetadata(tmp_path / "m.gguf"))
+    assert request.build_payload()["prompt"] == expected
+
+
+def test_sampling_defaults_come_from_the_header(tmp_path):
+    fields = make_metadata(general__sampling__top_k=(UINT32, 2), general__sampling__temp=(UINT32, 1))
+    (tmp_path / "m.gguf").write_bytes(make_gguf(fields))
+    params = ChatParams(messages=HELLO, raw=True, sampling=Sampling(temperature=0.5))
+    payload = Request("t-1", params, lambda: False, CONTEXT, TokenizerMetadata(tmp_path / "m.gguf")).build_payload()
+    assert (payload["top_k"], payload["temperature"]) == (2, 0.5)
 
 
 def test_truncated_gguf_error_names_file(tmp_path):

@@ -158,7 +158,7 @@ def test_prompt_edge_cases(models):
 
     [(_, deltas)] = generate(engine, make_params(role="system"))
     assert to_scores(deltas) == reference(models("qwen3_vl"), role="system")[1]
-    assert count(text="<|image_pad|>" + TEXT) == count() + 1
+    assert count(text="<|image_pad|>" + TEXT) == count() + len("<|image_pad|>")
     note = "[image omitted: the image is not a PNG, JPEG, WebP or GIF file]"
     assert count(["YQ=="], optional=True) == count(()) + len(note)
     large = random_image(0, (1000, 1000))

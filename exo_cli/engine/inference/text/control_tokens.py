@@ -1,0 +1,125 @@
+"""Keep the text of control tokens in a request from becoming those tokens.
+
+A template returns one string, in which a tokenizer cannot tell the template's `<|im_end|>` from one in a file that a
+tool read. Such text therefore gets a random marker inside it before rendering, and the engine tokenizes the two sides
+of each marker separately. The marker follows the token's last letter or digit, where pre-tokenizers split anyway, so
+the result is the ordinary tokenization of the text. A request without such text is not changed at all.
+"""
+
+import json
+import re
+import secrets
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import cached_property
+from itertools import groupby, pairwise
+from os.path import commonprefix
+from typing import Any
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tools import ToolCall
+
+BREAK = f"exobreak{secrets.token_hex(8)}"
+"""Letters and digits, so that it survives filters such as `tojson` and `trim`."""
+_PUNCTUATION = re.compile(r"[^\w\s]")
+_TAG = re.compile(r"[^\w\s]\S*\w\S*[^\w\s]")
+_BARRED_TAG = re.compile("<?[|\uff5c].+[|\uff5c]>?")
+_UP_TO_LAST_ALPHANUMERIC = re.compile(r".*[^\W_](?=[\W_]+\Z)", re.DOTALL)
+_COMMON_TAGS = "<think></think><tool_call></tool_call><tool_response></tool_response>"
+_ANCHOR = "0"
+
+
+class ControlTokens:
+    """The tokens of a vocabulary that give a prompt its structure."""
+
+    def __init__(self, special: Iterable[str] = (), added: Iterable[str] = (), template: str = "") -> None:
+        """Take the tokens flagged as special, and the other `added` ones that are tags of the `template` or have bars.
+
+        Qwen and DeepSeek do not flag all of their control tokens, and Gemma adds ordinary text such as `<table>`.
+        """
+        template += _COMMON_TAGS
+        tags = (token for token in added if _TAG.fullmatch(token))
+        self.tokens = frozenset(token for token in special if len(token) > 1 and _PUNCTUATION.search(token)) | {
+            token for token in tags if _BARRED_TAG.fullmatch(token) or token in template
+        }
+
+    @cached_property
+    def _pattern(self) -> re.Pattern[str]:
+        """Captures the shortest token at each position, so that overlapping tokens are all found."""
+        return re.compile(f"(?=({_to_trie_pattern(sorted(self.tokens))}))" if self.tokens else "(?!)")
+
+    def find(self, text: str) -> int:
+        """Return the position of the first control token in `text`, or its length."""
+        return match.start() if (match := self._pattern.search(text)) else len(text)
+
+    def escape(self, text: str, is_allowed: Callable[[str], bool] = lambda _: False) -> str:
+        """Put a `BREAK` inside each control token that is not allowed."""
+        matches = (match for match in self._pattern.finditer(text) if not is_allowed(match[1]))
+        breaks = sorted({match.start() + _find_break(match[1]) for match in matches})
+        return BREAK.join(text[start:end] for start, end in pairwise((0, *breaks, len(text))))
+
+    def escape_request(self, params: ChatParams, is_output_marker: Callable[[str], bool]) -> ChatParams:
+        """Escape all that a template renders. Assistant turns keep the markers that the model writes itself."""
+        return params.model_copy(
+            update={
+                "messages": tuple(self._escape_message(message, is_output_marker) for message in params.messages),
+                "tools": tuple(tool.model_copy(update=self._escape_values(dict(tool))) for tool in params.tools),
+                "tool_choice": self.escape(params.tool_choice),
+                "reasoning_effort": self._escape_json(params.reasoning_effort),
+                "template_kwargs": self._escape_json(params.template_kwargs),
+            }
+        )
+
+    def _escape_message(self, message: ChatMessage, is_output_marker: Callable[[str], bool]) -> ChatMessage:
+        update = self._escape_values({"reasoning": message.reasoning, "call_id": message.call_id})
+        is_assistant = message.role == "assistant"
+        content = self.escape(message.content, is_output_marker) if is_assistant else self.escape(message.content)
+        return message.model_copy(
+            update={**update, "content": content, "calls": tuple(map(self._escape_call, message.calls))}
+        )
+
+    def _escape_call(self, call: ToolCall) -> ToolCall:
+        """Escape the arguments both decoded and as written, since either form can reach the prompt."""
+        fields = dict(call)
+        with suppress(ValueError, RecursionError):
+            if (escaped := self._escape_json(arguments := json.loads(call.arguments))) != arguments:
+                fields["arguments"] = json.dumps(escaped, ensure_ascii=False)
+        return call.model_copy(update=self._escape_values(fields))
+
+    def _escape_values(self, fields: dict[str, Any]) -> dict[str, Any]:
+        return {name: self._escape_json(value) for name, value in fields.items()}
+
+    def _escape_json(self, value: Any) -> Any:
+        match value:
+            case str():
+                return self.escape(value)
+            case dict():
+                return {self._escape_json(key): self._escape_json(item) for key, item in value.items()}
+            case list():
+                return [self._escape_json(item) for item in value]
+            case _:
+                return value
+
+
+def encode_escaped(text: str, encode: Callable[[str], list[int]]) -> list[int]:
+    """Tokenize text that may contain breaks."""
+    first, *pieces = text.split(BREAK)
+    tokens, anchor = encode(first), encode(_ANCHOR) if pieces else []
+    for piece in pieces:
+        # SentencePiece puts a space before its input, so let a discarded digit take it.
+        anchored = encode(_ANCHOR + piece)
+        tokens += anchored[len(anchor) :] if anchored[: len(anchor)] == anchor else encode(piece)
+    return tokens
+
+
+def _find_break(token: str) -> int:
+    return match.end() if (match := _UP_TO_LAST_ALPHANUMERIC.match(token)) else 1
+
+
+def _to_trie_pattern(words: Sequence[str]) -> str:
+    """Match the shortest of the sorted `words`. A flat alternation would try thousands of them at every `<`."""
+    prefix = commonprefix(words)  # noqa: RUF071  # text, not paths
+    if words[0] == prefix:
+        return re.escape(prefix)
+    groups = groupby((word[len(prefix) :] for word in words), key=lambda word: word[0])
+    return f"{re.escape(prefix)}(?:{'|'.join(_to_trie_pattern(list(group)) for _, group in groups)})"

@@ -1,0 +1,27 @@
+"""The chat template of DeepSeek V3.2, whose checkpoints have none. mlx-lm implements it in Python."""
+
+from typing import Any
+
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated
+from exo_cli.engine.inference.text.chat_template import ChatTemplate, with_string_arguments
+
+DEEPSEEK_V32 = "deepseek_v32"
+"""The `model_type`, and the `chat_template_type` in mlx-lm's conversions."""
+
+
+def create_deepseek_template() -> ChatTemplate:
+    """Return the template, with reasoning on by default."""
+    return ChatTemplate("", {"enable_thinking": True}, override=_render)
+
+
+def _render(variables: dict[str, Any]) -> str:
+    messages = with_string_arguments(variables["messages"])
+    if tools := variables["tools"]:  # Tools are part of the first system message.
+        has_system = messages[0]["role"] == "system"
+        system = messages[0] if has_system else {"role": "system", "content": ""}
+        messages = [{**system, "tools": tools}, *messages[has_system:]]
+    last = messages[-1]
+    # Thinking mode rejects a current assistant message, such as a prefill, that has neither reasoning nor calls.
+    lacks_reasoning = last["role"] == "assistant" and not last.keys() & {"reasoning_content", "tool_calls"}
+    mode = "thinking" if variables["enable_thinking"] and not lacks_reasoning else "chat"
+    return str(import_mlx_lm_isolated(f"chat_templates.{DEEPSEEK_V32}").encode_messages(messages, thinking_mode=mode))
