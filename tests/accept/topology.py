@@ -31,7 +31,7 @@ PACKET_HEADER_BYTES = 66
 DIAL_RANK = """
 import sys, pynng
 from exo_cli.engine.core.protocol.secret import parse_secret
-from exo_cli.engine.net.nng import psk_tls_config
+from exo_cli.engine.net.nng_patches import psk_tls_config
 
 key = parse_secret(text) if (text := input()) else None
 try:

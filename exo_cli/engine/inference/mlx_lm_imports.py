@@ -3,16 +3,14 @@
 That file imports transformers, which takes longer than loading a small model.
 """
 
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib import import_module
-from importlib.util import find_spec, module_from_spec
 from typing import Any
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES, Architecture
 from exo_cli.engine.core.models.weight_files import get_text_config
-from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference import EngineError, patches
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,20 +64,12 @@ def import_model_module(name: str) -> Any:
 
 def import_mlx_lm_isolated(name: str) -> Any:
     """Import a self-contained `mlx_lm.<name>` without initializing mlx_lm."""
-    if "mlx_lm" not in sys.modules:
-        spec = find_spec("mlx_lm")
-        if spec is None:
-            raise EngineError("mlx-lm is not installed", "no_backend")
-        sys.modules["mlx_lm"] = module_from_spec(spec)
+    if not patches.defer_package_init("mlx_lm"):
+        raise EngineError("mlx-lm is not installed", "no_backend")
     return import_module(f"mlx_lm.{name}")
 
 
 def import_mlx_lm_full(name: str) -> Any:
     """Import `mlx_lm.<name>`, first running the package's `__init__` if it was skipped."""
-    package = sys.modules.get("mlx_lm")
-    if package is not None and not hasattr(package, "load"):
-        spec = package.__spec__
-        assert spec is not None, "the package was created from a spec"
-        assert spec.loader is not None, "a file-based spec has a loader"
-        spec.loader.exec_module(package)
+    patches.run_package_init(import_module("mlx_lm"))
     return import_module(f"mlx_lm.{name}")

@@ -1,11 +1,11 @@
-"""Typed wrappers around nng sockets. This is the only module that imports pynng, and it imports trio lazily.
+"""Typed wrappers around nng sockets. Only this module and `nng_patches` import pynng. It imports trio lazily.
 
 Observed pitfalls:
 
 * A canceled `asend` leaks its message, so it is freed here.
 * nng resends requests by default, so resending is disabled.
 * A peer can claim any message size, so every socket has a limit.
-* Closing a dialer or listener can abort the process; see `_close_endpoint`.
+* Closing a dialer or listener can abort the process; see `nng_patches.close_endpoint`.
 * Callbacks run on nng's own threads.
 * Forking after nng is used aborts, so child processes must be spawned.
 
@@ -14,8 +14,6 @@ which are checked at socket creation so that an incompatible version fails at st
 """
 
 import contextlib
-import ctypes
-import functools
 import os
 import socket
 import threading
@@ -27,106 +25,24 @@ from typing import Any
 
 import pynng
 
-from exo_cli.engine.core.errors import AuthError, ExoError, FailedError, UsageError
+from exo_cli.engine.core.errors import AuthError, ExoError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, join_address, port_in_use_error, split_address
-from exo_cli.engine.system.installation import pip_command
+from exo_cli.engine.net.nng_patches import (
+    BLOCKING_GRACE_SECONDS,
+    GRACE_SECONDS,
+    close_endpoint,
+    close_socket,
+    guard_pynng_internals,
+    psk_tls_config,
+    reclaim_unsent_message,
+)
 
-_PSK_IDENTITY = b"exo"  # required by TLS and sent in cleartext
 _REBIND_TIMEOUT_SECONDS = 5.0
-# Time for a preempted nng thread to finish with a closed endpoint. The shorter one applies where the caller waits.
-_GRACE_SECONDS = 0.25
-_BLOCKING_GRACE_SECONDS = 0.02
 
 WRONG_SECRET = "wrong_secret"
 # Rejection reasons by nng listener or dialer statistic. The other statistics count normal disconnects.
 _REJECTION_STATS = {b"auth": WRONG_SECRET, b"proto": "no_node", b"timeout": "silent"}
-
-
-@contextlib.contextmanager
-def _guard_pynng_internals() -> Iterator[None]:
-    """Convert a failure in pynng's private API to a FailedError about an incompatible version."""
-    try:
-        yield
-    except (AttributeError, TypeError, pynng.NNGException) as error:
-        # Omit the exception text, which may quote the secret.
-        message = f"pynng {pynng.__version__} is incompatible ({type(error).__name__})"
-        raise FailedError(message, pip_command("install", "pynng>=0.9,<1")) from None
-
-
-@functools.cache  # never evict: sockets point to the config without owning it
-def psk_tls_config(secret: Secret | None, *, is_server: bool) -> pynng.TLSConfig | None:
-    """Return a TLS config with the secret as pre-shared key, or None without a secret. Raises FailedError."""
-    if secret is None:
-        return None
-    with _guard_pynng_internals():
-        role = pynng.TLSConfig.MODE_SERVER if is_server else pynng.TLSConfig.MODE_CLIENT
-        # No CA is configured, so no certificate verifies and only the PSK can authenticate a peer.
-        config = pynng.TLSConfig(role, auth_mode=pynng.TLSConfig.AUTH_MODE_REQUIRED)
-        # Avoid TLS 1.3: pynng's bundled Mbed TLS shares its key store without a lock, so concurrent handshakes
-        # occasionally crash the process with a double free.
-        version = pynng.lib.NNG_TLS_1_2
-        pynng.check_err(pynng.lib.nng_tls_config_version(config._tls_config, version, version))
-        pynng.check_err(pynng.lib.nng_tls_config_psk(config._tls_config, _PSK_IDENTITY, secret.key, len(secret.key)))
-    return config
-
-
-@functools.cache
-def _load_refcount_api(kind: str) -> tuple[Any, Any] | None:
-    """Return nng 1.11's private functions that acquire and release a "dialer" or "listener", if it exports them."""
-    if pynng.ffi.string(pynng.lib.nng_version()).startswith(b"1.11."):
-        with contextlib.suppress(AttributeError, OSError):
-            library = ctypes.CDLL(pynng._nng.__file__)
-            return library[f"nni_{kind}_find"], library[f"nni_{kind}_rele"]
-    return None
-
-
-def _close_endpoint(
-    endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float, *, close_socket: bool = False
-) -> None:
-    """Close an endpoint now, but free it after a grace period. Until then, closing its socket blocks.
-
-    nng 1.11 frees an endpoint without waiting for a connect or accept that is just completing. The completing thread
-    then locks a freed mutex and aborts. nng 1.12 fixes the cause (`nni_task_abort`), but pynng 0.9 bundles 1.11.
-    """
-    api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
-    reference = ctypes.c_void_p()
-
-    def release() -> None:  # the closure also keeps the socket alive, whose finalizer would block
-        if api and reference.value:
-            api[1](reference)
-        if close_socket:
-            endpoint.socket.close()
-
-    try:
-        if api:
-            api[0](ctypes.byref(reference), endpoint.id)
-        endpoint.close()
-    finally:
-        if reference.value:
-            _call_later(grace_seconds, release)
-        else:
-            release()
-
-
-def _call_later(seconds: float, callback: Callable[[], None]) -> None:
-    timer = threading.Timer(seconds, callback)
-    timer.daemon = False  # must finish before pynng's exit handler shuts nng down
-    try:
-        timer.start()
-    except RuntimeError:  # out of threads, or the interpreter is exiting
-        callback()
-
-
-def _close_socket(sock: pynng.Socket) -> None:
-    """Close a socket, with a grace period for TLS listeners and for dialers that may be connecting."""
-    dialers = sock.dialers if len(sock.pipes) < len(sock.dialers) else ()
-    if dialers and isinstance(sock, pynng.Req0):  # routine while a peer is down, so it must not block
-        _close_endpoint(dialers[0], _GRACE_SECONDS, close_socket=True)
-        return
-    for endpoint in (*dialers, *(listener for listener in sock.listeners if listener.url.startswith("tls"))):
-        _close_endpoint(endpoint, _BLOCKING_GRACE_SECONDS)
-    sock.close()
 
 
 class NngSocket:
@@ -139,9 +55,9 @@ class NngSocket:
         listeners, dialers = self._socket.listeners, self._socket.dialers
         addresses = [endpoint.url.partition("://")[2] for endpoint in (*listeners, *dialers)]
         for listener in listeners:
-            _close_endpoint(listener, _BLOCKING_GRACE_SECONDS)
+            close_endpoint(listener, BLOCKING_GRACE_SECONDS)
         for dialer in dialers:
-            _close_endpoint(dialer, _GRACE_SECONDS)
+            close_endpoint(dialer, GRACE_SECONDS)
         self._socket.tls_config = psk_tls_config(secret, is_server=bool(listeners))
         for address in addresses:
             if listeners:
@@ -221,7 +137,7 @@ def _count_received_by_pipe(sock: pynng.Socket) -> dict[int, int]:
 @contextlib.contextmanager
 def _stats_snapshot() -> Iterator[Any]:
     """Yield the root of a snapshot of nng's statistics. This is cheap, as nng always collects them."""
-    with _guard_pynng_internals():
+    with guard_pynng_internals():
         root = pynng.ffi.new("nng_stat **")
         pynng.check_err(pynng.lib.nng_stats_get(root))
         try:
@@ -286,8 +202,7 @@ class ReqRepContext:
             try:
                 await self._context.asend_msg(message)
             except BaseException:
-                # pynng marks the message as freed, but nng takes ownership only after a successful send.
-                message._mem_freed = False
+                reclaim_unsent_message(message)
                 raise
 
     async def receive(self) -> bytes:
@@ -323,7 +238,7 @@ class ReqRepSocket(NngSocket):
 
     def close(self) -> None:
         """Close the socket. Pending sends and receives raise ClosedResourceError."""
-        _close_socket(self._socket)
+        close_socket(self._socket)
 
 
 def open_reply_socket(host: str, port: int, limits: TransportLimits, secret: Secret | None) -> ReqRepSocket:
@@ -378,7 +293,7 @@ class Publisher(NngSocket):
 
     def close(self) -> None:
         """Close the socket, dropping any buffered messages."""
-        _close_socket(self._socket)
+        close_socket(self._socket)
 
 
 class Subscriber:
@@ -409,7 +324,7 @@ class Subscriber:
         """Disconnect from a node's publisher."""
         dialer = self._dialers.pop(address, None)
         if dialer is not None:
-            _close_endpoint(dialer, _GRACE_SECONDS)
+            close_endpoint(dialer, GRACE_SECONDS)
 
     def rekey(self, secret: Secret) -> None:
         """Reconnect to all publishers with a new secret."""
@@ -460,7 +375,7 @@ class Subscriber:
 
     def close(self) -> None:
         """Close the socket and all its connections."""
-        _close_socket(self._socket)
+        close_socket(self._socket)
 
 
 class BlockingRequestSocket:
@@ -509,7 +424,7 @@ class BlockingRequestSocket:
 
     def close(self) -> None:
         """Close the socket."""
-        _close_socket(self._socket)
+        close_socket(self._socket)
 
 
 class RingLink:
@@ -579,8 +494,8 @@ class RingLink:
 
     def close(self) -> None:
         """Close both connections, dropping any queued messages."""
-        _close_socket(self._outgoing)
-        _close_socket(self._incoming)
+        close_socket(self._outgoing)
+        close_socket(self._incoming)
 
 
 @contextlib.contextmanager

@@ -51,6 +51,7 @@ from exo_cli.engine.net.nng import (
     open_reply_socket,
     open_request_socket,
 )
+from exo_cli.engine.net.nng_patches import PYNNG_REQUIREMENT
 from exo_cli.engine.system.installation import pip_command
 
 WaitReadable = Callable[[int], Awaitable[None]]
@@ -327,7 +328,7 @@ class NngTransport:
             cleanup.callback(transport._close)
             if not await transport._run_self_test(_self_dial_address(ip, port), wait_readable):
                 if transport.rejection_counts.get(WRONG_SECRET):
-                    raise FailedError("pynng failed the TLS self-test", pip_command("install", "pynng>=0.9,<1"))
+                    raise FailedError("pynng failed the TLS self-test", pip_command("install", PYNNG_REQUIREMENT))
                 transport.warning = "descriptor polling is unavailable; receiving messages one at a time"
                 transport._reader.disable_fd_polling()
             cleanup.pop_all()

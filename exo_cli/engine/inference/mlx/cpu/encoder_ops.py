@@ -13,6 +13,7 @@ import mlx.core as mx
 import mlx.nn
 import numpy as np
 
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu import ops
 from exo_cli.engine.inference.mlx.cpu.attention import MASKED_SCORE, softmax_weight
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable, jit
@@ -30,19 +31,23 @@ _ERFC_SCALE, _ERFC_COEFFICIENTS = 0.3275911, (1.061405429, -1.453152027, 1.42141
 """Abramowitz and Stegun 7.1.26, highest power first. The absolute error is below 1.5e-7."""
 
 
+def install_encoder_attention() -> None:
+    """Use the encoder's attention kernel for every model in this process."""
+    patches.replace_function(mx.fast, "scaled_dot_product_attention", attention)
+
+
 def install_encoder_kernels(model: Any) -> None:
-    """Switch the model's modules and this process's attention to these kernels, before `install_matmul_kernels`."""
-    mx.fast.scaled_dot_product_attention = attention  # type: ignore[assignment]
+    """Switch the model's modules to these kernels, before `install_matmul_kernels`."""
     for module in model.modules():
         has_float32_weight = (
             "weight" in module and module.weight.dtype == mx.float32 and len(module.weight) % _LANES == 0
         )
         if type(module) is nn.GELU and module._approx != "fast":
-            module.__class__ = _GELU
+            patches.replace_class(module, _GELU)
         elif type(module) is nn.LayerNorm and has_float32_weight:
-            module.__class__ = _LayerNorm
+            patches.replace_class(module, _LayerNorm)
         elif type(module) is nn.Linear and has_float32_weight:
-            module.__class__ = _Linear
+            patches.replace_class(module, _Linear)
 
 
 class _GELU(nn.GELU):  # type: ignore[misc]

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.decoder_kernels import AttentionShape
 from exo_cli.engine.inference.mlx.cpu.decoder_program import DecoderProgram, Workspace
 from exo_cli.engine.inference.mlx.cpu.jit import LANES, Array, buffer_address, host_features
@@ -43,7 +44,7 @@ def fuse_layers(backbone: Any) -> bool:
     decoder = FusedDecoder(layers, shape)
     for layer in layers:
         layer.fused_decoder = decoder
-        layer.__class__ = _create_fused_subclass(layer.__class__)
+        patches.replace_class(layer, _create_fused_subclass(layer.__class__))
     return True
 
 

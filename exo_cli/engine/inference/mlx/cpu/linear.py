@@ -12,6 +12,7 @@ import mlx.core as mx
 import mlx.nn
 import numpy as np
 
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.jit import Array
 from exo_cli.engine.inference.mlx.cpu.matmul import (
     WeightMatrix,
@@ -43,7 +44,7 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
             matrix.enable_int8(module)
         module.cpu_matmul = _ModuleMatmul(matrix, fuser)
         module_type: Any = type(module)
-        module.__class__ = _create_kernel_subclass(module_type)
+        patches.replace_class(module, _create_kernel_subclass(module_type))
     if precompile and cores > 1:  # Compile in the background, ahead of the first request.
         threading.Thread(target=precompile_kernels, args=[matrices], daemon=True).start()
     return bool(supported)

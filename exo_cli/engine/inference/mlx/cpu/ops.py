@@ -6,32 +6,39 @@ changes, and are not installed on a GPU.
 """
 
 import math
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.device import has_cpu_kernels, openblas_preloaded
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 Array = np.ndarray[Any, Any]
+_Operation = Callable[..., mx.array]
 _MIN_SOFTMAX_EXPONENT = -87.0
 """exp() of this is negligible in a softmax sum. Much smaller exponents take three times as long."""
 _BLAS_WARMUP_SIZE = 1024
 _LANES = 8
 
-_mlx_sigmoid, _mlx_rms_norm = mx.sigmoid, mx.fast.rms_norm
-_mlx_rope, _mlx_attention = mx.fast.rope, mx.fast.scaled_dot_product_attention
+_mlx_sigmoid: _Operation = patches.get_original(mx, "sigmoid")
+_mlx_rms_norm: _Operation = patches.get_original(mx.fast, "rms_norm")
+_mlx_rope: _Operation = patches.get_original(mx.fast, "rope")
+_mlx_attention: _Operation = patches.get_original(mx.fast, "scaled_dot_product_attention")
 
 
 def install_cpu_ops() -> None:
-    """Patch the faster CPU operations into MLX for this process. Call before importing any model module."""
+    """Patch the faster CPU operations into MLX for this process."""
     # mx.compile would run a compiler per function and load the result from /tmp, with no speedup.
     mx.disable_compile()
-    mx.sigmoid, mx.fast.rms_norm = sigmoid, rms_norm
-    mx.fast.rope, mx.fast.scaled_dot_product_attention = rope, attention  # type: ignore[assignment]
-    import_model_module("activations").swiglu = swiglu
+    patches.replace_function(mx, "sigmoid", sigmoid)
+    patches.replace_function(mx.fast, "rms_norm", rms_norm)
+    patches.replace_function(mx.fast, "rope", rope)
+    patches.replace_function(mx.fast, "scaled_dot_product_attention", attention)
+    patches.replace_function(import_model_module("activations"), "swiglu", swiglu)
     # Warm up the OpenBLAS buffer. Prefetching from its untouched pages is slow, so small matmuls take up to twice as
     # long until the first large one.
     if openblas_preloaded():

@@ -1,7 +1,7 @@
 """Load and run mlx-vlm's FLUX.2 klein and Z-Image pipelines. Use this module from one thread only."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,7 +13,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.images import MIN_IMAGE_SIDE
 from exo_cli.engine.core.models.diffusion import FLUX2, KLEIN_9B_LAYERS, MAX_PROMPT_TOKENS, Z_IMAGE, component_config
 from exo_cli.engine.core.tasks import ImageParams
-from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
 from exo_cli.engine.store.files import CONFIG, TOKENIZER, read_diffusion_config
@@ -119,8 +119,7 @@ class DiffusionPipeline:
             yield
 
 
-@contextmanager
-def _after_call(owner: type, name: str, hook: Callable[[Any, Mapping[str, Any]], None]) -> Iterator[None]:
+def _after_call(owner: type, name: str, hook: Callable[[Any, Mapping[str, Any]], None]) -> AbstractContextManager[None]:
     """Make a method evaluate its result and then call `hook(self, keyword arguments)`."""
     method = getattr(owner, name)
 
@@ -130,11 +129,7 @@ def _after_call(owner: type, name: str, hook: Callable[[Any, Mapping[str, Any]],
         hook(self, kwargs)
         return result
 
-    setattr(owner, name, wrapper)
-    try:
-        yield
-    finally:
-        setattr(owner, name, method)
+    return patches.replace_temporarily(owner, name, wrapper)
 
 
 def flux2_variant(model_id: str, config: Mapping[str, object]) -> Any:

@@ -69,10 +69,11 @@ class EmbeddingEngine:
         if cancelled():
             raise OperationCancelledError("loading")
         if device.has_cpu_kernels():
-            from exo_cli.engine.inference.mlx.cpu.encoder_ops import install_encoder_kernels
+            from exo_cli.engine.inference.mlx.cpu.encoder_ops import install_encoder_attention, install_encoder_kernels
             from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
             device.set_blas_threads(1)
+            install_encoder_attention()
             install_encoder_kernels(network)
             install_matmul_kernels(network, device.kernel_thread_count(self._config.threads), precompile=False)
         on_progress(self._card.n_layers, self._card.n_layers)

@@ -3,8 +3,8 @@
 import copy
 import hashlib
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable  # noqa: TC003
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from importlib.metadata import version
@@ -16,7 +16,7 @@ from mlx.utils import tree_map
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_PIXELS
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES, has_bidirectional_images
 from exo_cli.engine.core.models.weight_files import get_text_config
-from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.checkpoint import open_vision_weights
 from exo_cli.engine.inference.mlx.loader import ModelDirectory, compute_in_float32, quantize_modules
@@ -193,16 +193,13 @@ def _prepare_for_cpu(model: Any, threads: int) -> None:
         from exo_cli.engine.inference.mlx.cpu.encoder_ops import install_encoder_kernels
         from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
-        with _blocked_attention():  # Its exit restores the language model's attention.
-            install_encoder_kernels(model)
+        install_encoder_kernels(model)
         install_matmul_kernels(model, threads, precompile=False)
 
 
-@contextmanager
-def _blocked_attention() -> Iterator[None]:
+def _blocked_attention() -> AbstractContextManager[None]:
     """Compute unfused attention in blocks of queries. All scores of one large image would take gigabytes."""
-    original = mx.fast.scaled_dot_product_attention
-    attention: Callable[..., mx.array] = original
+    attention: Callable[..., mx.array] = mx.fast.scaled_dot_product_attention
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu import encoder_ops
 
@@ -223,8 +220,4 @@ def _blocked_attention() -> Iterator[None]:
             mx.eval(outputs[-1])
         return mx.concatenate(outputs, axis=2)
 
-    mx.fast.scaled_dot_product_attention = attend  # type: ignore[assignment]
-    try:
-        yield
-    finally:
-        mx.fast.scaled_dot_product_attention = original
+    return patches.replace_temporarily(mx.fast, "scaled_dot_product_attention", attend)

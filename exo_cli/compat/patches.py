@@ -1,0 +1,104 @@
+"""The registry of exo's patches to its dependencies, and of its uses of their private interfaces.
+
+Each patch has a canary, `test_NAME` in `tests/test_patches.py`, which fails when a new version breaks the patch. Run
+those tests before widening a version bound.
+"""
+
+from typing import NamedTuple
+
+VERSION_BOUNDS = {
+    "hypercorn": ">=0.18,<0.19",
+    "mlx": ">=0.32.2,<0.33",
+    "mlx-lm": ">=0.32.2,<0.33",
+    "mlx-vlm": ">=0.8.6,<0.9",
+    "patchelf": ">=0.18,<1",
+    "pydantic": ">=2.12,<3",
+    "pynng": ">=0.9,<0.10",
+    "scipy-openblas32": ">=0.3.29,<0.4",
+    "transformers": ">=5.7,<6",
+}
+"""The versions that the patches are written for, as in `pyproject.toml`."""
+
+
+class Patch(NamedTuple):
+    """A patch to `packages`, applied by `modules`. A leading dot is relative to `exo_cli.engine`."""
+
+    packages: str
+    modules: str
+    reason: str
+
+
+PATCHES = {
+    "cpu_ops": Patch(
+        "mlx mlx-lm",
+        ".inference.mlx.cpu.ops",
+        "Replaces sigmoid, RMSNorm, RoPE, attention and SwiGLU, which are several times slower in MLX on a CPU.",
+    ),
+    "encoder_attention": Patch(
+        "mlx mlx-vlm",
+        ".inference.mlx.cpu.encoder_ops .inference.mlx.vision.encoder",
+        "Replaces attention in encoders, where MLX would hold gigabytes of scores at once.",
+    ),
+    "kernel_modules": Patch(
+        "mlx mlx-lm",
+        ".inference.mlx.cpu.linear .inference.mlx.cpu.encoder_ops",
+        "Swaps the classes of loaded modules for multithreaded kernels, and reads `GELU._approx`.",
+    ),
+    "fused_decoder": Patch(
+        "mlx mlx-lm",
+        ".inference.mlx.cpu.fused_decoder",
+        "Runs layers as native code, which writes KV buffers by address and advances caches with a negative `trim`.",
+    ),
+    "pipeline_stages": Patch(
+        "mlx-lm",
+        ".inference.mlx.model_runner",
+        "Replaces a model's embedding, layers, norm and backbone, because it cannot run a part of itself.",
+    ),
+    "quantized_cache": Patch(
+        "mlx-lm",
+        ".inference.mlx.kv_cache",
+        "Replaces `make_cache`, because mlx-lm quantizes a cache only inside its own generation loop.",
+    ),
+    "vision_stub": Patch(
+        "mlx-vlm",
+        ".inference.mlx.vision.encoder",
+        "Replaces a vision model's text backbone, which the encoder calls although mlx-lm runs the language model.",
+    ),
+    "diffusion_hooks": Patch(
+        "mlx-vlm",
+        ".inference.mlx.diffusion.pipeline",
+        "Wraps the scheduler and the blocks, because pipelines have no callback for progress or cancellation.",
+    ),
+    "deferred_init": Patch(
+        "mlx-lm mlx-vlm",
+        ".inference.mlx_lm_imports .inference.mlx_vlm_imports",
+        "Defers each package's `__init__`, whose import of transformers takes longer than loading a small model.",
+    ),
+    "bytes_to_unicode": Patch(
+        "transformers",
+        ".inference.text.tokenizer",
+        "Restores a function of transformers 4 that remote tokenizer code, such as Kimi K2's, imports.",
+    ),
+    "openblas": Patch(
+        "mlx patchelf scipy-openblas32",
+        ".runner.blas",
+        "Renames OpenBLAS's symbols and preloads it, because MLX links a reference BLAS that is ten times slower.",
+    ),
+    "tls_psk": Patch("pynng", ".net.nng_patches", "Sets a pre-shared key and a TLS version, which pynng cannot."),
+    "endpoint_references": Patch(
+        "pynng",
+        ".net.nng_patches",
+        "Delays freeing a closed dialer or listener through `nni_*` functions, because nng 1.11 may still use it.",
+    ),
+    "unsent_messages": Patch("pynng", ".net.nng_patches", "Frees the message of a canceled send, which pynng leaks."),
+    "http_connection": Patch(
+        "hypercorn",
+        "exo_serve.worker",
+        "Overrides private methods to add a write timeout, header checks and a lingering close.",
+    ),
+    "pydantic_fast_paths": Patch(
+        "pydantic",
+        ".core.lib.frozen .core.protocol.log_format",
+        "Copies and validates models without pydantic's wrappers, which would slow down replay.",
+    ),
+}

@@ -1,0 +1,110 @@
+"""Workarounds that need the private interfaces of pynng and nng. `exo_cli.compat.patches` lists them."""
+
+import contextlib
+import ctypes
+import functools
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pynng
+
+from exo_cli.compat.patches import VERSION_BOUNDS
+from exo_cli.engine.core.errors import FailedError
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.system.installation import pip_command
+
+PYNNG_REQUIREMENT = f"pynng{VERSION_BOUNDS['pynng']}"
+_PSK_IDENTITY = b"exo"  # required by TLS and sent in cleartext
+# Time for a preempted nng thread to finish with a closed endpoint. The shorter one applies where the caller waits.
+GRACE_SECONDS = 0.25
+BLOCKING_GRACE_SECONDS = 0.02
+
+
+@contextlib.contextmanager
+def guard_pynng_internals() -> Iterator[None]:
+    """Convert a failure in pynng's private API to a FailedError about an incompatible version."""
+    try:
+        yield
+    except (AttributeError, TypeError, pynng.NNGException) as error:
+        # Omit the exception text, which may quote the secret.
+        message = f"pynng {pynng.__version__} is incompatible ({type(error).__name__})"
+        raise FailedError(message, pip_command("install", PYNNG_REQUIREMENT)) from None
+
+
+@functools.cache  # never evict: sockets point to the config without owning it
+def psk_tls_config(secret: Secret | None, *, is_server: bool) -> pynng.TLSConfig | None:
+    """Return a TLS config with the secret as pre-shared key, or None without a secret. Raises FailedError."""
+    if secret is None:
+        return None
+    with guard_pynng_internals():
+        role = pynng.TLSConfig.MODE_SERVER if is_server else pynng.TLSConfig.MODE_CLIENT
+        # No CA is configured, so no certificate verifies and only the PSK can authenticate a peer.
+        config = pynng.TLSConfig(role, auth_mode=pynng.TLSConfig.AUTH_MODE_REQUIRED)
+        # Avoid TLS 1.3: pynng's bundled Mbed TLS shares its key store without a lock, so concurrent handshakes
+        # occasionally crash the process with a double free.
+        version = pynng.lib.NNG_TLS_1_2
+        pynng.check_err(pynng.lib.nng_tls_config_version(config._tls_config, version, version))
+        pynng.check_err(pynng.lib.nng_tls_config_psk(config._tls_config, _PSK_IDENTITY, secret.key, len(secret.key)))
+    return config
+
+
+@functools.cache
+def _load_refcount_api(kind: str) -> tuple[Any, Any] | None:
+    """Return nng 1.11's private functions that acquire and release a "dialer" or "listener", if it exports them."""
+    if pynng.ffi.string(pynng.lib.nng_version()).startswith(b"1.11."):
+        with contextlib.suppress(AttributeError, OSError):
+            library = ctypes.CDLL(pynng._nng.__file__)
+            return library[f"nni_{kind}_find"], library[f"nni_{kind}_rele"]
+    return None
+
+
+def close_endpoint(endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float, *, with_socket: bool = False) -> None:
+    """Close an endpoint now, but free it after a grace period. Until then, closing its socket blocks.
+
+    nng 1.11 frees an endpoint without waiting for a connect or accept that is just completing. The completing thread
+    then locks a freed mutex and aborts. nng 1.12 fixes the cause (`nni_task_abort`), but pynng 0.9 bundles 1.11.
+    """
+    api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
+    reference = ctypes.c_void_p()
+
+    def release() -> None:  # the closure also keeps the socket alive, whose finalizer would block
+        if api and reference.value:
+            api[1](reference)
+        if with_socket:
+            endpoint.socket.close()
+
+    try:
+        if api:
+            api[0](ctypes.byref(reference), endpoint.id)
+        endpoint.close()
+    finally:
+        if reference.value:
+            _call_later(grace_seconds, release)
+        else:
+            release()
+
+
+def _call_later(seconds: float, callback: Callable[[], None]) -> None:
+    timer = threading.Timer(seconds, callback)
+    timer.daemon = False  # must finish before pynng's exit handler shuts nng down
+    try:
+        timer.start()
+    except RuntimeError:  # out of threads, or the interpreter is exiting
+        callback()
+
+
+def close_socket(sock: pynng.Socket) -> None:
+    """Close a socket, with a grace period for TLS listeners and for dialers that may be connecting."""
+    dialers = sock.dialers if len(sock.pipes) < len(sock.dialers) else ()
+    if dialers and isinstance(sock, pynng.Req0):  # routine while a peer is down, so it must not block
+        close_endpoint(dialers[0], GRACE_SECONDS, with_socket=True)
+        return
+    for endpoint in (*dialers, *(listener for listener in sock.listeners if listener.url.startswith("tls"))):
+        close_endpoint(endpoint, BLOCKING_GRACE_SECONDS)
+    sock.close()
+
+
+def reclaim_unsent_message(message: pynng.Message) -> None:
+    """Let a message be freed after a failed send. pynng marks it as freed, but nng owns it only after a success."""
+    message._mem_freed = False

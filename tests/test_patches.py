@@ -1,0 +1,263 @@
+"""Canaries for the patches of dependencies: each checks what its patch assumes about the installed version."""
+
+import ast
+import copy
+import ctypes
+import inspect
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from importlib.util import find_spec, resolve_name
+from pathlib import Path
+
+import mlx.core as mx
+import numpy as np
+import pynng
+import pytest
+from mlx import nn
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+
+from exo_cli.compat.patches import PATCHES, VERSION_BOUNDS
+from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.runners import RunnerLoading
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+from exo_cli.engine.net import nng_patches
+from exo_cli.engine.runner import blas
+
+ROOT = Path(__file__).parent.parent
+needs_mlx_vlm = pytest.mark.skipif(find_spec("mlx_vlm") is None, reason="needs the multimodal extra")
+
+
+def run_python(program, **environment):
+    subprocess.run([sys.executable, "-P", "-c", program], check=True, timeout=120, env=os.environ | environment)
+
+
+def make_llama():
+    llama = import_model_module("llama")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1, "vocab_size": 8}
+    return llama.Model(llama.ModelArgs("llama", num_hidden_layers=2, rms_norm_eps=1e-5, **sizes))
+
+
+# -- the registry -----------------------------------------------------------------------------------------------------
+
+
+def test_every_patch_has_a_canary_and_a_bound():
+    assert [name for name in PATCHES if f"test_{name}" not in globals()] == []
+    assert {package for patch in PATCHES.values() for package in patch.packages.split()} == VERSION_BOUNDS.keys()
+
+
+def test_bounds_match_pyproject():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    lines = [*project["dependencies"], *(line for extra in project["optional-dependencies"].values() for line in extra)]
+    declared = {(item.name, item.specifier) for item in map(Requirement, lines) if item.name in VERSION_BOUNDS}
+    assert declared == {(name, SpecifierSet(bound)) for name, bound in VERSION_BOUNDS.items()}
+    assert all("<" in bound for bound in VERSION_BOUNDS.values())
+
+
+def test_only_registered_modules_patch_dependencies():
+    idiom = re.compile(
+        r"(?m)\bpatches\.[a-z_]+\(|\.__class__ = |sys\.modules\[.*\] = |^ *mx\.[\w.]+ = |__pydantic_(?!config)"
+    )
+    modules = [name for patch in PATCHES.values() for name in patch.modules.split()]
+    registered = {Path(find_spec(resolve_name(name, "exo_cli.engine")).origin) for name in modules}
+    mechanisms = {Path(patches.__file__), ROOT / "exo_cli/compat/__init__.py"}
+    files = [path for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
+    assert {path for path in files if idiom.search(path.read_text())} - registered - mechanisms == set()
+
+
+# -- MLX, mlx-lm, mlx-vlm and transformers ----------------------------------------------------------------------------
+
+
+def test_cpu_ops():
+    """A model that was imported before the patch calls every replacement."""
+    run_python("""
+import mlx.core as mx
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+llama = import_model_module("llama")
+from exo_cli.engine.inference.mlx.cpu import ops
+ops.has_cpu_kernels, called = lambda: False, set()
+names = {"sigmoid", "rms_norm", "rope", "attention", "swiglu"}
+def spy(name, function):
+    return lambda *args, **kwargs: called.add(name) or function(*args, **kwargs)
+vars(ops).update({name: spy(name, getattr(ops, name)) for name in names})
+ops.install_cpu_ops()
+llama.Model(llama.ModelArgs("llama", 8, 1, 8, 1, 1e-5, 8))(mx.array([[1, 2]]))
+assert called == names, called
+""")
+
+
+@needs_mlx_vlm
+def test_encoder_attention():
+    x, original = mx.ones((1, 1, 2, 64)), mx.fast.scaled_dot_product_attention
+    attend = import_mlx_vlm("models.base").ensure_fused_sdpa
+    with patches.replace_temporarily(mx.fast, "scaled_dot_product_attention", lambda queries, *_, **__: 7 * queries):
+        assert mx.array_equal(attend(x, x, x, 1.0), 7 * x)
+    assert mx.fast.scaled_dot_product_attention is original
+
+
+def test_kernel_modules():
+    class Doubling(nn.Linear):
+        def __call__(self, x):
+            return 2 * super().__call__(x)
+
+    model, x = nn.Sequential(nn.Linear(2, 2)), mx.ones(2)
+    expected = 2 * model(x)
+    patches.replace_class(model.layers[0], Doubling)
+    assert mx.array_equal(model(x), expected)
+    assert [nn.GELU(approx)._approx for approx in ("none", "precise", "fast")] == ["none", "precise", "fast"]
+
+
+@pytest.mark.parametrize(("cache_type", "arguments"), [("KVCache", ()), ("BatchKVCache", ([0],))])
+def test_fused_decoder(cache_type, arguments):
+    """A negative trim exposes a position that was written into the cache's buffer behind MLX's back."""
+    cache, zeros = getattr(import_model_module("cache"), cache_type)(*arguments), mx.zeros((1, 1, 1, 4))
+    cache.update_and_fetch(zeros, zeros)
+    ctypes.c_float.from_address(np.asarray(cache.keys).ctypes.data + zeros.nbytes).value = 7
+    cache.trim(-1)
+    keys, _ = cache.update_and_fetch(zeros, zeros)
+    assert keys[0, 0, :, 0].tolist() == [0, 7, 0]
+    assert np.asarray(cache.offset).item() == 3
+
+
+def test_pipeline_stages():
+    """A model calls plain functions in place of its modules, and a shallow copy can have another backbone."""
+    model, tokens = make_llama(), mx.array([[1]])
+    expected, backbone, head = model(tokens), model.model, copy.copy(model)
+    norm, backbone.norm = backbone.norm, lambda hidden: hidden
+    head.model = type("Identity", (), {"__call__": lambda _, x, *__: x, "embed_tokens": backbone.embed_tokens})()
+    assert mx.array_equal(head(norm(backbone(tokens))), expected)
+    assert model.model is backbone
+
+
+def test_quantized_cache():
+    model, caches = make_llama(), import_model_module("cache")
+    template = [cache.to_quantized(64, 8) for cache in caches.make_prompt_cache(model)]
+    model.make_cache = lambda: copy.deepcopy(template)
+    assert [type(cache) for cache in caches.make_prompt_cache(model)] == [caches.QuantizedKVCache] * 2
+
+
+def parse_mlx_vlm(*patterns):
+    """Parse modules of mlx-vlm, which take seconds to import."""
+    root = Path(find_spec("mlx_vlm").origin).parent
+    return [node for each in patterns for path in root.glob(each) for node in ast.walk(ast.parse(path.read_text()))]
+
+
+@needs_mlx_vlm
+@pytest.mark.parametrize("family", ["gemma3", "qwen2_5_vl", "qwen3_vl"])
+def test_vision_stub(family):
+    """Embedding the inputs needs only `embed_tokens` of the text backbone."""
+    functions = [node for node in parse_mlx_vlm(f"models/{family}/{family}.py") if isinstance(node, ast.FunctionDef)]
+    [source] = [ast.unparse(node) for node in functions if node.name == "get_input_embeddings"]
+    assert set(re.findall(r"language_model\.model\.(\w+)", source)) == {"embed_tokens"}
+
+
+@needs_mlx_vlm
+def test_diffusion_hooks():
+    from exo_cli.engine.inference.mlx.diffusion.pipeline import _BLOCK_CLASSES
+
+    nodes = parse_mlx_vlm("models/flux2/**/*.py", "models/z_image/**/*.py", "models/qwen3_vl/language.py")
+    assert set(_BLOCK_CLASSES) <= {node.name for node in nodes if isinstance(node, ast.ClassDef)}
+    steps = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("scheduler.step")]
+    assert steps
+    assert all("step_index" in [keyword.arg for keyword in step.keywords] for step in steps)
+
+
+@pytest.mark.long
+def test_deferred_init():
+    """Models import without transformers, and the package still works for other code."""
+    run_python("""
+import sys
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+import_model_module("llama")
+assert "transformers" not in sys.modules
+from mlx_lm import load
+assert load.__module__ == "mlx_lm.utils"
+""")
+
+
+@pytest.mark.long
+def test_bytes_to_unicode():
+    patches.restore_bytes_to_unicode()
+    from transformers.models.gpt2.tokenization_gpt2 import bytes_to_unicode
+
+    assert bytes_to_unicode()[ord(" ")] == "Ġ"
+
+
+@pytest.mark.skipif(find_spec("scipy_openblas32") is None, reason="needs the cpu extra")
+@pytest.mark.long
+def test_openblas(tmp_path):
+    """The wheel's library takes the standard names, and MLX resolves its matmul at load time."""
+    environment = blas.blas_environment(tmp_path, 1)
+    assert environment["LD_PRELOAD"].startswith(str(tmp_path))
+    program = """
+import ctypes, os, mlx.core
+address = lambda library: ctypes.cast(library.cblas_sgemm, ctypes.c_void_p).value
+assert address(ctypes.CDLL(None)) == address(ctypes.CDLL(os.environ["LD_PRELOAD"].split(":")[0]))
+assert (mlx.core.ones((64, 64)) @ mlx.core.ones((64, 64)))[0, 0] == 64
+"""
+    run_python(program, **environment)
+
+
+# -- nng, Hypercorn and pydantic --------------------------------------------------------------------------------------
+
+
+def test_tls_psk():
+    secret = Secret(b"canary".ljust(32))
+    server_config, client_config = (nng_patches.psk_tls_config(secret, is_server=role) for role in (True, False))
+    server = pynng.Pair0(tls_config=server_config, recv_timeout=30_000)
+    client = pynng.Pair0(tls_config=client_config, send_timeout=30_000)
+    try:
+        client.dial(f"tls+tcp://{server.listen('tls+tcp://127.0.0.1:0').local_address}", block=True)
+        client.send(b"ping")
+        assert server.recv() == b"ping"
+    finally:
+        nng_patches.close_socket(client)
+        nng_patches.close_socket(server)
+
+
+def test_endpoint_references():
+    assert pynng.ffi.string(pynng.lib.nng_version()).startswith(b"1.11."), "nng 1.12 needs no workaround: remove it"
+    if sys.platform == "linux":
+        assert all(map(nng_patches._load_refcount_api, ("dialer", "listener")))
+
+
+@pytest.mark.trio
+async def test_unsent_messages():
+    import trio
+
+    message = pynng.Message(b"unsent")
+    with pynng.Req0() as socket, socket.new_context() as context, trio.move_on_after(0.01):
+        await context.asend_msg(message)  # never completes, because there is no peer
+    assert message._mem_freed, "pynng no longer leaks the message: remove the workaround"
+    nng_patches.reclaim_unsent_message(message)
+    assert message.bytes == b"unsent"
+
+
+def test_http_connection():
+    """Every private method that exo overrides or calls still exists, with the same parameters."""
+    from exo_serve import worker
+
+    protocol, connection = worker._Http1Protocol.__base__, worker._Connection.__base__
+    for name in ("_check_protocol", "_create_stream", "_send_error_response"):
+        ours, theirs = (inspect.signature(getattr(cls, name)).parameters for cls in (worker._Http1Protocol, protocol))
+        assert list(ours) == list(theirs)
+        assert f"self.{name}(" in inspect.getsource(protocol)
+    assert list(inspect.signature(connection._read_data).parameters) == ["self"]
+    assert "self._task_group" in inspect.getsource(connection.protocol_send)
+
+
+def test_pydantic_fast_paths():
+    value, update = RunnerLoading(total_layers=2), {"layers_loaded": 1}
+    ours, theirs = copy_with(value, update), value.model_copy(update=update)
+    slots = [name for cls in type(value).__mro__ for name in vars(cls).get("__slots__", ()) if name != "__weakref__"]
+    assert slots
+    assert [getattr(ours, name) for name in slots] == [getattr(theirs, name) for name in slots]
+    line = '{"index":0,"term":1,"at":"2026-01-01T00:00:00Z","by":{"node":"n"},"event":{"type":"MajorityRequired"}}'
+    assert Record.__pydantic_validator__.validate_json(line) == Record.model_validate_json(line)
