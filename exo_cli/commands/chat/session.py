@@ -251,7 +251,7 @@ def _report_truncation(host: Host, item: Message, writer: AnswerWriter, conversa
     limit, cause, hint = "max_tokens", "--max-tokens", f"exo chat --max-tokens {max(4 * tokens, 1024)}"
     if tokens != conversation.sampling.get("max_tokens"):
         cause = "the preset's max_tokens"
-        if tokens != writer.about.get("max_tokens"):
+        if tokens != writer.metadata.get("max_tokens"):
             model = shlex.quote(conversation.served_model or "MODEL")
             limit, cause = "context", "the context is full"
             hint = f"exo place {model} --context {2 * (usage.get('prompt_tokens', 0) + tokens)}"
