@@ -34,7 +34,8 @@ def test_model_is_loaded_once_per_placement_or_restart(n_nodes):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2])
-def test_invariants_hold_after_faults(seed):
+def test_invariants_hold_after_faults(seed, monkeypatch):
+    monkeypatch.setattr("tests.sim.workload.MODELS", ("good", "bad-load", "bad-load"))
     world = make_failing_world(seed, 3)
     run_faults_then_recovery(world)
     assert any(b"is_permanent" in line for line in world.log_lines.values())
