@@ -33,8 +33,10 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.paths import Paths, find_paths
 from exo_cli.ui import views
@@ -53,9 +55,9 @@ if TYPE_CHECKING:
 __all__ = [
     "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "Column", "ConflictError",
     "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
-    "HeadersOption", "Host", "InfeasibleError", "InternalError", "Kind", "NotFoundError", "OutputOption", "Paths",
-    "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "decode_vector", "install_command",
-    "split_inputs",
+    "HeadersOption", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError", "OutputOption",
+    "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "decode_vector",
+    "install_command", "rpc", "split_inputs",
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 30.0
@@ -182,7 +184,7 @@ class Host(OutputPrinter):
             params["timeout_seconds"] = timeout_seconds
         if self.console.shows_bars:
             params["per_node"] = True
-        stream = ReconnectingClient(client, self.console.info).stream("wait", **params)
+        stream: ResponseStream = ReconnectingClient(client, self.console.info).stream("wait", **params)
         return self.follow(stream).get("item") or {}
 
     def wait_until_ready(self, client: Client, item: Message, timeout_seconds: float | None) -> Message:
@@ -318,15 +320,15 @@ def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence
             f"exo {command} --fields help" if any(param.name == "fields" for param in ctx.command.params) else ""
         )
         hint = "exo config explain" if source else fields_hint or f"exo help {command}"
-        validate_fields(paths, _available_fields(ctx), hint, f" (from {source})" if source else "")
+        validate_fields(paths, _available_fields(ctx, deprecated=True), hint, f" (from {source})" if source else "")
     if host.fields and host.output in {Format.JSON, Format.NAME, Format.VALUE}:
         raise UsageError(f"--fields requires table or jsonl output, not -o {host.output}", "exo help output")
 
 
-def _available_fields(ctx: typer.Context) -> tuple[str, ...]:
+def _available_fields(ctx: typer.Context, *, deprecated: bool = False) -> tuple[str, ...]:
     from exo_cli.schemas import get_command_fields
 
-    return get_command_fields(_command_name(ctx))
+    return get_command_fields(_command_name(ctx), deprecated=deprecated)
 
 
 def _command_name(ctx: typer.Context) -> str:

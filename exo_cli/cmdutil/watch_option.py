@@ -8,6 +8,7 @@ from exo_cli.api import Host
 from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.watch_client import RECONNECT_SECONDS, Delta, ListTracker, ReconnectingClient
 from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import Format
 
@@ -28,7 +29,7 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
     """Watch a resource list until interrupted: redraw the table on a terminal, or print each change to a pipe."""
     tracker = ListTracker(kind.key)
     with host.connect() as client:
-        for event in ReconnectingClient(client, host.console.info, reconnect_seconds).stream("watch", what=resource):
+        for event in ReconnectingClient(client, host.console.info, reconnect_seconds).stream(rpc.watch(what=resource)):
             if event.get("type") == "changed":
                 deltas = tracker.update(event)
                 if host.format is Format.TABLE and host.console.on_terminal:

@@ -10,9 +10,10 @@ import typer
 
 from exo_cli.api import EndpointOption, FailedError, Host, NotFoundError, UsageError
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.watch_client import ReconnectingClient
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.protocol import rpc
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -51,12 +52,10 @@ def events(
     host = Host.of(ctx)
     _check_types(types or [])
     argv = None if command is None else _parse_exec_command(command)
-    params: Message = {"follow": follow, **({} if after is None else {"after": after})}
-    if not follow and after is None:
-        params["whole"] = True
+    request = rpc.events(follow=follow, after=after, whole=not follow and after is None)
     n_failed = 0
     with host.connect() as client:
-        for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream("events", **params):
+        for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream(request):
             if message.get("type") != "record" or (types and message["record"]["event"]["type"] not in types):
                 continue
             if argv is None:
@@ -102,7 +101,7 @@ def _parse_exec_command(command: str) -> list[str]:
     return argv
 
 
-def _run_event_hook(host: Host, argv: list[str], record: Message) -> bool:
+def _run_event_hook(host: Host, argv: list[str], record: JsonObject) -> bool:
     """Run the --exec command with a record on stdin and return whether it succeeded. Report a nonzero exit."""
     try:
         process = subprocess.run(argv, input=json.dumps(record).encode() + b"\n", check=False)

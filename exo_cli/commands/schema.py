@@ -7,6 +7,7 @@ import typer
 
 from exo_cli import schemas
 from exo_cli.api import Host, NotFoundError
+from exo_cli.engine.core.protocol.rpc.renames import standard_kind
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -16,13 +17,16 @@ def schema(
     ctx: typer.Context,
     kind: Annotated[
         str | None,
-        typer.Argument(metavar="KIND", help="Value of the document's kind field.", show_default="list all kinds"),
+        typer.Argument(
+            metavar="KIND", help="Value of the document's type or kind field.", show_default="list all kinds"
+        ),
     ] = None,
 ) -> None:
     """Print the JSON Schema of an output document, or list the document kinds."""
-    host, kinds = Host.of(ctx), {candidate.lower(): candidate for candidate in schemas.list_kinds()}
+    host, names = Host.of(ctx), {name: standard_kind(name) for name in schemas.list_kinds()}
+    kinds = {alias.lower(): name for released, name in names.items() for alias in (name, released)}
     if kind is None:
-        for candidate in kinds.values():
+        for candidate in sorted(names.values()):
             host.console.data(candidate)
     elif (name := kinds.get(kind.lower())) is not None:
         host.console.text(schemas.read_schema(name))

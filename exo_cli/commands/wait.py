@@ -15,7 +15,7 @@ IDLE_TIMEOUT_SECONDS = 300.0
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 WAIT_RESULT = views.Kind(
-    "Awaited",
+    "WaitTarget",
     "target",
     "target",
     (
@@ -96,5 +96,5 @@ def _check_paths(paths: list[str], targets: list[str]) -> None:
     candidate_kinds = (
         [kind for kind in TARGET_KINDS if kind in kinds] if kinds <= {*TARGET_KINDS} else TARGET_KINDS
     )  # bare names have no kind
-    fields = {field: None for kind in candidate_kinds for field in get_kind_fields(kind)}
+    fields = {field: None for kind in candidate_kinds for field in get_kind_fields(kind, deprecated=True)}
     validate_fields(paths, ["target", "status", *fields], "exo wait --help")

@@ -1,12 +1,14 @@
 """JSON Schemas for `-o json` output, one file per document kind.
 
-`models` and `replay` define the documents, and `generate` renders the files. This module only reads the files, so
-commands avoid importing pydantic.
+`protocol.rpc`, `documents` and `replay` define the documents, and `generate` renders the files. This module only reads
+the files, so commands avoid importing pydantic.
 """
 
 import json
 from pathlib import Path
 from typing import Any
+
+from exo_cli.engine.core.protocol.rpc.renames import standard_kind
 
 SCHEMA_DIR = Path(__file__).parent
 SCHEMA_SUFFIX = ".schema.json"
@@ -36,7 +38,7 @@ KINDS_BY_COMMAND = {
     "models list": ("ModelList", "NodeModelList"),
     "models pull": ("Model",),
     "models rm": ("Model",),
-    "models search": ("FoundModelList",),
+    "models search": ("SearchResultList",),
     "models show": ("Model",),
     "models verify": ("Model",),
     "node drain": ("Node",),
@@ -45,7 +47,7 @@ KINDS_BY_COMMAND = {
     "node show": ("Node",),
     "node start": ("Node",),
     "node uncordon": ("Node",),
-    "place": ("Instance", "KindOfPlanList"),
+    "place": ("Instance", "PlanOptionList"),
     "plugin doctor": ("PluginList",),
     "plugin list": ("PluginList",),
     "runners": ("RunnerList", "ReasonList"),
@@ -59,30 +61,32 @@ KINDS_BY_COMMAND = {
     "tasks list": ("TaskList",),
     "tasks show": ("Task",),
     "version": ("Version",),
-    "wait": ("AwaitedList",),
+    "wait": ("WaitTargetList",),
 }
 
 
 def list_kinds() -> list[str]:
-    """Return the names of all document kinds, including `Error`."""
+    """Return the `kind` of every document, including `Error`."""
     return sorted(path.name.removesuffix(SCHEMA_SUFFIX) for path in SCHEMA_DIR.glob(f"*{SCHEMA_SUFFIX}"))
 
 
 def read_schema(kind: str) -> str:
-    """Return the JSON Schema text for a document kind."""
-    return (SCHEMA_DIR / f"{kind}{SCHEMA_SUFFIX}").read_text(encoding="utf-8")
+    """Return the JSON Schema text for either name of a document kind. Raises KeyError if there is none."""
+    file_kind = {standard_kind(name): name for name in list_kinds()}[standard_kind(kind)]
+    return (SCHEMA_DIR / f"{file_kind}{SCHEMA_SUFFIX}").read_text(encoding="utf-8")
 
 
-def get_command_fields(command: str) -> tuple[str, ...]:
+def get_command_fields(command: str, *, deprecated: bool = False) -> tuple[str, ...]:
     """Return the field names of the items a command prints, or `()` if any field is allowed."""
-    fields_per_kind = [get_kind_fields(kind) for kind in KINDS_BY_COMMAND.get(command, ())]
+    fields_per_kind = [get_kind_fields(kind, deprecated=deprecated) for kind in KINDS_BY_COMMAND.get(command, ())]
     return tuple(dict.fromkeys(name for names in fields_per_kind for name in names)) if all(fields_per_kind) else ()
 
 
-def get_kind_fields(kind: str) -> tuple[str, ...]:
-    """Return the item field names of a document kind, or `()` if any field is allowed (e.g. plugin kinds)."""
-    if kind not in list_kinds():
+def get_kind_fields(kind: str, *, deprecated: bool = False) -> tuple[str, ...]:
+    """Return the item field names of a kind, with or without the `deprecated` ones, or `()` if any field is allowed."""
+    if standard_kind(kind) not in map(standard_kind, list_kinds()):
         return ()
     properties: dict[str, Any] = json.loads(read_schema(kind))["properties"]
     item: dict[str, Any] = properties["items"]["items"] if "items" in properties else properties["item"]
-    return () if item.get("additionalProperties") else tuple(item["properties"])
+    fields = {} if item.get("additionalProperties") else item["properties"]
+    return tuple(name for name, field in fields.items() if deprecated or not field.get("deprecated"))

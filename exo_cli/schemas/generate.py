@@ -1,64 +1,42 @@
-"""Generate the JSON Schema of each document kind from its pydantic model."""
+"""Generate the JSON Schema of each document kind from its TypedDict."""
 
 import json
 from typing import Any, cast
 
-from pydantic import BaseModel, TypeAdapter
+from pydantic import TypeAdapter, create_model
 
 from exo_cli.engine.core import state
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.benchmark import Benchmark
-from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX
-from exo_cli.schemas.models import (
-    Awaited,
-    Change,
-    Chat,
-    Cluster,
-    Delta,
-    Failure,
-    Finding,
-    FoundModel,
-    Image,
-    Instance,
-    Invitation,
-    JsonObject,
-    KindOfPlan,
-    Link,
-    LogLine,
-    Model,
-    ModelFit,
-    Node,
-    NodeModel,
-    Plugin,
-    Reached,
-    Reason,
-    Rotation,
-    Runner,
-    Setting,
-    Status,
-    Task,
-    Version,
-)
-from exo_cli.schemas.replay import Alignment, Lanes, Parting, Replay, Rerun, Trial
+from exo_cli.engine.core.instance import OptionsModel
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.placement_options import InstanceOptions, PresetOptions
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, kind_fields
+from exo_cli.engine.core.protocol.rpc.validation import to_pydantic
+from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX, documents, replay
 
-ITEM_MODELS = (
-    Alignment, Chat, Cluster, Instance, Invitation, Lanes, Model, Node, Parting, Replay, Rerun, Rotation, Runner,
-    Status, Task, Trial, Version,
+ITEM_TYPES = (
+    rpc.Cluster, rpc.Instance, rpc.Invitation, rpc.Model, rpc.Node, rpc.Rotation, rpc.Runner, rpc.Status, rpc.Task,
+    documents.Chat, documents.Version,
+    replay.Alignment, replay.Lanes, replay.Parting, replay.Replay, replay.Rerun, replay.Trial,
 )  # fmt: skip
-LIST_MODELS = (
-    Awaited, Benchmark, Change, Finding, FoundModel, Instance, KindOfPlan, LogLine, Model, ModelFit, Node, NodeModel,
-    Link, Plugin, Image, Reached, Reason, Runner, Setting, Task,
+LIST_TYPES = (
+    rpc.Benchmark, rpc.Instance, rpc.Link, rpc.Model, rpc.ModelFit, rpc.Node, rpc.NodeModel, rpc.PlanOption, rpc.Reason,
+    rpc.Runner, rpc.SearchResult, rpc.Task, rpc.WaitTarget,
+    documents.Change, documents.Finding, documents.Image, documents.LogLine, documents.Plugin, documents.Reached,
+    documents.Setting,
 )  # fmt: skip
+_OPTION_SCOPES: dict[type, type] = {rpc.Instance: InstanceOptions, rpc.Model: PresetOptions}
 # Kinds that are printed without an envelope.
 UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {
-    "Delta": (TypeAdapter(Delta), "A line of --watch -o jsonl."),
+    "Delta": (TypeAdapter(to_pydantic(documents.Delta)), "A line of --watch -o jsonl."),
     "Record": (TypeAdapter(Record), "A line of exo events."),
     "State": (state.ADAPTER, "Output of exo state."),
 }
 
 KINDS = (
-    *(model.__name__ for model in ITEM_MODELS),
-    *(f"{model.__name__}List" for model in LIST_MODELS),
+    *(item_type.__name__ for item_type in ITEM_TYPES),
+    *(f"{item_type.__name__}List" for item_type in LIST_TYPES),
     ERROR_KIND,
     *UNWRAPPED_KINDS,
 )
@@ -66,33 +44,47 @@ KINDS = (
 
 def render_schema_files() -> dict[str, str]:
     """Return the contents of every schema file, keyed by file name."""
-    item_schemas, list_schemas = (
-        [_build_document_schema(model, key) for model in models]
-        for models, key in ((ITEM_MODELS, "item"), (LIST_MODELS, "items"))
-    )
-    error = _build_envelope_schema(Failure, {"error": None}, "An error, printed as one line on stderr.")
-    unwrapped = [
-        _add_schema_header(description, cast("JsonObject", _simplify_schema(adapter.json_schema())))
-        for adapter, description in UNWRAPPED_KINDS.values()
-    ]
-    documents = zip(KINDS, [*item_schemas, *list_schemas, error, *unwrapped], strict=True)
-    return {f"{kind}{SCHEMA_SUFFIX}": json.dumps(schema, indent=1) + "\n" for kind, schema in documents}
+    schemas = [_build_document_schema(item_type, "item") for item_type in ITEM_TYPES]
+    schemas += [_build_document_schema(item_type, "items") for item_type in LIST_TYPES]
+    by_kind = {schema["properties"]["kind"]["const"]: schema for schema in schemas}
+    by_kind[ERROR_KIND] = _build_envelope_schema(rpc.Failure, {}, "error", "An error, printed as one line on stderr.")
+    for kind, (adapter, description) in UNWRAPPED_KINDS.items():
+        by_kind[kind] = _add_schema_header(description, cast("JsonObject", _simplify_schema(adapter.json_schema())))
+    return {f"{kind}{SCHEMA_SUFFIX}": json.dumps(schema, indent=1) + "\n" for kind, schema in by_kind.items()}
 
 
-def _build_document_schema(model: type[BaseModel], key: str) -> JsonObject:
-    name = model.__name__ + ("List" if key == "items" else "")
-    head: JsonObject = {"kind": {"const": name}, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
-    return _build_envelope_schema(model, {**head, key: None}, f"Output of -o json: {name}.")
+def _build_document_schema(item_type: type, key: str) -> JsonObject:
+    name, suffix = item_type.__name__, "List" if key == "items" else ""
+    head = {field: {"const": value} for field, value in kind_fields(name, suffix).items()}
+    properties = {**head, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
+    return _build_envelope_schema(item_type, properties, key, f"Output of -o json: {name}{suffix}.")
 
 
-def _build_envelope_schema(model: type[BaseModel], properties: JsonObject, description: str) -> JsonObject:
-    """Build an object schema whose last property holds `model`, or an array of them if it is named `items`."""
+def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, description: str) -> JsonObject:
+    """Build an object schema whose property `key` holds an item, or an array of them if it is `items`."""
+    model = to_pydantic(item_type)
+    if scope := _OPTION_SCOPES.get(item_type):
+        model = create_model(model.__name__, __base__=(OptionsModel, scope, model), __doc__=model.__doc__)
     inner = cast("JsonObject", _simplify_schema(model.model_json_schema()))
     definitions = inner.pop("$defs", {})
-    key = next(reversed(properties))
+    if item_type is rpc.WaitTarget:
+        inner["additionalProperties"] = True
+    for path, released in RELEASED_KEYS.get(item_type.__name__, {}).items():
+        _add_released_key(inner, definitions, path, released.key)
     properties = {**properties, key: {"type": "array", "items": inner} if key == "items" else inner}
     envelope: JsonObject = {"type": "object", "properties": properties, "required": list(properties)}
     return _add_schema_header(description, {**envelope, **({"$defs": definitions} if definitions else {})})
+
+
+def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, released_key: str) -> None:
+    """Declare the released name of the key at `path` as a deprecated copy of it."""
+    *parents, key = path.split(".")
+    for parent in parents:
+        schema = schema["properties"][parent]
+        while "properties" not in schema:
+            reference = schema.get("$ref", "").rpartition("/")[2]
+            schema = definitions.get(reference) or schema.get("items") or schema["anyOf"][0]
+    schema["properties"][released_key] = {**schema["properties"][key], "deprecated": True}
 
 
 def _add_schema_header(description: str, schema: JsonObject) -> JsonObject:

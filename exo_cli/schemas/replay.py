@@ -1,14 +1,13 @@
-"""Pydantic models of `exo replay -o json` output. The compatibility rules in `models` apply."""
+"""The output of `exo replay -o json`. The compatibility rules in `documents` apply."""
 
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
-from pydantic import BaseModel
-
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.rpc import Reason
 from exo_cli.engine.core.state import State
-from exo_cli.schemas.models import JsonObject, Reason
 
 
-class Finding(BaseModel):
+class Finding(TypedDict):
     """An invariant violation in a log. `look` is a command for inspecting it."""
 
     kind: str
@@ -21,7 +20,7 @@ class Finding(BaseModel):
     look: str | None
 
 
-class Incident(BaseModel):
+class Incident(TypedDict):
     """A fault and its effect. `status` is ongoing, recovered or ended. `next` and `remedy` are commands."""
 
     kind: str
@@ -46,7 +45,7 @@ class Incident(BaseModel):
     remedy: str | None
 
 
-class Cause(BaseModel):
+class Cause(TypedDict):
     """The status of an instance or host, and the reason for it."""
 
     id: str
@@ -57,7 +56,7 @@ class Cause(BaseModel):
     incidents: list[Incident]
 
 
-class Replay(BaseModel):
+class Replay(TypedDict):
     """The state after replaying a log, with any query results. `story` is the event trace."""
 
     format: str | None
@@ -69,18 +68,18 @@ class Replay(BaseModel):
     state: State
     findings: list[Finding]
     notes: JsonObject
-    incidents: list[Incident] = []
-    incidents_omitted: int = 0
-    hosts: dict[str, str] = {}
-    causes: list[Cause] | None = None
-    compared: list[JsonObject] | None = None
-    story: JsonObject | None = None
-    why: list[Reason] | None = None
-    statistics: JsonObject | None = None
-    moments: list[JsonObject] | None = None
+    incidents: NotRequired[list[Incident]]
+    incidents_omitted: NotRequired[int]
+    hosts: NotRequired[dict[str, str]]
+    causes: NotRequired[list[Cause] | None]
+    compared: NotRequired[list[JsonObject] | None]
+    story: NotRequired[JsonObject | None]
+    why: NotRequired[list[Reason] | None]
+    statistics: NotRequired[JsonObject | None]
+    moments: NotRequired[list[JsonObject] | None]
 
 
-class Alignment(BaseModel):
+class Alignment(TypedDict):
     """A comparison of several nodes' logs."""
 
     logs: list[JsonObject]
@@ -91,12 +90,12 @@ class Alignment(BaseModel):
     events: int
     state_hash: str
     notes: JsonObject
-    incidents: list[Incident] = []
-    incidents_omitted: int = 0
-    hosts: dict[str, str] = {}
+    incidents: NotRequired[list[Incident]]
+    incidents_omitted: NotRequired[int]
+    hosts: NotRequired[dict[str, str]]
 
 
-class Lanes(BaseModel):
+class Lanes(TypedDict):
     """A timeline of state changes, with one lane per resource."""
 
     first_index: int
@@ -106,21 +105,21 @@ class Lanes(BaseModel):
     left_out: int
     lanes: list[JsonObject]
     findings: list[Finding]
-    incidents: list[Incident] = []
-    incidents_omitted: int = 0
+    incidents: NotRequired[list[Incident]]
+    incidents_omitted: NotRequired[int]
 
 
-class Trial(BaseModel):
+class Trial(TypedDict):
     """The findings in an edited log, compared with the original. `grave` is true if any is serious."""
 
     findings: list[Finding]
     vanished: list[Finding]
     new: list[Finding]
     grave: bool
-    hosts: dict[str, str] = {}
+    hosts: NotRequired[dict[str, str]]
 
 
-class Parting(BaseModel):
+class Parting(TypedDict):
     """The point (`parts_at`) at which an alternative reducer's state diverges."""
 
     records: int
@@ -128,10 +127,10 @@ class Parting(BaseModel):
     there: Any
     at_end: list[JsonObject]
     torn_tail: Any
-    hosts: dict[str, str] = {}
+    hosts: NotRequired[dict[str, str]]
 
 
-class Rerun(BaseModel):
+class Rerun(TypedDict):
     """The result of rerunning a recording and comparing its effects with the recorded ones."""
 
     path: str

@@ -7,10 +7,11 @@ for tables and `jsonl`.
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.lib.json_values import JsonObject, get_json_path
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
 from exo_cli.ui import views
 from exo_cli.ui.console import Console, Format, format_json, sanitize
 from exo_cli.ui.table import Table
@@ -32,18 +33,18 @@ def validate_fields(paths: Sequence[str], known_fields: Sequence[str], hint: str
             raise UsageError(f"unknown field {name!a}{source}; available fields: {available}", hint)
 
 
-def select_fields(item: dict[str, Any], paths: Sequence[str]) -> dict[str, Any]:
+def select_fields(item: views.Item, paths: Sequence[str]) -> JsonObject:
     """Return the item's values at `paths`, keyed by path."""
     return {path: get_json_path(item, path) for path in paths}
 
 
-def build_field_table(items: Sequence[dict[str, Any]], paths: Sequence[str]) -> Table:
+def build_field_table(items: Sequence[views.Item], paths: Sequence[str]) -> Table:
     """Build a table with one column per field path."""
     rows = (tuple(views.format_field(path, get_json_path(item, path)) for path in paths) for item in items)
     return Table(tuple(path.upper() for path in paths), tuple(rows))
 
 
-def format_raw_field(item: dict[str, Any], path: str) -> Iterator[str]:
+def format_raw_field(item: views.Item, path: str) -> Iterator[str]:
     """Format the value at `path` for `-o value`: one line per list element, or an empty line if it is missing.
 
     Raises:
@@ -68,7 +69,6 @@ def _format_raw_value(value: object, path: str) -> Iterator[str]:
             yield format_json(value)
 
 
-Message = dict[str, Any]
 FormatT = TypeVar("FormatT", bound=StrEnum)
 TABLE_FORMATS = frozenset({Format.TABLE, Format.PLAIN, Format.WIDE})
 
@@ -106,9 +106,9 @@ class OutputPrinter:
         """
         return type(own)(self.output) if not is_given and self.output in set(type(own)) else own
 
-    def show_list(self, kind: views.Kind, reply: Message, empty_message: str = "") -> None:
+    def show_list(self, kind: views.Kind, reply: views.Item, empty_message: str = "") -> None:
         """Print the reply's items. On a terminal, `empty_message` replaces an empty table."""
-        items: list[Message] = reply.get("items") or []
+        items = [add_aliases(kind.document, item) for item in reply.get("items") or ()]
         if self.format is Format.JSON:
             self.console.document(views.list_document(kind, reply.get("revision"), items))
         elif self.format not in TABLE_FORMATS:
@@ -118,7 +118,7 @@ class OutputPrinter:
         elif items or not (empty_message and self.console.on_terminal):
             wide, is_piped = self.format is Format.WIDE, not self.console.on_terminal
             table = (
-                self._build_field_table(items)
+                build_field_table(items, self.fields)
                 if self.fields
                 else views.build_table(kind, items, wide=wide, is_piped=is_piped)
             )
@@ -126,20 +126,20 @@ class OutputPrinter:
         else:
             self.console.info(empty_message)
 
-    def show_item(self, kind: views.Kind, reply: Message) -> None:
+    def show_item(self, kind: views.Kind, reply: views.Item) -> None:
         """Print the reply's single item. Table formats print one row per field."""
-        item: Message = reply.get("item") or {}
+        item = add_aliases(kind.document, reply.get("item") or {})
         if self.format is Format.JSON:
             self.console.document(views.item_document(kind.document, reply.get("revision"), item))
         elif self.format not in TABLE_FORMATS:
             self._show_lines(kind, [item])
         else:
-            if kind is views.MODEL and self.console.on_terminal and not self.fields:
-                item = views.label_model_fields(item)
+            if not self.fields:
+                item = hide_aliases(kind.document, item, keep_values=not self.console.on_terminal)
             rows = views.build_item_table(self.select_fields(item))
             self.console.table(rows, headers=False, plain=not self.truncates_lines)
 
-    def show_field(self, kind: views.Kind, reply: Message, name: str) -> None:
+    def show_field(self, kind: views.Kind, reply: views.Item, name: str) -> None:
         """Print only the field `name`, for `$(exo ...)`, unless `--fields` or a non-table format is selected."""
         if self.format in TABLE_FORMATS and not self.fields:
             self.console.data(sanitize(str(reply["item"][name])))
@@ -151,7 +151,7 @@ class OutputPrinter:
         for item in items:
             self.console.json_line(item)
 
-    def _show_lines(self, kind: views.Kind, items: Sequence[Message]) -> None:
+    def _show_lines(self, kind: views.Kind, items: Sequence[views.Item]) -> None:
         """Print items in a line-oriented format: `jsonl`, `name` or `value`."""
         if self.format is Format.JSONL:
             self.show_json_lines(map(self.select_fields, items))
@@ -169,15 +169,8 @@ class OutputPrinter:
         """Raise UsageError if the list schema lacks the `-o value` field. A global `-o` is not validated earlier."""
         from exo_cli.schemas import get_kind_fields
 
-        validate_fields([self.path], get_kind_fields(document), "exo help output")
+        validate_fields([self.path], get_kind_fields(document, deprecated=True), "exo help output")
 
-    def select_fields(self, item: Message) -> Message:
+    def select_fields(self, item: views.Item) -> JsonObject:
         """Return the fields selected by `--fields`, or the whole item by default."""
-        if not self.fields:
-            return item
-
-        return select_fields(item, self.fields)
-
-    def _build_field_table(self, items: Sequence[Message]) -> Table:
-
-        return build_field_table(items, self.fields)
+        return select_fields(item, self.fields) if self.fields else dict(item)

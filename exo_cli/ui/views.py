@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases, kind_fields
 from exo_cli.ui.table import Role, Table
 
 Item = Mapping[str, Any]
@@ -221,25 +222,25 @@ NODE_FIT = Kind(
         Column("NODE", field_formatter("node_id"), role=Role.OPTIONAL),
         Column("NAME", field_formatter("name"), elastic=True),
         Column("LAYERS", _format_layers),
-        Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
+        Column("REQUIRED", size_formatter("needed_bytes")),
         Column("USABLE", size_formatter("usable_bytes")),
         Column("FREE", size_formatter("free_bytes")),
-        Column("KEPT BACK", size_formatter("margin_bytes"), label="HEADROOM"),
-        Column("PROMISED", size_formatter("reserved_bytes"), label="RESERVED"),
+        Column("HEADROOM", size_formatter("margin_bytes")),
+        Column("RESERVED", size_formatter("reserved_bytes")),
     ),
 )
 PLACEMENT_OPTION = Kind(
-    "KindOfPlan",
+    "PlanOption",
     "strategy",
     "strategy",
     (
         Column("STRATEGY", field_formatter("strategy")),
         Column("NODES", field_formatter("n_nodes")),
-        Column("ON", field_formatter("nodes"), elastic=True, label="PLACEMENT", role=Role.NODE),
+        Column("PLACEMENT", field_formatter("nodes"), elastic=True, role=Role.NODE),
         Column("LAYERS", format_layer_ranges),
         Column("CONTEXT", field_formatter("context_tokens")),
-        Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
-        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER", role=Role.MESSAGE),
+        Column("REQUIRED", size_formatter("needed_bytes")),
+        Column("BLOCKER", field_formatter("why_not"), elastic=True, role=Role.MESSAGE),
         Column("TOKENS/S", _format_prediction, terminal_only=True),
         Column("LINKS", _format_links, elastic=True, terminal_only=True),
     ),
@@ -248,12 +249,13 @@ PLACEMENT_OPTION = Kind(
 
 def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_piped: bool = False) -> Table:
     """Build a table with the kind's columns and one row per item."""
+    aliased = (add_aliases(kind.document, item) for item in items)
     columns = [
         column for column in kind.columns if (wide or not column.wide) and not (is_piped and column.terminal_only)
     ]
     return Table(
         tuple(column.header for column in columns),
-        tuple(tuple(column.cell(item) for column in columns) for item in items),
+        tuple(tuple(column.cell(item) for column in columns) for item in aliased),
         frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
         labels=tuple(column.label or column.header for column in columns),
         value_labels={index: column.value_labels for index, column in enumerate(columns) if column.value_labels},
@@ -278,15 +280,6 @@ def build_item_table(item: Item) -> Table:
     return Table(("FIELD", "VALUE"), rows, frozenset({1}))
 
 
-def label_model_fields(item: Item) -> dict[str, Any]:
-    """Return a copy of a model item with the terms that the model table uses on a terminal."""
-    labels = {"keeper": "source", "here_bytes": "on_disk_bytes", "right": "verified"}
-    return {
-        labels.get(key, key): MODEL_STATUS_LABELS.get(value, value) if key == "status" else value
-        for key, value in item.items()
-    }
-
-
 def format_resource_name(kind: Kind, item: Item) -> str:
     """Return the `kind/ID` name that `-o name` prints and `exo delete` accepts."""
     return f"{kind.name}/{format_cell(item.get(kind.key))}"
@@ -294,12 +287,13 @@ def format_resource_name(kind: Kind, item: Item) -> str:
 
 def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> dict[str, Any]:
     """Wrap a list of items in the JSON output envelope."""
-    return {"kind": f"{kind.document}List", "schema": 1, "revision": revision, "items": list(items)}
+    aliased = [add_aliases(kind.document, item) for item in items]
+    return {**kind_fields(kind.document, "List"), "schema": 1, "revision": revision, "items": aliased}
 
 
 def item_document(kind: str, revision: object, item: Item) -> dict[str, Any]:
     """Wrap one item in the JSON output envelope."""
-    return {"kind": kind, "schema": 1, "revision": revision, "item": dict(item)}
+    return {**kind_fields(kind), "schema": 1, "revision": revision, "item": add_aliases(kind, dict(item))}
 
 
 def format_instance_progress(item: Item) -> str:
@@ -371,9 +365,9 @@ MODEL = Kind(
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS, role=Role.STATUS),
         Column("LAYERS", format_layer_ranges),
-        Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
+        Column("ON DISK", size_formatter("on_disk_bytes")),
         Column("TOTAL", size_formatter("total_bytes")),
-        Column("KEEPER", field_formatter("keeper"), label="SOURCE"),
+        Column("SOURCE", field_formatter("source")),
         Column("INSTANCES", field_formatter("instances"), wide=True),
         Column("COMMIT", field_formatter("commit"), wide=True),
         Column("FROM", field_formatter("from"), wide=True),
@@ -392,16 +386,16 @@ NODE_MODEL = Kind(
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS, role=Role.STATUS),
         Column("PROGRESS", field_formatter("progress")),
-        Column("HERE", size_formatter("here_bytes"), label="ON DISK"),
+        Column("ON DISK", size_formatter("on_disk_bytes")),
         Column("TOTAL", size_formatter("total_bytes")),
-        Column("KEEPER", field_formatter("keeper"), wide=True, label="SOURCE"),
+        Column("SOURCE", field_formatter("source"), wide=True),
         Column("INSTANCES", field_formatter("instances"), wide=True),
         Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
         Column("PATH", field_formatter("path"), wide=True),
     ),
 )
 MODEL_SEARCH_RESULT = Kind(
-    "FoundModel",
+    "SearchResult",
     "model",
     "model",
     (
@@ -410,7 +404,7 @@ MODEL_SEARCH_RESULT = Kind(
         Column("BITS", field_formatter("bits")),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("DOWNLOADS", field_formatter("downloads")),
-        Column("HERE", field_formatter("here"), label="LOCAL"),
+        Column("LOCAL", field_formatter("local")),
         Column("GATED", field_formatter("gated"), wide=True),
         Column("REPOSITORY", field_formatter("model"), elastic=True, role=Role.OPTIONAL),
     ),
@@ -422,12 +416,12 @@ MODEL_FIT = Kind(
     (
         Column("MODEL", lambda item: format_cell(item.get("name") or item.get("model")), elastic=True),
         Column("SIZE", size_formatter("total_bytes")),
-        Column("NEEDS", size_formatter("needed_bytes"), label="REQUIRED"),
+        Column("REQUIRED", size_formatter("needed_bytes")),
         Column("USABLE", size_formatter("usable_bytes")),
         Column("NODES", field_formatter("n_nodes")),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("TOKENS/S", field_formatter("tokens_per_second")),
-        Column("WHY NOT", field_formatter("why_not"), elastic=True, label="BLOCKER", role=Role.MESSAGE),
+        Column("BLOCKER", field_formatter("why_not"), elastic=True, role=Role.MESSAGE),
         Column("REPOSITORY", field_formatter("model"), wide=True, elastic=True),
     ),
 )

@@ -20,12 +20,13 @@ PARTIAL = {
 
 
 PARTIAL_NOTICE = "only some layers are downloaded; get the rest with: exo models pull org/tiny\n"
+STANDARD_NAMES = {"state": "complete", "on_disk_bytes": 2048, "source": "huggingface"}
 
 
 def test_models_list_supports_table_name_and_json(exo, node):
     node(models=reply_with({"revision": 7, "items": [PARTIAL, COMPLETE]}))
     header, partial_row, _ = exo("models").out.splitlines()
-    assert header.split() == ["MODEL", "STATUS", "LAYERS", "HERE", "TOTAL", "KEEPER", "PATH"]
+    assert header.split() == ["MODEL", "STATUS", "LAYERS", "ON", "DISK", "TOTAL", "SOURCE", "PATH"]
     assert partial_row.split() == [
         "org/tiny",
         "partial",
@@ -43,7 +44,7 @@ def test_models_list_supports_table_name_and_json(exo, node):
 
 def test_show_and_path_use_the_preferred_copy(exo, node):
     node(models=reply_with({"revision": 7, "items": [COMPLETE, PARTIAL]}))
-    assert json.loads(exo("models", "show", "model/org/tiny", "-o", "json").out)["item"] == COMPLETE
+    assert json.loads(exo("models", "show", "model/org/tiny", "-o", "json").out)["item"] == COMPLETE | STANDARD_NAMES
     assert exo("models", "path", "org/tiny").out == "/cache/tiny\n"
 
 
@@ -74,7 +75,7 @@ def test_verify_exits_12_for_corrupt_or_missing_files(exo, node, overrides, code
     node(verify_model=reply_with_events(progress, outcome={"item": item}))
     outcome = exo("models", "verify", "org/tiny")
     assert (outcome.code, outcome.err) == (code, f"org/tiny: reading, 40 %\n{expected}")
-    assert ["right", "a"] in [line.split() for line in outcome.out.splitlines()]
+    assert ["verified", "a"] in [line.split() for line in outcome.out.splitlines()]
 
 
 def test_rm_prints_removed_model_name(exo, node):
@@ -93,7 +94,10 @@ def test_pull_prints_progress_and_model_path(exo, node):
     assert exo("models", "pull", "model/org/tiny") == CommandResult(
         0, "/cache/tiny\n", "org/tiny: fetching, 40.0 % of 2 KiB\n"
     )
-    assert json.loads(exo("models", "pull", "org/tiny", "--revision", "v1", "-o", "json").out)["item"] == COMPLETE
+    assert (
+        json.loads(exo("models", "pull", "org/tiny", "--revision", "v1", "-o", "json").out)["item"]
+        == COMPLETE | STANDARD_NAMES
+    )
     assert [request["params"]["model"] for request in fake_node.requests] == ["org/tiny", "org/tiny@v1"]
     assert exo("models", "pull", "org/tiny@v1", "--revision", "v2").code == 2
 
@@ -183,10 +187,12 @@ def test_cluster_list_shows_models_and_unresponsive_nodes(exo, node):
     node(cluster_models=reply_with({"revision": 7, "items": [item], "silent": ["eve"]}))
     outcome = exo("models", "list", "--cluster")
     assert [line.split()[:5] for line in outcome.out.splitlines()] == [
-        ["NODE", "MODEL", "STATUS", "PROGRESS", "HERE"], ["bob", "org/tiny", "downloading", "41", "%"],
+        ["NODE", "MODEL", "STATUS", "PROGRESS", "ON"], ["bob", "org/tiny", "downloading", "41", "%"],
     ]  # fmt: skip
     assert outcome.err == "no response from eve\n"
-    assert json.loads(exo("models", "list", "--cluster", "-o", "json").out)["items"] == [item]
+    assert json.loads(exo("models", "list", "--cluster", "-o", "json").out)["items"] == [
+        item | {"state": "downloading"}
+    ]
     assert exo("models", "list", "--cluster", "-o", "name").out == "model/org/tiny\n"
 
 

@@ -151,7 +151,7 @@ def test_dry_run_prints_memory_table(exo, node):
     node(place=reply_with({"revision": 8, "item": PLANNED}))
     outcome = exo("place", "smollm2", "--dry-run")
     header, row = outcome.out.splitlines()
-    assert header.split() == ["NODE", "NAME", "LAYERS", "NEEDS", "USABLE", "FREE", "KEPT", "BACK", "PROMISED"]
+    assert header.split() == ["NODE", "NAME", "LAYERS", "REQUIRED", "USABLE", "FREE", "HEADROOM", "RESERVED"]
     assert row.split()[:3] == ["n-a", "lap\\x1btop", "0-30"]
     assert "3.0 GiB" in row
     assert outcome.err == "smollm2: on n-a, 8192 tokens of context, 3.0 GiB of memory; not placed (revision 8)\n"
@@ -375,9 +375,9 @@ def test_dry_run_all_adds_predictions_only_on_a_terminal(exo, node, monkeypatch)
     fastest = {**default, "nodes": ["n-b"], "tokens_per_second": 7, "is_auto": True}
     node(place=reply_with({"revision": 8, "items": [default, fastest]}))
     argv = ("place", "smollm2", "--dry-run", "--all", "-o", "plain")
-    assert exo(*argv).out.splitlines() == [
-        "STRATEGY  NODES  ON   LAYERS  CONTEXT  NEEDS  WHY NOT",
-        "pipeline  1      n-a  -       -        -      -",
+    assert [" ".join(line.split()) for line in exo(*argv).out.splitlines()] == [
+        "STRATEGY NODES PLACEMENT LAYERS CONTEXT REQUIRED BLOCKER",
+        "pipeline 1 n-a - - - -",
     ]
     monkeypatch.setattr(Console, "on_terminal", True)
     assert "7 (auto)" in exo(*argv).out

@@ -135,8 +135,8 @@ def test_events_prints_filtered_json_lines(exo, node):
     assert [request["params"] for request in requests] == [
         {"follow": False, "whole": True},
         {"follow": False, "whole": True},
-        {"follow": True},
-        {"follow": True, "after": 5},
+        {"follow": True, "whole": False},
+        {"follow": True, "after": 5, "whole": False},
     ]
     outcome = exo("events", "--type", "NodeJoint")
     assert (outcome.code, outcome.err) == (

@@ -33,7 +33,7 @@ def test_status_column_is_labeled_only_on_a_terminal(kind, field, value, label, 
     terminal = render(Format.PLAIN, on_terminal=True)
     assert (terminal.count(value), terminal.count(label)) == (1, 1)
     assert render(Format.PLAIN, on_terminal=False).count(value) == 2
-    assert json.loads(render(Format.JSON, on_terminal=True))["items"] == [item]
+    assert json.loads(render(Format.JSON, on_terminal=True))["items"][0].items() >= item.items()
 
 
 @pytest.mark.parametrize(("on_terminal", "expected"), [(True, "m: quantizing"), (False, "m: packing")])

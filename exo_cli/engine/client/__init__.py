@@ -8,8 +8,9 @@ deadline, and an idle stream triggers a liveness probe.
 import math
 import socket
 import time
-from contextlib import suppress
-from typing import Any, Protocol, cast
+from collections.abc import Callable, Generator
+from contextlib import closing, suppress
+from typing import Any, Protocol, cast, overload
 
 from exo_cli.engine.client.endpoint import (
     CONNECT_TIMEOUT_SECONDS,
@@ -17,7 +18,6 @@ from exo_cli.engine.client.endpoint import (
     RESPONSE_TIMEOUT_SECONDS,
     Endpoint,
     FrameDecoder,
-    Message,
     ResponseStream,
     connect_error,
     decode_error,
@@ -26,6 +26,9 @@ from exo_cli.engine.client.endpoint import (
     unavailable_error,
 )
 from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT, to_request
 
 
 class LocalConnection:
@@ -36,7 +39,7 @@ class LocalConnection:
         self._endpoint, self._path = endpoint, path
         self._decoder = FrameDecoder(endpoint)
         self._last_id = 0
-        self.hello: Message = {}
+        self.hello: rpc.Hello = {}
         self._socket = self._connect()
         try:
             self.hello = self._receive_hello()
@@ -44,7 +47,7 @@ class LocalConnection:
             self._socket.close()
             raise
 
-    def request(self, method: str, params: Message, deadline_seconds: float | None) -> ResponseStream:
+    def request(self, method: str, params: JsonObject, deadline_seconds: float | None) -> ResponseStream:
         """Send a request, yield its events and return its result. Late responses to canceled requests are skipped."""
         self._last_id += 1
         request_id, finished = self._last_id, False
@@ -63,7 +66,7 @@ class LocalConnection:
                 finished = True
                 if "error" in message:
                     raise decode_error(message["error"])
-                return cast("Message", message.get("result") or {})
+                return cast("JsonObject", message.get("result") or {})
         finally:
             if not finished:
                 with suppress(ExoError):
@@ -83,10 +86,10 @@ class LocalConnection:
             raise connect_error(self._endpoint, self._path, error) from None
         return connection
 
-    def _receive_hello(self) -> Message:
+    def _receive_hello(self) -> rpc.Hello:
         return parse_hello(self._endpoint, self._receive(time.monotonic() + CONNECT_TIMEOUT_SECONDS))
 
-    def _send(self, message: Message) -> None:
+    def _send(self, message: JsonObject) -> None:
         try:
             self._socket.settimeout(RESPONSE_TIMEOUT_SECONDS)
             self._socket.sendall(encode_frame(message))
@@ -95,7 +98,7 @@ class LocalConnection:
         except OSError:
             raise unavailable_error(self._endpoint, "the node closed the connection", "lost") from None
 
-    def _receive(self, deadline: float | None) -> Message:
+    def _receive(self, deadline: float | None) -> JsonObject:
         """Return the next message before the monotonic `deadline`, probing the node's liveness while it is idle."""
         while (message := self._decoder.next_frame()) is None:
             self._decoder.feed(self._read_chunk(deadline))
@@ -119,9 +122,9 @@ class LocalConnection:
 class ControlConnection(Protocol):
     """A local or remote connection on which each request produces events and then a result."""
 
-    hello: Message
+    hello: rpc.Hello
 
-    def request(self, method: str, params: Message, deadline_seconds: float | None) -> ResponseStream:
+    def request(self, method: str, params: JsonObject, deadline_seconds: float | None) -> ResponseStream:
         """Send a request, yield its events and return its result. Closing the generator cancels the request."""
         ...
 
@@ -143,31 +146,45 @@ class Client:
         self._connection = _open_connection(endpoint)
 
     @property
-    def hello(self) -> Message:
+    def hello(self) -> rpc.Hello:
         """The node's handshake message: its ID, name, version, PID and whether it is a solo node."""
         return self._connection.hello
 
-    def call(self, method: str, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any) -> Message:
-        """Call a short-running method and return its result, discarding any events."""
-        events = self._connection.request(method, params, deadline_seconds)
-        while True:
-            try:
-                next(events)
-            except StopIteration as stop:
-                return cast("Message", stop.value)
+    @overload
+    def call(self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
+    @overload
+    def call(self, method: str, /, *, deadline_seconds: float = ..., **params: Any) -> JsonObject: ...
+    def call(self, method: Any, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any) -> Any:
+        """Send a short-running request, such as `rpc.nodes()`, and return its result, discarding any events.
 
-    def stream(self, method: str, /, *, deadline_seconds: float | None = None, **params: Any) -> ResponseStream:
+        A method name with keyword parameters works too, without type checking.
+        """
+        return consume_stream(self._send(to_request(method, params), deadline_seconds), lambda _event: None)
+
+    @overload
+    def stream(
+        self, method: Request[ResultT, EventT], /, *, deadline_seconds: float | None = ...
+    ) -> Generator[EventT, None, ResultT]: ...
+    @overload
+    def stream(self, method: str, /, *, deadline_seconds: float | None = ..., **params: Any) -> ResponseStream: ...
+    def stream(
+        self, method: Any, /, *, deadline_seconds: float | None = None, **params: Any
+    ) -> Generator[Any, None, Any]:
         """Call a streaming method, yield its events and return its result. Closing the generator cancels it.
 
         Raises:
             WaitTimeoutError: the call did not finish within `deadline_seconds`.
         """
         try:
-            return (yield from self._connection.request(method, params, deadline_seconds))
+            return (yield from self._send(to_request(method, params), deadline_seconds))
         except UnavailableError as error:
             if deadline_seconds is None or error.details.get("reason") != "hung":
                 raise
             raise WaitTimeoutError(f"timed out after {deadline_seconds:g} s", "exo runners") from None
+
+    def _send(self, request: Request[Any, Any], deadline_seconds: float | None) -> Generator[Any, None, Any]:
+        result = yield from self._connection.request(request.method.name, request.params, deadline_seconds)
+        return request.method.add_aliases(result)
 
     def reconnect(self) -> None:
         """Open a new connection, then close the old one, canceling its requests."""
@@ -186,6 +203,17 @@ class Client:
     def __exit__(self, *_: object) -> None:
         """Close the connection."""
         self.close()
+
+
+def consume_stream(stream: Generator[EventT, None, ResultT], on_event: Callable[[EventT], object]) -> ResultT:
+    """Pass each event of a stream to `on_event` and return the result. An exception cancels the request."""
+    with closing(stream):
+        while True:
+            try:
+                event = next(stream)
+            except StopIteration as stop:
+                return cast("ResultT", stop.value)
+            on_event(event)
 
 
 def _open_connection(endpoint: Endpoint) -> ControlConnection:

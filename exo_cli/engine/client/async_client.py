@@ -6,50 +6,57 @@ Requests to HOST:PORT use the blocking client, one thread each.
 
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
-from typing import Any, cast
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from typing import Any, Generic, cast, overload
 
 import trio
 
-from exo_cli.engine.client import Client
+from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.endpoint import (
     CONNECT_TIMEOUT_SECONDS,
     RESPONSE_TIMEOUT_SECONDS,
     Endpoint,
     FrameDecoder,
-    Message,
     connect_error,
     decode_error,
     encode_frame,
     parse_hello,
     unavailable_error,
 )
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT, to_request
 
 # Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
 _MAX_CONCURRENT_CONNECTS = 64
 _CONSUMER_GONE_ERRORS = (trio.BrokenResourceError, trio.Cancelled, trio.RunFinishedError)
 
 
-class AsyncResponseStream:
+class AsyncResponseStream(Generic[EventT, ResultT]):
     """An async iterator over the events of one request. `result` is set once it is exhausted."""
 
-    def __init__(self, receive: Callable[[], Awaitable[Message]]) -> None:
+    def __init__(self, receive: Callable[[], Awaitable[JsonObject]]) -> None:
         """`receive` returns the node's frames: `{"event":...}`, then `{"result":...}` or `{"error":...}`."""
         self._receive = receive
-        self.result: Message = {}
+        self.result = cast("ResultT", {})
 
-    def __aiter__(self) -> AsyncIterator[Message]:
+    def __aiter__(self) -> AsyncIterator[EventT]:
         """Return this single-use iterator."""
         return self
 
-    async def __anext__(self) -> Message:
+    async def __anext__(self) -> EventT:
         """Return the next event, or raise the error that the node returned."""
         frame = await self._receive()
         if "event" in frame:
-            return cast("Message", frame["event"])
+            return cast("EventT", frame["event"])
         if "error" in frame:
             raise decode_error(frame["error"])
-        self.result = frame.get("result") or {}
+        self.result = frame.get("result") or self.result
         raise StopAsyncIteration
 
 
@@ -61,10 +68,12 @@ class AsyncClient:
         self.endpoint = endpoint
         self._connect_limiter = trio.CapacityLimiter(_MAX_CONCURRENT_CONNECTS)
 
-    async def call(
-        self, method: str, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any
-    ) -> Message:
-        """Call a short-running method and return its result, discarding any events.
+    @overload
+    async def call(self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
+    @overload
+    async def call(self, method: str, /, *, deadline_seconds: float = ..., **params: Any) -> JsonObject: ...
+    async def call(self, method: Any, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any) -> Any:
+        """Send a short-running request and return its result, like `Client.call`.
 
         Raises:
             UnavailableError: the node is absent or did not respond in time.
@@ -73,15 +82,21 @@ class AsyncClient:
             async with self.stream(method, **params) as events:
                 async for _ in events:
                     pass
-                return events.result
+                return to_request(method, params).method.add_aliases(events.result)
         raise unavailable_error(self.endpoint, "the node is not responding", "hung")
 
+    @overload
+    def stream(
+        self, method: Request[ResultT, EventT], /
+    ) -> AbstractAsyncContextManager[AsyncResponseStream[EventT, ResultT]]: ...
+    @overload
+    def stream(self, method: str, /, **params: Any) -> AbstractAsyncContextManager[AsyncResponseStream[Any, Any]]: ...
     @asynccontextmanager
-    async def stream(self, method: str, /, **params: Any) -> AsyncIterator[AsyncResponseStream]:
+    async def stream(self, method: Any, /, **params: Any) -> AsyncIterator[AsyncResponseStream[Any, Any]]:
         """Call a streaming method. Leaving the block cancels an unfinished call. Raises UnavailableError."""
-        path = self.endpoint.socket_path
+        request, path = to_request(method, params), self.endpoint.socket_path
         if path is None:
-            with self._stream_in_thread(method, params) as receive:
+            with self._stream_in_thread(request) as receive:
                 yield AsyncResponseStream(receive)
             return
         async with AsyncExitStack() as stack:
@@ -91,8 +106,8 @@ class AsyncClient:
                     reader = _FrameReader(self.endpoint, connection)
                     with trio.fail_after(RESPONSE_TIMEOUT_SECONDS):  # the node may be busy with other clients
                         parse_hello(self.endpoint, await reader.receive())
-                        request = {"id": 1, "method": method, "params": params}
-                        await connection.send_all(encode_frame(request))
+                        frame = {"id": 1, "method": request.method.name, "params": request.params}
+                        await connection.send_all(encode_frame(frame))
             except trio.TooSlowError:
                 raise unavailable_error(self.endpoint, "the node is not responding", "hung") from None
             except trio.BrokenResourceError:
@@ -109,28 +124,25 @@ class AsyncClient:
             raise unavailable_error(self.endpoint, "the node is not responding", "hung") from None
 
     @contextmanager
-    def _stream_in_thread(self, method: str, params: Message) -> Iterator[Callable[[], Awaitable[Message]]]:
-        send, frames = trio.open_memory_channel[Message | Exception](16)
+    def _stream_in_thread(self, request: Request[Any, Any]) -> Iterator[Callable[[], Awaitable[JsonObject]]]:
+        send, frames = trio.open_memory_channel[JsonObject | Exception](16)
         token = trio.lowlevel.current_trio_token()
 
-        def forward(frame: Message | Exception) -> None:
+        def forward(frame: JsonObject | Exception) -> None:
             trio.from_thread.run(send.send, frame, trio_token=token)
 
         def run_request() -> None:
             try:
-                with Client(self.endpoint) as client, closing(client.stream(method, **params)) as events:
-                    try:
-                        while True:
-                            forward({"event": next(events)})
-                    except StopIteration as stop:
-                        forward({"result": stop.value})
+                with Client(self.endpoint) as client:
+                    result = consume_stream(client.stream(request), lambda event: forward({"event": event}))
+                forward({"result": result})
             except _CONSUMER_GONE_ERRORS:
                 return
             except Exception as error:
                 with suppress(*_CONSUMER_GONE_ERRORS):
                     forward(error)
 
-        async def receive() -> Message:
+        async def receive() -> JsonObject:
             if isinstance(frame := await frames.receive(), Exception):
                 raise frame
             return frame
@@ -146,7 +158,7 @@ class _FrameReader:
     def __init__(self, endpoint: Endpoint, stream: trio.SocketStream) -> None:
         self._decoder, self._stream = FrameDecoder(endpoint), stream
 
-    async def receive(self) -> Message:
+    async def receive(self) -> JsonObject:
         """Return the next message. Raises UnavailableError at end of stream."""
         while (message := self._decoder.next_frame()) is None:
             try:

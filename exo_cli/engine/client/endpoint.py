@@ -4,7 +4,7 @@ import json
 from collections.abc import Generator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 from exo_cli.engine.core.errors import (
     AuthError,
@@ -14,6 +14,8 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     error_class_for_exit_code,
 )
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.installation import resolve_install_hint
 
 CONTROL_VERSION = 1
@@ -23,8 +25,8 @@ RESPONSE_TIMEOUT_SECONDS = 15.0
 IDLE_PROBE_SECONDS = 5.0
 MAX_FRAME_BYTES = 64 << 20
 
-Message = dict[str, Any]
-ResponseStream = Generator[Message, None, Message]
+Message = JsonObject
+ResponseStream = Generator[JsonObject, None, JsonObject]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +53,7 @@ def local_endpoint() -> Endpoint:
     return Endpoint(f"unix:{find_paths().control_socket}")
 
 
-def decode_error(payload: Message) -> ExoError:
+def decode_error(payload: JsonObject) -> ExoError:
     """Convert an error response to the matching ExoError subclass."""
     raw_exit_code = payload.get("exit", 1)
     code = ExitCode(raw_exit_code) if raw_exit_code in set(ExitCode) else ExitCode.FAILED
@@ -101,7 +103,7 @@ def connect_error(endpoint: Endpoint, path: str, error: OSError) -> ExoError:
     return unavailable_error(endpoint, f"cannot reach a node ({error})", "absent")
 
 
-def encode_frame(message: Message) -> bytes:
+def encode_frame(message: JsonObject) -> bytes:
     """Encode a control message as one line of JSON."""
     return json.dumps(message).encode() + b"\n"
 
@@ -121,7 +123,7 @@ class FrameDecoder:
             raise unavailable_error(self._endpoint, "the node closed the connection", "lost")
         self._buffer += data
 
-    def next_frame(self) -> Message | None:
+    def next_frame(self) -> JsonObject | None:
         """Return the next message, or None if it is incomplete. Raises UnavailableError if it is malformed."""
         if (end := self._buffer.find(b"\n", self._scanned)) < 0:
             self._scanned = len(self._buffer)
@@ -134,7 +136,7 @@ class FrameDecoder:
         return decode_frame(self._endpoint, line)
 
 
-def decode_frame(endpoint: Endpoint, line: bytes) -> Message:
+def decode_frame(endpoint: Endpoint, line: bytes) -> JsonObject:
     """Decode one line of JSON. Raises UnavailableError if it is not an object."""
     try:
         message = json.loads(line)
@@ -142,10 +144,10 @@ def decode_frame(endpoint: Endpoint, line: bytes) -> Message:
         message = None
     if not isinstance(message, dict):
         raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
-    return cast("Message", message)
+    return cast("JsonObject", message)
 
 
-def parse_hello(endpoint: Endpoint, frame: Message) -> Message:
+def parse_hello(endpoint: Endpoint, frame: JsonObject) -> rpc.Hello:
     """Validate a node's first frame and return its hello message.
 
     Raises:
@@ -161,7 +163,7 @@ def parse_hello(endpoint: Endpoint, frame: Message) -> Message:
             f"the {older} is out of date (control protocol: node {hello['control']}, command {CONTROL_VERSION})",
             "exo node stop",
         )
-    return cast("Message", hello)
+    return cast("rpc.Hello", hello)
 
 
 def kill_hint(pid: int) -> str:

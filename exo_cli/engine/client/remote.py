@@ -15,15 +15,14 @@ from exo_cli.engine.client.endpoint import (
     IDLE_PROBE_SECONDS,
     RESPONSE_TIMEOUT_SECONDS,
     Endpoint,
-    Message,
     ResponseStream,
     decode_error,
     unavailable_error,
 )
 from exo_cli.engine.core.errors import AuthError, ExoError, UnavailableError, UsageError, rejection_to_error
-from exo_cli.engine.core.lib.json_values import replace_lone_surrogates
+from exo_cli.engine.core.lib.json_values import JsonObject, replace_lone_surrogates
 from exo_cli.engine.core.limits import check_size, check_structure
-from exo_cli.engine.core.protocol import messages
+from exo_cli.engine.core.protocol import messages, rpc
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import (
     PORTS_PER_NODE,
@@ -36,7 +35,7 @@ from exo_cli.engine.system.paths import find_paths
 
 LONG_POLL_SECONDS = 2.0
 RECONNECT_TIMEOUT_SECONDS = 2.0
-_NODE_INFO_REQUEST = messages.ControlRequest(method="node")
+_NODE_INFO_REQUEST = messages.ControlRequest(method=rpc.node.name)
 
 
 class RemoteConnection:
@@ -65,11 +64,11 @@ class RemoteConnection:
         if not isinstance(reply, messages.ControlResponse):
             self.close()
             raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
-        item = cast("Message", (reply.result or {}).get("item") or {})
-        identity = {key: item.get(key) for key in ("node_id", "name", "version", "pid")}
-        self.hello: Message = {**identity, "control": CONTROL_VERSION, "solo": False}
+        item = cast("JsonObject", (reply.result or {}).get("item") or {})
+        identity = cast("rpc.Hello", {key: item.get(key) for key in ("node_id", "name", "version", "pid")})
+        self.hello: rpc.Hello = {**identity, "control": CONTROL_VERSION, "solo": False}
 
-    def request(self, method: str, params: Message, deadline_seconds: float | None) -> ResponseStream:
+    def request(self, method: str, params: JsonObject, deadline_seconds: float | None) -> ResponseStream:
         """Send a request on the control socket, yield its events from the data socket and return its result."""
         deadline = None if deadline_seconds is None else time.monotonic() + deadline_seconds
         # The node checks too, but a request far beyond the limits cannot be encoded or delivered.
@@ -100,12 +99,12 @@ class RemoteConnection:
                 for frame in reply.control.get(stream_id, ()):
                     received += 1
                     if "event" in frame:
-                        yield cast("Message", frame["event"])
+                        yield cast("JsonObject", frame["event"])
                         continue
                     finished = True
                     if "error" in frame:
-                        raise decode_error(cast("Message", frame["error"]))
-                    return cast("Message", frame.get("result") or {})
+                        raise decode_error(cast("JsonObject", frame["error"]))
+                    return cast("JsonObject", frame.get("result") or {})
         finally:
             if not finished:
                 with suppress(ExoError):

@@ -1,13 +1,15 @@
 """Client support for watches: turn list snapshots into deltas, and resume streams after a disconnect."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Message, ResponseStream
 from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT, to_request
 
 # These change constantly, so they do not count as modifications.
 _METRIC_FIELDS = frozenset({"memory_available_bytes", "tokens", "tokens_per_second", "age_seconds"})
@@ -18,7 +20,7 @@ class Delta(NamedTuple):
 
     type: str
     revision: object
-    object: Message | None
+    object: JsonObject | None
 
 
 class ListTracker:
@@ -32,9 +34,9 @@ class ListTracker:
         """`key` names the field that identifies an item."""
         self._key = key
         self._is_synced = False
-        self.items: dict[str, Message] = {}
+        self.items: dict[str, JsonObject] = {}
 
-    def update(self, event: Message) -> list[Delta]:
+    def update(self, event: rpc.ListChanged) -> list[Delta]:
         """Apply a `changed` event and return the resulting deltas."""
         revision = event.get("revision")
         before, after = self.items, {str(item.get(self._key)): item for item in event.get("items") or ()}
@@ -49,7 +51,7 @@ class ListTracker:
         return deltas
 
 
-def _diff_items(before: dict[str, Message], after: dict[str, Message]) -> Iterator[tuple[str, Message]]:
+def _diff_items(before: dict[str, JsonObject], after: dict[str, JsonObject]) -> Iterator[tuple[str, JsonObject]]:
     for key, item in after.items():
         if key not in before:
             yield "ADDED", item
@@ -60,7 +62,7 @@ def _diff_items(before: dict[str, Message], after: dict[str, Message]) -> Iterat
             yield "DELETED", item
 
 
-def _without_metrics(item: Message) -> Message:
+def _without_metrics(item: JsonObject) -> JsonObject:
     return {key: value for key, value in item.items() if key not in _METRIC_FIELDS}
 
 
@@ -99,27 +101,28 @@ class ReconnectingClient:
         # A solo node and its state disappear with the connection.
         self._reconnect_seconds = 0.0 if client.hello.get("solo") else reconnect_seconds
 
-    def stream(self, method: str, /, **params: Any) -> ResponseStream:
+    def stream(self, method: Request[ResultT, EventT] | str, /, **params: Any) -> Generator[EventT, None, ResultT]:
         """Call `Client.stream`, resuming after disconnects. A `timeout_seconds` parameter spans all attempts.
 
         Raises:
             UnavailableError: reconnecting timed out.
         """
+        request = to_request(method, params)
+        params = {key: value for key, value in request.params.items() if value is not None}
         deadline = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
         lost_at: float | None = None
         backoff = _INITIAL_BACKOFF_SECONDS
         while True:
             try:
-                with closing(self._client.stream(method, **params)) as events:
+                with closing(self._client.stream(request.method.name, **params)) as events:
                     while True:
                         try:
                             event = next(events)
                         except StopIteration as stop:
-                            result: Message = stop.value
-                            return result
+                            return cast("ResultT", request.method.add_aliases(stop.value))
                         lost_at, backoff = None, _INITIAL_BACKOFF_SECONDS
                         params |= _resume_params(event)
-                        yield event
+                        yield cast("EventT", event)
             except UnavailableError as error:
                 if error.details.get("reason") not in _RETRYABLE_REASONS or self._reconnect_seconds <= 0:
                     raise
@@ -148,7 +151,7 @@ class ReconnectingClient:
         raise UnavailableError(message, *cause.hints, details=cause.details)
 
 
-def _resume_params(event: Message) -> Message:
+def _resume_params(event: JsonObject) -> JsonObject:
     """Return the request parameters that resume a stream after `event`."""
     match event:
         case {"type": "begun", "after": after, "term": term} | {"type": "changed", "revision": after, "term": term}:

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, cast
 
+JsonObject = dict[str, Any]
 JsonChange = tuple[str, object, object]
 
 

@@ -1,0 +1,531 @@
+"""The resources in RPC results, which `-o json` prints and `exo schema` describes.
+
+Scripts depend on class and key names: add keys, and rename only through `renames`. Sizes are in bytes, durations in
+seconds, times in RFC 3339 and layer ranges [start, end). Instances and presets also have the keys of their
+`placement_options`.
+"""
+
+from collections.abc import Sequence
+from typing import Literal, NotRequired, Required, TypedDict
+
+from exo_cli.engine.core.lib.json_values import JsonObject
+
+
+class Failure(TypedDict):
+    """An error. `code` is a stable identifier, `exit` is the command's exit code, and --verbose adds `causes`."""
+
+    code: str
+    exit: int
+    message: str
+    hints: list[str]
+    details: JsonObject
+    causes: NotRequired[list[str]]
+
+
+class Outcome(TypedDict, total=False):
+    """The effect of the command that returned a resource, and whether other nodes have stored it."""
+
+    changed: str | None
+    replicated: bool | None
+
+
+# Nodes and clusters
+
+
+class MasterLink(TypedDict, total=False):
+    """A node's connection to the master. `peer_errors` maps addresses to the reason they could not be used."""
+
+    phase: str
+    master_address: str | None
+    peer_errors: dict[str, str]
+    uncontacted_seeds: list[str]
+
+
+class Beacon(TypedDict):
+    """The state of multicast discovery."""
+
+    interfaces: list[str]
+    peers: list[str]
+    disabled_reason: str | None
+
+
+class Node(MasterLink, Outcome, total=False):
+    """A cluster node. Process, log and connection details are reported only for the connected node."""
+
+    node_id: Required[str]
+    name: Required[str]
+    master: bool
+    voter: bool
+    state: str
+    cordon: str | None
+    addresses: list[str]
+    memory_bytes: int
+    memory_available_bytes: int
+    backends: list[str]
+    rdma_devices: list[str]
+    cores: int
+    platform: str
+    version: str
+    pid: int
+    listen: str | None
+    output: str
+    endpoint: str
+    socket: str
+    term: int
+    index: int
+    state_hash: str
+    log_dir: str | None
+    read_only: str | None
+    chaos: str | None
+    isolation_warning: str | None
+    beacon: Beacon
+
+
+class Link(TypedDict):
+    """The link from `source` to one address of `sink`. `selected` marks the one that carries the pair's data.
+
+    `state` is `up`, `broken`, `one-way`, `unmeasured`, or `unreachable` for an extra address that never worked.
+    """
+
+    source: str
+    source_name: str
+    source_interface: str | None
+    sink: str
+    sink_name: str
+    sink_interface: str | None
+    address: str
+    state: str
+    rtt_seconds: float | None
+    bytes_per_second: int | None
+    selected: bool
+    preferred: bool
+
+
+class Fault(TypedDict):
+    """A cluster health problem, described by `what`. A fatal problem does not resolve on its own."""
+
+    id: str
+    what: str
+    fatal: bool
+
+
+class BrokenLink(TypedDict):
+    """A broken or one-way link from the node `id`. Without a `fallback` address, it is also a fault."""
+
+    id: str
+    what: str
+    fallback: str | None
+
+
+class Download(TypedDict):
+    """The progress of a model download on one node."""
+
+    model: str
+    node_id: str
+    downloaded_bytes: int
+    total_bytes: int
+
+
+class Status(MasterLink):
+    """A summary of the cluster, as seen by one node."""
+
+    health: str
+    faults: list[Fault]
+    broken_links: NotRequired[list[BrokenLink]]
+    cluster_id: str | None
+    master: str | None
+    term: int
+    index: int
+    log_bytes: int
+    voters: list[str]
+    strict: bool
+    nodes: int
+    node_states: dict[str, int]
+    instances: int
+    instance_states: dict[str, int]
+    downloads: list[Download]
+    chats: int
+    open_streams: int
+    dropped: dict[str, int]
+
+
+class Invitation(TypedDict):
+    """An invitation that admits one machine. `code` and `command` are shown only once, on creation."""
+
+    code: NotRequired[str]
+    address: str
+    seconds_left: int
+    tries_left: int
+    command: NotRequired[str]
+
+
+class Cluster(TypedDict):
+    """A cluster's identity, members and open invitation."""
+
+    cluster_id: str | None
+    fingerprint: str | None
+    master: str | None
+    phase: str
+    master_address: str | None
+    nodes: list[Node]
+    invitation: Invitation | None
+    refused: int
+
+
+class Rotation(TypedDict):
+    """A secret rotation. `nodes` have the new secret, and `unconfirmed` nodes receive it when they reconnect."""
+
+    cluster_id: str | None
+    fingerprint: str
+    nodes: list[str]
+    unconfirmed: list[str]
+    excluded: list[str]
+
+
+# Runners and instances
+
+
+class Memory(TypedDict):
+    """The memory of a runner's process, weights and KV caches. `cached_tokens` counts prefix cache hits so far."""
+
+    type: NotRequired[Literal["Memory"]]
+    resident_bytes: int
+    model_bytes: int
+    cache_bytes: int
+    prompt_tokens: int
+    cached_tokens: int
+    note: str | None
+
+
+class Runner(Outcome):
+    """A runner process. `memory` and `log_path` are reported only for runners on the connected node."""
+
+    runner_id: str
+    instance_id: str
+    node_id: str | None
+    model: str | None
+    engine: str | None
+    strategy: str | None
+    rank: int | None
+    world_size: int | None
+    layers: list[int] | None
+    status: str | None
+    since: str | None
+    error: str | None
+    last_error: str | None
+    failures: int
+    given_up: bool
+    pending_reason: NotRequired[str]
+    log_path: NotRequired[str | None]
+    memory: NotRequired[Memory | None]
+
+
+class Rule(TypedDict):
+    """A planner rule, whether it fires (`acts`), and why."""
+
+    rule: str
+    acts: bool
+    why: str
+
+
+class Reason(TypedDict):
+    """An explanation of why a runner is not making progress."""
+
+    runner_id: str
+    node_id: str
+    status: str | None
+    stuck: bool
+    rules: list[Rule]
+
+
+class Shard(TypedDict):
+    """The part of a placement assigned to one node."""
+
+    node_id: str
+    layers: list[int]
+    memory_bytes: int
+    precision: str | None
+
+
+class NodeFit(TypedDict):
+    """A node's memory and its shard of a plan, if any. `usable_bytes` is free memory minus margin and reservations."""
+
+    node_id: str
+    name: str
+    layers: list[int] | None
+    needed_bytes: int | None
+    usable_bytes: int
+    free_bytes: int
+    margin_bytes: int
+    reserved_bytes: int
+
+
+class Nearest(TypedDict):
+    """The smallest change that makes a model fit: its description (`what`) and the command that applies it."""
+
+    what: str
+    command: str
+
+
+class Edge(TypedDict, total=False):
+    """A measured hop of a ring, from `interface` of `source` to `address` of `sink`."""
+
+    source: Required[str]
+    sink: Required[str]
+    address: Required[str]
+    interface: str
+    rtt_seconds: float
+    bytes_per_second: int
+    is_broken: bool
+    is_preferred: bool
+
+
+class Instance(Outcome, total=False):
+    """A placed model, or a planned one with its estimates. `request` holds the parameters that apply the plan."""
+
+    instance_id: Required[str]
+    model: str
+    status: str
+    strategy: str
+    engine: str
+    context_tokens: int
+    encrypted: bool
+    keep_alive_seconds: int | None
+    placement_id: str
+    reschedule: bool
+    pending_reason: str | None
+    runners: list[str]
+    nodes: list[str]
+    progress: str | None
+    error: str | Failure | None
+    presets: list[str]
+    capabilities: list[str]
+    deleted: bool
+    preset: str
+    evicted: list[str]
+    missing_bytes: int
+    warning: str
+    needed_bytes: int
+    usable_bytes: dict[str, int]
+    memory: list[NodeFit]
+    nearest: Nearest | None
+    shards: list[Shard]
+    request: JsonObject
+    matching_instances: list[str]
+    tokens_per_second: float | None
+    links: list[Edge]
+    unmeasured_nodes: list[str]
+
+
+class PlanOption(TypedDict):
+    """The best plan for one strategy and node count (null: every count), or the reason that none is feasible.
+
+    `tokens_per_second` is the predicted decode rate of one request. `is_auto` marks the choice of `--strategy auto`.
+    """
+
+    model: str
+    strategy: str
+    n_nodes: int | None
+    nodes: list[str]
+    layers: list[list[int]]
+    context_tokens: int | None
+    needed_bytes: int | None
+    missing_bytes: int | None
+    why_not: str | None
+    tokens_per_second: float | None
+    links: list[Edge]
+    is_auto: bool
+
+
+class WaitTarget(TypedDict, total=False):
+    """A target of `exo wait`, with all the fields of its resource type."""
+
+    target: Required[str]
+    status: str | None
+    progress: str | None
+
+
+# Models
+
+
+class ModelCopy(TypedDict, total=False):
+    """The files of a model on one machine. `source` is the kind of store that holds them."""
+
+    model: Required[str]
+    state: str | None
+    layers: list[list[int]]
+    on_disk_bytes: int | None
+    total_bytes: int | None
+    source: str | None
+    capabilities: list[str] | None
+    commit: str | None
+    missing: list[str] | None
+    path: str | None
+    instances: list[str] | None
+    warning: str
+
+
+BaseModelName = TypedDict("BaseModelName", {"from": str}, total=False)
+
+
+class Model(ModelCopy, BaseModelName, total=False):
+    """A local model, or a preset of the model `from`. `verified`, `damaged` and `unknown` list checked files."""
+
+    context_tokens: int | None
+    sampling: JsonObject | None
+    logit_bias: Sequence[tuple[int, float]] | None
+    system: str | None
+    verified: list[str]
+    damaged: list[str]
+    unknown: list[str]
+    deleted: list[str]
+    kept: str
+
+
+class NodeModel(ModelCopy, total=False):
+    """A model that a cluster node stores or is downloading."""
+
+    node_id: str
+    node: str
+    progress: str | None
+    error: str | None
+
+
+class SearchResult(TypedDict):
+    """A model in the catalog or on the hub. `local` is true if it is downloaded."""
+
+    model: str
+    name: str | None
+    total_bytes: int | None
+    bits: int | None
+    context_tokens: int | None
+    downloads: int | None
+    gated: bool | None
+    local: bool
+
+
+class ModelFit(TypedDict):
+    """How a catalog model would fit on the cluster now."""
+
+    model: str
+    name: str
+    total_bytes: int
+    needed_bytes: int | None
+    usable_bytes: int | None
+    n_nodes: int | None
+    context_tokens: int | None
+    tokens_per_second: float | None
+    why_not: str | None
+
+
+class ModelInfo(TypedDict, total=False):
+    """A model's size and capabilities. `parameters` is an estimate."""
+
+    storage_bytes: int
+    bits: int | None
+    family: str
+    context_length: int
+    parameters: int
+    capabilities: list[str]
+
+
+# Requests
+
+
+class Task(TypedDict):
+    """A running request, without its text. `stage` is prefill or decode."""
+
+    task_id: str
+    kind: str | None
+    stage: str | None
+    model: str | None
+    instance_id: str | None
+    tokens: int | None
+    tokens_per_second: float | None
+    age_seconds: float | None
+    client: str | None
+    node_id: NotRequired[str]
+    node: NotRequired[str]
+
+
+class RankTime(TypedDict):
+    """One rank's time. Waiting includes transfers. Both times are null if they cannot be told apart."""
+
+    compute_seconds: float | None
+    wait_seconds: float | None
+
+
+class Usage(TypedDict):
+    """Token counts and timings of a finished request. `cached_tokens` of the prompt came from the prefix cache.
+
+    Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
+    """
+
+    prompt_tokens: int
+    cached_tokens: int
+    tokens: int
+    first_token_seconds: float | None
+    seconds: float
+    draft_tokens: NotRequired[int]
+    accepted_draft_tokens: NotRequired[int]
+    ranks: NotRequired[list[RankTime | None]]
+
+
+class Completion(TypedDict):
+    """A finished request. `stopped_by` is the stop string that matched."""
+
+    task_id: str
+    instance_id: str
+    model: str
+    finish_reason: str
+    usage: Usage
+    seed: int | None
+    stopped_by: NotRequired[str]
+
+
+class Generation(Completion, total=False):
+    """A finished request of any kind. Embeddings add base64 float32 `vectors` and the indexes of truncated inputs."""
+
+    vectors: list[str]
+    truncated: list[int]
+
+
+class Logprob(TypedDict):
+    """A logprob as in the OpenAI API, plus the token ID. `bytes` is null for part of a character."""
+
+    token: str
+    token_id: int
+    logprob: float
+    bytes: list[int] | None
+    top_logprobs: NotRequired[list["Logprob"]]
+
+
+class BenchmarkRank(RankTime):
+    """The time that one rank spent computing and waiting."""
+
+    rank: int
+    node_id: str
+    node_name: str
+
+
+class Benchmark(TypedDict):
+    """The median run of one test. Token counts and `tokens_per_second` are totals; latencies are medians of streams.
+
+    `samples` holds the tokens per second of every run. Rates are null if the engine reports no token counts.
+    """
+
+    instance_id: str
+    model: str
+    engine: str
+    strategy: str
+    test: Literal["prefill", "decode"]
+    concurrency: int
+    prompt_tokens: int
+    output_tokens: int
+    seconds: float
+    tokens_per_second: float | None
+    samples: list[float | None]
+    first_token_seconds: float
+    inter_token_seconds: float | None
+    ranks: list[BenchmarkRank]
+    warnings: list[str]

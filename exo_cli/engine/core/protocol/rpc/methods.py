@@ -1,0 +1,499 @@
+"""Every RPC method, with its parameters, result and stream events.
+
+A parameter that is null counts as omitted, and unknown parameters are ignored. Nodes, instances and tasks are selected
+by ID, name or a unique prefix.
+"""
+
+from typing import Any, Generic, Literal, Never, NotRequired, Required, TypedDict, TypeVar
+
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.rpc import items
+from exo_cli.engine.core.protocol.rpc.request import Emit as Emit
+from exo_cli.engine.core.protocol.rpc.request import Method as Method
+from exo_cli.engine.core.protocol.rpc.request import Request as Request
+
+_ItemT = TypeVar("_ItemT")
+
+
+class Hello(TypedDict, total=False):
+    """A node's first message on a connection. A `solo` node exits with its last client."""
+
+    product: str
+    version: str
+    control: int
+    protocol: int
+    node_id: str
+    name: str
+    pid: int
+    solo: bool
+
+
+class Empty(TypedDict):
+    """No parameters, or no result."""
+
+
+class Revision(TypedDict, total=False):
+    """The log index of the state that a result describes."""
+
+    revision: int | None
+
+
+class ItemResult(Revision, Generic[_ItemT]):
+    """One resource."""
+
+    item: _ItemT
+
+
+class ListResult(Revision, Generic[_ItemT]):
+    """A list of resources. `silent` names the nodes that did not respond, and `note` says why a list is incomplete."""
+
+    items: list[_ItemT]
+    silent: NotRequired[list[str]]
+    note: NotRequired[str]
+
+
+class CommandMetadata(TypedDict, total=False):
+    """The idempotency key and origin of a request that changes the cluster."""
+
+    command_id: str | None
+    client: str | None
+    user: str | None
+
+
+class Timeouts(TypedDict, total=False):
+    """A total time limit (0 checks once), or else a limit on the time without progress."""
+
+    timeout_seconds: float | None
+    idle_seconds: float | None
+
+
+class Cursor(TypedDict, total=False):
+    """The record after which a stream starts or resumes."""
+
+    after: int | None
+    term: int
+
+
+class ProgressCounts(TypedDict, total=False):
+    """The figures of a progress bar."""
+
+    completed: int
+    total: int
+    unit: str
+
+
+class NodeProgress(ProgressCounts):
+    """The startup progress of one rank."""
+
+    node_id: str
+    phase: str
+
+
+class ProgressItem(TypedDict, total=False):
+    """The subject of a progress event."""
+
+    target: str
+    node_id: str
+    instance_id: str
+    model: str
+    status: str
+    progress: str | None
+    error: str | None
+
+
+class ProgressEvent(ProgressCounts, Cursor, total=False):
+    """A slow operation's event. A wait starts with `begun`, whose cursor resumes it, and a drain with `cordoned`."""
+
+    type: Required[Literal["progress", "begun", "cordoned", "measuring"]]
+    item: ProgressItem
+    position: int
+    nodes: list[NodeProgress]
+    name: str
+    text: str
+
+
+# Nodes and the cluster
+
+
+class NodeParams(CommandMetadata, total=False):
+    """A node. After `timeout_seconds`, a drain with `force` deletes the remaining instances."""
+
+    node_id: str | None
+    timeout_seconds: float
+    force: bool
+
+
+class TopologyParams(TypedDict, total=False):
+    """Whether to measure all links again first."""
+
+    measure: bool
+
+
+class RotateParams(TypedDict, total=False):
+    """Whether unreachable nodes may be locked out."""
+
+    yes: bool
+
+
+class SecretParams(TypedDict, total=False):
+    """A phase of a rotation: stage `secret` for the coordinator `by` (none: discard it), or commit `fingerprint`."""
+
+    by: str
+    secret: str
+    fingerprint: str
+
+
+class Stopping(TypedDict):
+    """The process that is shutting down."""
+
+    pid: int
+
+
+class SpeedProbe(TypedDict):
+    """Whether a speed measurement will appear in the node's facts."""
+
+    accepted: bool
+
+
+status = Method("status", Empty, ItemResult[items.Status], Never)
+cluster = Method("cluster", Empty, ItemResult[items.Cluster], Never)
+nodes = Method("nodes", Empty, ListResult[items.Node], Never)
+node = Method("node", NodeParams, ItemResult[items.Node], Never)
+drain = Method("drain", NodeParams, ItemResult[items.Node], ProgressEvent)
+uncordon = Method("uncordon", NodeParams, ItemResult[items.Node], Never)
+promote = Method("promote", NodeParams, ItemResult[items.Node], ProgressEvent)
+dismiss = Method("dismiss", NodeParams, ItemResult[items.Node], Never)
+stop = Method("stop", Empty, Stopping, Never)
+invite = Method("invite", Empty, ItemResult[items.Invitation], Never)
+rotate = Method("rotate", RotateParams, ItemResult[items.Rotation], Never)
+prepare_secret = Method("keep_secret", SecretParams, Empty, Never)
+commit_secret = Method("take_secret", SecretParams, Empty, Never)
+topology = Method("topology", TopologyParams, ListResult[items.Link], ProgressEvent)
+measure_links = Method("measure_links", Empty, Revision, Never)
+measure_speed = Method("measure_speed", Empty, SpeedProbe, Never)
+
+# Instances and runners
+
+
+class ModelParams(TypedDict, total=False):
+    """A model. `presets: false` omits presets from a list, and `local` keeps `model_info` from asking a peer."""
+
+    model: str | None
+    presets: bool
+    local: bool
+
+
+class InstanceList(ListResult[items.Instance]):
+    """All instances. `matches` has the IDs of those that would serve a request for `model`, if that was given."""
+
+    matches: NotRequired[list[str]]
+
+
+class PlaceParams(CommandMetadata, total=False):
+    """A model or preset to place. The keys of the placement options are accepted too.
+
+    Attributes:
+        again: Default to the keep-alive of the model's last instance, unless a user deleted it.
+        retry_hashing: The client repeats the call after a `hashing` error. Otherwise, a local model that is slow to
+            hash is placed without a digest.
+        capability: Fail unless the instance would serve this kind of request.
+        dry_run: Return the plan instead of applying it; with `all`, list every alternative.
+    """
+
+    model: str
+    again: bool
+    retry_hashing: bool
+    capability: str
+    dry_run: bool
+    all: bool
+
+
+class Placement(Revision, total=False):
+    """The placed or planned instance, or the alternatives for `all`."""
+
+    item: items.Instance
+    items: list[items.PlanOption]
+    unmeasured_nodes: list[str]
+
+
+class InstanceParams(CommandMetadata, total=False):
+    """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout."""
+
+    instance_id: str | None
+    runner_id: str
+    keep_alive_seconds: int | None
+
+
+class WhyParams(TypedDict, total=False):
+    """A runner, instance, model or node (default: all)."""
+
+    id: str
+
+
+runners = Method("runners", Empty, ListResult[items.Runner], Never)
+instances = Method("instances", ModelParams, InstanceList, Never)
+why = Method("why", WhyParams, ListResult[items.Reason], Never)
+place = Method("place", PlaceParams, Placement, Never)
+delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
+set_keep_alive = Method("keep", InstanceParams, ItemResult[items.Instance], Never)
+restart = Method("restart", InstanceParams, ItemResult[items.Instance | items.Runner], Never)
+forget = Method("forget", InstanceParams, ItemResult[items.Runner], Never)
+
+# Models
+
+
+class NewModelParams(TypedDict, total=False):
+    """Import the absolute `path` as `model`, or quantize `model` to `bits` as `name`."""
+
+    model: str | None
+    path: str
+    bits: int
+    name: str | None
+
+
+class PresetParams(items.BaseModelName, total=False):
+    """A preset of the model or preset `from`. The keys of a preset's settings are accepted too."""
+
+    name: str
+    replace: bool
+
+
+class SearchParams(TypedDict, total=False):
+    """Keywords that must all match."""
+
+    words: str
+
+
+models = Method("models", ModelParams, ListResult[items.Model], Never)
+cluster_models = Method("cluster_models", Empty, ListResult[items.NodeModel], Never)
+model_info = Method("model_info", ModelParams, ItemResult[items.ModelInfo], Never)
+pull_model = Method("pull_model", ModelParams, ItemResult[items.Model], ProgressEvent)
+verify_model = Method("verify_model", ModelParams, ItemResult[items.Model], ProgressEvent)
+remove_model = Method("remove_model", ModelParams, ItemResult[items.Model], Never)
+import_model = Method("import_model", NewModelParams, ItemResult[items.Model], ProgressEvent)
+convert_model = Method("convert_model", NewModelParams, ItemResult[items.Model], ProgressEvent)
+add_preset = Method("add_preset", PresetParams, ItemResult[items.Model], Never)
+search_models = Method("search_models", SearchParams, ListResult[items.SearchResult], Never)
+fit_models = Method("fit_models", SearchParams, ListResult[items.ModelFit], Never)
+
+# Inference
+
+
+class RoutingParams(Timeouts, total=False):
+    """Where a request runs. With `place`, a model is placed on demand. Timeouts bound the wait for an instance."""
+
+    model: str | None
+    client: str | None
+    place: bool
+
+
+class ChatRequest(RoutingParams, total=False):
+    """The keys of `ChatParams`, which documents and validates them."""
+
+    messages: Any
+    sampling: Any
+    stop: Any
+    think: bool | None
+    logit_bias: Any
+    json_schema: str | None
+    top_logprobs: int | None
+    raw: bool | None
+    reasoning_effort: str | None
+    template_kwargs: JsonObject | None
+    suffix: str | None
+    prompt_token_ids: list[int] | None
+    report_prompt: bool | None
+    count_only: bool | None
+    tools: Any
+    tool_choice: str | None
+    several_calls: bool | None
+
+
+class ImageRequest(RoutingParams, total=False):
+    """The keys of `ImageParams`, which documents and validates them."""
+
+    prompt: str
+    n: int | None
+    size: str | None
+    image: str | None
+    seed: int | None
+    steps: int | None
+    guidance: float | None
+    report_progress: bool
+
+
+class EmbeddingRequest(RoutingParams, total=False):
+    """The keys of `EmbeddingParams`, which documents and validates them."""
+
+    inputs: list[str]
+    query: str | None
+    truncate: bool
+    dimensions: int | None
+    prompt_name: str | None
+
+
+class GenerationEvent(TypedDict, total=False):
+    """An event of a request. If it migrates, `waiting` and `started` recur, and the output continues."""
+
+    type: Required[Literal["waiting", "started", "prompt", "chunk", "reasoning", "call", "image", "progress"]]
+    sequence: int
+    text: str  # waiting, chunk, reasoning
+    logprobs: list[items.Logprob]
+    task_id: str  # started
+    instance_id: str
+    model: str
+    node_id: str
+    warning: str
+    max_tokens: int | None
+    prompt_tokens: int  # prompt
+    cached_tokens: int
+    id: str  # call
+    name: str
+    arguments: str
+    number: int  # image, progress
+    data: str
+    partial: bool
+    step: int
+    steps: int
+
+
+class BenchParams(TypedDict, total=False):
+    """An instance (default: the only one) and the keys of `Workload`, which validates them."""
+
+    instance: str | None
+    prompt_tokens: int | None
+    output_tokens: int | None
+    concurrency: list[int]
+    runs: int
+
+
+class TaskParams(TypedDict, total=False):
+    """A running request."""
+
+    task_id: str
+
+
+chat = Method("chat", ChatRequest, ItemResult[items.Generation], GenerationEvent)
+image = Method("image", ImageRequest, ItemResult[items.Generation], GenerationEvent)
+embed = Method("embed", EmbeddingRequest, ItemResult[items.Generation], GenerationEvent)
+bench = Method("bench", BenchParams, ListResult[items.Benchmark], ProgressEvent)
+tasks = Method("tasks", Empty, ListResult[items.Task], Never)
+local_tasks = Method("own_tasks", Empty, ListResult[items.Task], Never)
+task = Method("task", TaskParams, ItemResult[items.Task], Never)
+cancel_task = Method("cancel_task", TaskParams, ItemResult[items.Task], Never)
+
+# State, watches and logs
+
+
+class EventsParams(Cursor, total=False):
+    """`after` is -1 for the beginning. It defaults to the latest record, or with `whole` to the oldest retained."""
+
+    whole: bool
+    follow: bool
+
+
+class RecordEvent(Cursor):
+    """`begun` with the starting index, then one `record` per committed record, as `exo schema Record` describes it."""
+
+    type: Literal["begun", "record"]
+    record: NotRequired[JsonObject]
+
+
+class WatchParams(Cursor, total=False):
+    """The list to watch: runners, instances, nodes or tasks."""
+
+    what: str
+
+
+class ListChanged(TypedDict):
+    """The whole list, at the start and after every change. `gap` marks skipped changes."""
+
+    type: Literal["changed"]
+    revision: int
+    term: int
+    gap: bool
+    items: list[Any]
+
+
+_Condition = TypedDict("_Condition", {"for": str}, total=False)
+
+
+class WaitParams(_Condition, Timeouts, Cursor, total=False):
+    """Wait `for` a condition: created, running, ready (the default), deleted or PATH=VALUE.
+
+    Attributes:
+        targets: References such as `instance/ID`, `node/NAME` or ID prefixes.
+        instance_id: A previously placed instance, instead of `targets`.
+        any: Return when one target meets the condition, instead of all.
+        per_node: Add the target's `position` and an instance's progress on its `nodes` to each event.
+        must_exist: Fail if a target does not exist.
+        of_seconds: The original timeout of a resumed wait, for the error message.
+    """
+
+    targets: list[str]
+    instance_id: str
+    any: bool
+    per_node: bool
+    must_exist: bool
+    of_seconds: float
+
+
+class WaitResult(ListResult[items.WaitTarget]):
+    """The targets that meet the condition. `item` is the first one, in the form of its resource type."""
+
+    item: items.Instance
+
+
+class LogParams(TypedDict, total=False):
+    """The last `lines` of a runner's or node's log (default: this node's)."""
+
+    runner_id: str
+    node_id: str | None
+    lines: int
+    follow: bool
+
+
+class LogEvent(TypedDict, total=False):
+    """A `line` of text, or the runner that was `selected` among the `others` of its instance."""
+
+    type: Required[Literal["line", "selected"]]
+    text: str
+    runner_id: str
+    others: list[str]
+
+
+class LogPage(TypedDict, total=False):
+    """Log `lines` and the cursor (`place`) after them."""
+
+    lines: list[str]
+    place: list[int] | None
+
+
+class LogPageParams(TypedDict, total=False):
+    """Read the log `of` a runner ID or `node` after the cursor `place`. `whole` includes an unterminated last line."""
+
+    of: str
+    place: Any
+    whole: bool
+
+
+class CompleteParams(TypedDict, total=False):
+    """What to complete: instance, node, runner or model."""
+
+    kind: str
+
+
+class Completions(TypedDict):
+    """Shell completions as `VALUE<tab>DESCRIPTION`."""
+
+    lines: list[str]
+
+
+state = Method("state", Empty, ItemResult[JsonObject], Never)
+events = Method("events", EventsParams, Revision, RecordEvent)
+watch = Method("watch", WatchParams, Never, ListChanged)
+wait = Method("wait", WaitParams, WaitResult, ProgressEvent)
+node_logs = Method("node_logs", LogParams, Empty, LogEvent)
+runner_logs = Method("runner_logs", LogParams, Empty, LogEvent)
+log_page = Method("own_lines", LogPageParams, LogPage, Never)
+complete = Method("complete", CompleteParams, Completions, Never)

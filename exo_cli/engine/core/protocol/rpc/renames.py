@@ -1,0 +1,92 @@
+"""The one table of released JSON names that have a standard name.
+
+Code, tables and docs use the standard names. JSON output and RPC results carry both, so scripts and plugins keep
+working, and a command can call a node of another version.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+
+class Released(NamedTuple):
+    """A released key. `values` maps the standard values that differ to the released ones."""
+
+    key: str
+    values: Mapping[str, str] | None = None
+
+
+RELEASED_KINDS = {"PlanOption": "KindOfPlan", "SearchResult": "FoundModel", "WaitTarget": "Awaited"}
+"""A document's `kind` keeps the released name, and its `type` has the standard one."""
+
+_MASTER_LINK = {"peer_errors": Released("tried"), "uncontacted_seeds": Released("unmet")}
+_NODE = {
+    **_MASTER_LINK,
+    "isolation_warning": Released("alone"),
+    "beacon.peers": Released("heard"),
+    "beacon.disabled_reason": Released("off"),
+}
+_MODEL_COPY = {
+    "state": Released("status", {"complete": "whole"}),
+    "on_disk_bytes": Released("here_bytes"),
+    "source": Released("keeper"),
+}
+RELEASED_KEYS: Mapping[str, Mapping[str, Released]] = {
+    "Cluster": {f"nodes.{path}": released for path, released in _NODE.items()},
+    "Instance": {"request": Released("wish"), "matching_instances": Released("fitting")},
+    "Model": {**_MODEL_COPY, "verified": Released("right")},
+    "Node": _NODE,
+    "NodeModel": _MODEL_COPY,
+    "Rotation": {"unconfirmed": Released("late"), "excluded": Released("outside")},
+    "SearchResult": {"local": Released("here")},
+    "Status": _MASTER_LINK,
+    "Task": {"stage": Released("phase", {"prefill": "reading", "decode": "writing"})},
+}
+"""By standard kind, then by the path of the standard key. A path passes through objects and lists."""
+
+
+def kind_fields(kind: str, suffix: str = "") -> dict[str, str]:
+    """Return the keys that name a document of the standard `kind`. `suffix` is `List` for a list."""
+    released = RELEASED_KINDS.get(kind)
+    return {"kind": released + suffix, "type": kind + suffix} if released else {"kind": kind + suffix}
+
+
+def standard_kind(kind: str) -> str:
+    """Return the standard name of a kind, or of a list kind, given either name."""
+    for name, released in RELEASED_KINDS.items():
+        if kind in {released, f"{released}List"}:
+            return kind.replace(released, name)
+    return kind
+
+
+def add_aliases(kind: str, item: Any) -> Any:
+    """Return a copy of an item in which every renamed key is present under both names, whichever it had."""
+    for path, released in RELEASED_KEYS.get(kind, {}).items():
+        item = _rewrite(item, path, released, keep=True)
+    return item
+
+
+def hide_aliases(kind: str, item: Any, *, keep_values: bool = False) -> Any:
+    """Return a copy of an item with only the standard names. `keep_values` spares keys whose values were renamed."""
+    for path, released in RELEASED_KEYS.get(kind, {}).items():
+        item = _rewrite(item, path, released, keep=keep_values and released.values is not None)
+    return item
+
+
+def _rewrite(value: Any, path: str, released: Released, *, keep: bool) -> Any:
+    key, _, rest = path.partition(".")
+    if isinstance(value, list):
+        return [_rewrite(element, path, released, keep=keep) for element in value]
+    if not isinstance(value, Mapping) or (rest and key not in value):
+        return value
+    if rest:
+        return {**value, key: _rewrite(value[key], rest, released, keep=keep)}
+    return {name: field for name, field in _with_both_names(value, key, released) if keep or name != released.key}
+
+
+def _with_both_names(item: Mapping[str, Any], key: str, released: Released) -> Iterator[tuple[str, Any]]:
+    for name, value in item.items():
+        yield name, value
+        if name == key and released.key not in item:
+            yield released.key, next((old for new, old in (released.values or {}).items() if new == value), value)
+        elif name == released.key and key not in item:
+            yield key, next((new for new, old in (released.values or {}).items() if old == value), value)

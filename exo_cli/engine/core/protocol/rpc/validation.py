@@ -1,0 +1,31 @@
+"""Pydantic models derived from the TypedDicts, for validation on the node and for JSON Schemas."""
+
+import operator
+from functools import cache, reduce
+from types import UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints, is_typeddict
+
+from pydantic import create_model
+
+from exo_cli.engine.core.lib.json_values import JsonObject
+
+
+@cache
+def to_pydantic(hint: Any) -> Any:
+    """Replace each TypedDict in a type with a model. Before Python 3.12, pydantic rejects `typing.TypedDict`."""
+    if is_typeddict(hint):
+        required = hint.__required_keys__
+        fields: JsonObject = {
+            key: (to_pydantic(field), ... if key in required else None)
+            for key, field in sorted(get_type_hints(hint).items(), key=lambda pair: pair[0] not in required)
+        }
+        return create_model(hint.__name__, __doc__=hint.__doc__, **fields)
+    if get_origin(hint) in {Union, UnionType}:
+        return reduce(operator.or_, map(to_pydantic, get_args(hint)))
+    return list[to_pydantic(*get_args(hint))] if get_origin(hint) is list else hint  # type: ignore[misc]  # a value
+
+
+def validate_params(params_type: Any, params: JsonObject) -> Any:
+    """Drop nulls and check the declared keys. Other keys pass through. Raises ValidationError."""
+    given = {key: value for key, value in params.items() if value is not None}
+    return given | {key: value for key, value in to_pydantic(params_type).model_validate(given) if key in given}

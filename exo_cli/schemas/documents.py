@@ -1,0 +1,104 @@
+"""The JSON output that commands build themselves. The resources that come from a node are in `protocol.rpc`.
+
+Scripts depend on class and key names: add keys, and rename only through `protocol.rpc.renames`.
+"""
+
+from typing import Any, Literal, NotRequired, TypedDict
+
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.rpc import Completion
+
+
+class Plugin(TypedDict):
+    """A command plugin. `standing` is its status; `import_said` is its import time, formatted for display."""
+
+    name: str
+    standing: str
+    source: str
+    dist: str | None
+    version: str | None
+    target: str
+    summary: str | None
+    import_ms: NotRequired[float | None]
+    error: NotRequired[str | None]
+    import_said: NotRequired[str | None]
+    health: NotRequired[str | None]
+
+
+class Reached(TypedDict):
+    """The result of probing a peer's port or an interface's discovery beacon from this machine."""
+
+    peer: str
+    port: int
+    part: str
+    state: str
+    round_trip_ms: float | None
+    detail: str | None
+
+
+class Finding(TypedDict):
+    """The result of an `exo doctor` check. `state` is well, note or wrong; `remedy` is a suggested command."""
+
+    check: str
+    state: str
+    detail: str
+    remedy: str | None
+
+
+class LogLine(TypedDict):
+    """A line of a node's log. Traceback lines have only `text`."""
+
+    at: str | None
+    level: str | None
+    source: str | None
+    text: str
+
+
+class Setting(TypedDict):
+    """The default value of an option and its source."""
+
+    key: str
+    value: Any
+    source: str
+
+
+class Version(TypedDict):
+    """The exo version, Python version and platform."""
+
+    version: str
+    python: str
+    platform: str
+
+
+class Change(TypedDict):
+    """The effect of `exo apply` on an instance: created, changed, unchanged or deleted."""
+
+    instance_id: str | None
+    model: str
+    action: str
+    why: str | None
+
+
+class Image(TypedDict):
+    """A PNG file that `exo image` wrote, and the seed that reproduces it."""
+
+    path: str
+    seed: int
+    model: str
+
+
+class Delta(TypedDict):
+    """A change to a watched list. `object` is the added, modified or deleted item."""
+
+    type: Literal["ADDED", "MODIFIED", "DELETED", "SYNCED", "RESYNC"]
+    revision: int | None
+    object: JsonObject | None
+
+
+class Chat(Completion):
+    """A chat completion."""
+
+    text: str
+    reasoning: NotRequired[str]
+    calls: NotRequired[list[JsonObject]]
+    logprobs: NotRequired[JsonObject]

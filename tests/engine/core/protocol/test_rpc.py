@@ -1,0 +1,53 @@
+"""The RPC definitions: released names, parameter validation, and agreement with the models that they mirror."""
+
+import pytest
+from pydantic import ValidationError
+
+from exo_cli.engine.core import chunks, tasks, topology
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
+from exo_cli.engine.core.protocol.rpc.validation import validate_params
+from exo_cli.engine.runner.protocol import Memory
+
+
+@pytest.mark.parametrize(
+    ("kind", "standard", "released"),
+    [
+        ("Model", {"state": "complete", "source": "exo"}, {"status": "whole", "keeper": "exo"}),
+        ("Model", {"state": "partial"}, {"status": "partial"}),
+        ("Task", {"stage": "prefill"}, {"phase": "reading"}),
+    ],
+)
+def test_either_name_yields_both(kind, standard, released):
+    assert add_aliases(kind, standard) == add_aliases(kind, released) == standard | released
+    assert hide_aliases(kind, released) == hide_aliases(kind, standard | released) == standard
+
+
+def test_nested_keys_are_aliased_without_changing_the_original():
+    node = {"beacon": {"heard": ["a"]}}
+    assert add_aliases("Node", node) == {"beacon": {"heard": ["a"], "peers": ["a"]}}
+    assert node == {"beacon": {"heard": ["a"]}}
+
+
+def test_validation_drops_nulls_and_keeps_undeclared_keys():
+    params = {"for": "ready", "timeout_seconds": None, "later": 1}
+    assert validate_params(rpc.WaitParams, params) == {"for": "ready", "later": 1}
+    with pytest.raises(ValidationError, match="instance_id"):
+        validate_params(rpc.WaitParams, {"instance_id": 7})
+
+
+@pytest.mark.parametrize(
+    ("typed_dict", "model"),
+    [
+        (rpc.ChatRequest, tasks.ChatParams),
+        (rpc.ImageRequest, tasks.ImageParams),
+        (rpc.EmbeddingRequest, tasks.EmbeddingParams),
+        (rpc.Usage, chunks.Usage),
+        (rpc.Memory, Memory),
+        (rpc.Edge, topology.Edge),
+    ],
+)
+def test_keys_match_the_engine_model(typed_dict, model):
+    set_by_node = {"benchmark", "checkpoint"}
+    keys = typed_dict.__annotations__.keys() - rpc.RoutingParams.__annotations__.keys()
+    assert keys == model.model_fields.keys() - set_by_node
