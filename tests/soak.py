@@ -38,7 +38,9 @@ class Soak:
         self.seed, self.rng, self.history = seed, random.Random(seed), History()
         self.script = directory / "script.txt"
         self.script.write_text('seats 8\nrate 50\nrepeat forever token "w{n} "\n')
-        self.homes = [Home(directory / f"n{n}", directory / f"s{n}", directory / "cache") for n in range(NODES)]
+        self.homes = [
+            Home(directory / f"n{n}", directory / f"s{n}", directory / "cache", forks=True) for n in range(NODES)
+        ]
         self.node_ids: list[str] = []
         self.clients = [
             ChatClient(self.history, self.homes, self.node_ids, random.Random(f"{seed} {index}"))

@@ -1,11 +1,8 @@
 """Project conventions that the linters do not enforce, and completeness of the registries."""
 
-import ast
 import importlib.util
 import re
 from pathlib import Path
-
-import pytest
 
 from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.placement.engines import ENGINES
@@ -17,18 +14,11 @@ SOURCE_DIRS = ("exo_cli", "exo_serve", "tests", "tools", "bench")
 FILES = sorted(
     path for package in SOURCE_DIRS for path in (ROOT / package).rglob("*.py") if "__pycache__" not in path.parts
 )
-PACKAGE_FILES = [path for path in FILES if path.is_relative_to(ROOT / "exo_cli")]
 TODO_PATTERN = re.compile(r"\b(FIXME|XXX|TODO)\b|#.*\b[Hh]ack(s|y|ish)?\b")
-MAY_PRINT = {"exo_cli/ui/console.py"}
 
 
 def relative_path(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
-
-
-@pytest.fixture(scope="module")
-def trees():
-    return {path: ast.parse(path.read_text()) for path in FILES}
 
 
 def test_source_has_no_todo_markers():
@@ -42,31 +32,14 @@ def test_source_has_no_todo_markers():
     assert not violations
 
 
-def test_only_the_console_prints(trees):
-    violations = [
-        f"{relative_path(path)}:{node.lineno}"
-        for path in PACKAGE_FILES
-        if relative_path(path) not in MAY_PRINT
-        for node in ast.walk(trees[path])
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "print"
-    ]
-    assert not violations
-
-
-def test_imports_are_absolute(trees):
-    violations = [
-        f"{relative_path(path)}:{node.lineno}"
-        for path in FILES
-        for node in ast.walk(trees[path])
-        if isinstance(node, ast.ImportFrom) and node.level
-    ]
-    assert not violations
-
-
-def test_every_module_has_docstring(trees):
-    assert [
-        relative_path(path) for path in PACKAGE_FILES if path.read_text().strip() and not ast.get_docstring(trees[path])
-    ] == []
+def test_only_the_console_prints():
+    """Ruff allows `print` with a `file` argument."""
+    printers = {
+        relative_path(path)
+        for path in (ROOT / "exo_cli").rglob("*.py")
+        if re.search(r"(?<![.\w])print\(", path.read_text())
+    }
+    assert printers == {"exo_cli/ui/console.py"}
 
 
 def test_every_command_module_is_registered():

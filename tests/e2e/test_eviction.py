@@ -118,6 +118,8 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     chat = first.spawn("chat", "-m", "m", "hello", "--timeout", 60)
     wait_until(lambda: "waiting for i-" in chat.err and "waiting for i-" in no_place_chat.err, "both chats to queue")
     second.kill()
+    with first.fast_forward():
+        wait_until(lambda: len(first.nodes()) == 1, "the node to time out", 30)
     assert chat.wait(60).ok().out == "here\n"
     no_place_chat.wait(10).failed(3, "m is not placed")
     [placement] = first.call("instances")["items"]

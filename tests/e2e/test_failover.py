@@ -73,7 +73,8 @@ def test_survivor_of_two_nodes_becomes_master(start_cluster):
     second.exo("place", "m", "--nodes", second.show()["node_id"]).ok()
     first.kill()
     assert second.exo("chat", "hello", "--max-tokens", 2).ok().out == "w0 w1 \n", "chats need no master"
-    wait_until(lambda: find_agreed_master([second]), "failover", FAILOVER_TIMEOUT_SECONDS)
+    with second.fast_forward():
+        wait_until(lambda: find_agreed_master([second]), "failover", FAILOVER_TIMEOUT_SECONDS)
     assert second.exo("place", "other").ok().out.startswith("i-")
     first.start(name="n0")
     assert wait_until(lambda: find_agreed_master([first, second]), "agreement on the master") is second
@@ -85,7 +86,8 @@ def test_minority_takes_over_and_state_converges_when_majority_resumes(start_clu
         home.node.process.send_signal(signal.SIGSTOP)
     try:
         survivor = homes[2]
-        wait_until(lambda: find_agreed_master([survivor]), "failover", FAILOVER_TIMEOUT_SECONDS)
+        with survivor.fast_forward():
+            wait_until(lambda: find_agreed_master([survivor]), "failover", FAILOVER_TIMEOUT_SECONDS)
         instance_id = survivor.exo("place", "alone").ok().out.strip()
     finally:
         for home in homes[:2]:

@@ -159,7 +159,8 @@ def test_waiting_chat_fails_when_instance_is_deleted(home, scripts):
 @pytest.mark.long
 def test_load_failure_reports_reason_with_bounded_log_growth(home):
     before, counts = home.log_bytes(), home.record_counts()
-    placement = home.exo("place", "broken", seconds=60).failed(7, "tensor 7 is missing")
+    with home.fast_forward():
+        placement = home.exo("place", "broken", seconds=60).failed(7, "tensor 7 is missing")
     instance = placement.out.strip()
     assert f"hint: exo delete {instance}" in placement.err
     [runner] = home.runners()

@@ -16,5 +16,6 @@ def test_remote_node_and_runner_logs_are_readable(new_home, script):
     remote_runner = next(runner for runner in runners if runner["node_id"] != local_id)
     first.exo("runners", "logs", remote_runner["runner_id"]).ok()
     second.stop()
-    first.exo("node", "logs", "second", seconds=15).failed(5, "cannot reach node")
+    with first.fast_forward():
+        first.exo("node", "logs", "second", seconds=15).failed(5, "cannot reach node")
     assert "--chaos delay=1ms is enabled" in second.exo("node", "logs").ok().out

@@ -96,7 +96,8 @@ def test_unresponsive_peer_is_reported(new_home):
     second.start(peer=first)
     first.node.process.send_signal(signal.SIGSTOP)
     try:
-        peer_errors = wait_until(lambda: second.show()["tried"], "a peer error", 20)
+        with second.fast_forward():
+            peer_errors = wait_until(lambda: second.show()["tried"], "a peer error", 20)
     finally:
         first.node.process.send_signal(signal.SIGCONT)
     assert peer_errors == {first.address: "no response"}

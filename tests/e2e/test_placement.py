@@ -72,7 +72,8 @@ def test_permanently_failed_instance_releases_reservation(home, make_model, base
     other = make_model("next", 0.6)
     home.exo("place", base_model, "--no-wait").ok()
     home.exo("place", other, "--dry-run").failed(9, "reserved")
-    home.exo("place", base_model, seconds=300).failed(7)
+    with home.fast_forward():
+        home.exo("place", base_model, seconds=300).failed(7)
     home.exo("place", other, "--dry-run").ok()
 
 

@@ -43,5 +43,6 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
     listing = bob.exo("models", "list", "--cluster", "-o", "json").ok()
     assert ("ann", "org/tiny", "whole") in [(item["node"], item["model"], item["status"]) for item in listing.items]
     ann.kill()
-    listing = bob.exo("models", "list", "--cluster").ok()
+    with bob.fast_forward():
+        listing = bob.exo("models", "list", "--cluster").ok()
     assert listing.err == "no response from ann\n"

@@ -14,17 +14,12 @@ MINUTE = 60.0
 
 
 @pytest.fixture
-def machines(homes_root):
-    """Two fresh homes, each with a cold cache."""
-    with create_lan(homes_root, "first", "second") as created:
+def machines(homes_root, cache):
+    with create_lan(homes_root, "first", "second", cache=cache) as created:
         yield created
 
 
-@pytest.mark.long
-@pytest.mark.model
-def test_init_join_place_and_chat_finish_within_a_minute(machines):
-    first, second = machines
-    started_at = time.monotonic()
+def init_join_place_and_chat(first, second):
     join_argv = first.exo("cluster", "init").ok().out.split()
     assert join_argv[:3] == ["exo", "cluster", "join"]
     second.exo(*join_argv[1:]).ok()
@@ -34,10 +29,23 @@ def test_init_join_place_and_chat_finish_within_a_minute(machines):
         .ok()
         .out
     )
-    elapsed = time.monotonic() - started_at
     assert "Paris" in output
     assert {item["node_id"] for item in first.runners()} == {item["node_id"] for item in second.nodes()}
-    assert elapsed < MINUTE
+
+
+@pytest.mark.long
+@pytest.mark.model
+def test_init_join_place_and_chat(machines):
+    init_join_place_and_chat(*machines)
+
+
+@pytest.mark.accept
+@pytest.mark.model
+def test_first_run_with_cold_caches_takes_under_a_minute(homes_root):
+    with create_lan(homes_root, "first", "second") as machines:
+        started_at = time.monotonic()
+        init_join_place_and_chat(*machines)
+        assert time.monotonic() - started_at < MINUTE
 
 
 @pytest.mark.long

@@ -141,10 +141,11 @@ def test_killed_follower_times_out_and_rejoins(pair):
     second.spawn("chat", "hello", "-m", "m", *UNLIMITED_TOKENS).wait_for_output("w5 ")
     children = second.kill()
     wait_until(lambda: not filter_alive(children), "child processes to exit", 3)
-    result = chat.wait(NODE_LOSS_TIMEOUT_SECONDS)
-    assert result.code in {5, 7}, result
-    assert result.out.startswith("w0 w1 ")
-    wait_until(lambda: len(first.nodes()) == 1, "the follower to time out", NODE_LOSS_TIMEOUT_SECONDS)
+    with first.fast_forward():
+        result = chat.wait(NODE_LOSS_TIMEOUT_SECONDS)
+        assert result.code in {5, 7}, result
+        assert result.out.startswith("w0 w1 ")
+        wait_until(lambda: len(first.nodes()) == 1, "the follower to time out", NODE_LOSS_TIMEOUT_SECONDS)
     wait_until(
         lambda: {runner["instance_id"] for runner in first.runners() if runner["status"]} == {local_id},
         "instance deletion",
@@ -159,7 +160,8 @@ def test_killed_follower_times_out_and_rejoins(pair):
     first.delete(sharded_id)
     first.exo("chat", "-m", "wide", "--no-place", "hi").failed(3)
     # The request forwarded by the dead node is cancelled.
-    first.wait_idle(NODE_LOSS_TIMEOUT_SECONDS)
+    with first.fast_forward():
+        first.wait_idle(NODE_LOSS_TIMEOUT_SECONDS)
     assert first.exo("chat", "hello", "--max-tokens", 1).ok().out == "w0 \n"
 
     second.start(name="second", peer=first)

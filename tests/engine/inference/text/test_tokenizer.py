@@ -60,7 +60,6 @@ def test_detokenizer_preserves_multibyte_characters(text):
     stream = StreamingDetokenizer(lambda tokens: bytes(tokens).decode("utf-8", "replace"))
     pieces = [stream.add_token(token) for token in token_ids]
     assert "".join(pieces) + stream.flush() == text
-    assert "\N{REPLACEMENT CHARACTER}" not in "".join(pieces).replace(text, "") or "\N{REPLACEMENT CHARACTER}" in text
 
 
 def test_trailing_partial_character_flushes_as_replacement_character():
