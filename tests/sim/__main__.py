@@ -1,6 +1,6 @@
 """Run the deterministic simulation: `SEED` traces one run, and `--seeds N` lists the failing seeds among N runs.
 
-The workload includes rescheduling, cordons and promotions. `--plain` omits them, as the regression seeds require.
+The workload includes rescheduling, cordons and promotions. `--plain` omits them, as the mutation seeds require.
 """
 
 import argparse

@@ -1,7 +1,4 @@
-"""Simulation smoke tests and log growth bounds. For longer runs, use `make sim`.
-
-REGRESSIONS maps seeds that once violated an invariant to the bug they exposed.
-"""
+"""Simulation smoke tests and log growth bounds. For longer runs, use `make sim`."""
 
 import pytest
 
@@ -13,30 +10,14 @@ from tests.sim.workload import Clients
 from tests.sim.world import World
 from tests.support.builders import make_card, make_place_command
 
-REGRESSIONS = {
-    27: "a node that voted in a later term followed the master of an earlier term",
-    561: "two wiped nodes bootstrapped a second cluster",
-}
-PLACEMENT_REGRESSIONS = {
-    320: "a delayed rejection stopped a node that had restarted at a new address",
-    575: "a download that was planned just before a deletion blocked all later ones",
-    1162: "an orphaned task stayed active after a crash cut off its last records",
-    1280: "no master was elected after a voter restarted at a new address",
-}
 
-
-@pytest.mark.parametrize("seed", [1, 2, *REGRESSIONS])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_invariants_hold_after_faults(seed):
     run(seed)
 
 
 @pytest.mark.parametrize("seed", [3, 4])
 def test_invariants_hold_with_drains_and_leadership_transfers(seed):
-    run(seed, admin_operations=True)
-
-
-@pytest.mark.parametrize("seed", PLACEMENT_REGRESSIONS)
-def test_regressions_with_placements(seed):
     run(seed, admin_operations=True)
 
 

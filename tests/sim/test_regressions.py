@@ -1,0 +1,163 @@
+"""Bugs that the simulation once found, each as a scripted scenario and a mutation that brings the bug back.
+
+A seed stops reaching its bug whenever the protocol or the workload changes, so none is pinned here.
+"""
+
+import pytest
+import trio
+
+from exo_cli.engine.core.consensus.context import ReplicaContext
+from exo_cli.engine.core.consensus.effects import Effects, MessageReceived, Subscribe
+from exo_cli.engine.core.consensus.election import Election
+from exo_cli.engine.core.consensus.handlers import PeerRequestHandler
+from exo_cli.engine.core.consensus.identity import IdentityGuard
+from exo_cli.engine.core.protocol.messages import (
+    ErrorResponse,
+    GetLogTail,
+    GetSnapshot,
+    Heartbeat,
+    Hello,
+    LogBatch,
+    Vote,
+    Welcome,
+)
+from exo_cli.engine.core.scheduler import decider
+from exo_cli.engine.core.tasks import TaskStatus
+from exo_cli.engine.node.downloads import DownloadManager
+from tests.engine.core.consensus import test_identity, test_replica
+from tests.engine.node import test_executor
+from tests.sim import test_rejoin
+from tests.support.builders import make_place_command, make_state, make_task
+from tests.support.replica_harness import ReplicaHarness, make_master_and_follower, make_snapshot
+
+
+def make_welcome(master):
+    state = master.replica.state
+    return Welcome(cluster_id=state.cluster_id, master="a", master_address="a:7101", term=state.term, head=state.index)
+
+
+def vote_in_later_term(follower):
+    follower.replica.election.last_vote = Vote(term=5, candidate="c")
+
+
+def voter_ignores_heartbeat_of_earlier_master():
+    master, follower = make_master_and_follower()
+    vote_in_later_term(follower)
+    follower.seconds += 10
+    follower.step(MessageReceived(master.replica.build_envelope(Heartbeat(term=1, master="a", head=2))))
+    assert not follower.replica.election.has_master(follower.seconds)
+
+
+def voter_ignores_records_of_earlier_master():
+    master, follower = make_master_and_follower()
+    vote_in_later_term(follower)
+    master.submit(make_place_command())
+    batch = LogBatch(term=1, lines=test_replica.make_log_tail(master, 3).lines)
+    assert not follower.step(MessageReceived(master.replica.build_envelope(batch))).records
+
+
+def voter_ignores_log_tail_of_earlier_master():
+    master, follower = make_master_and_follower()
+    master.submit(make_place_command())
+    follower.deliver_heartbeat(3, master)
+    vote_in_later_term(follower)
+    assert not follower.deliver_response(GetLogTail, test_replica.make_log_tail(master, 3), master).records
+
+
+def voter_ignores_snapshot_of_earlier_master():
+    master, follower = make_master_and_follower()
+    master.submit(make_place_command())
+    follower.effects = Effects()
+    follower.replica.follower.request_snapshot(follower.effects)
+    vote_in_later_term(follower)
+    assert follower.deliver_response(GetSnapshot, make_snapshot(master), master).reset_log is None
+
+
+def voter_ignores_welcome_of_earlier_master():
+    master, follower = make_master_and_follower()
+    follower.tick(20)
+    vote_in_later_term(follower)
+    follower.deliver_response(Hello, make_welcome(master), master)
+    assert not any(isinstance(request, GetLogTail) for request in follower.sent_requests())
+
+
+def follow_earlier_masters(patch):
+    patch.setattr(Election, "is_stale", lambda self, term: False)
+
+
+def wiped_node_that_found_its_cluster_does_not_bootstrap_another():
+    master, wiped = ReplicaHarness("a").start(), ReplicaHarness("b", ("a:7101",)).start()
+    wiped.tick()
+    wiped.deliver_response(Hello, make_welcome(master), master)
+    wiped.deliver_response(GetSnapshot, None, master)
+    assert not test_replica.bootstraps_after_no_master_error(wiped, seeks=True, fresh=True, peer=ReplicaHarness("c"))
+
+
+def bootstrap_whenever_the_log_is_empty(patch):
+    patch.setattr(ReplicaContext, "can_bootstrap", property(lambda self: self.state.index < 0))
+
+
+def trust_delayed_rejections(patch):
+    patch.setattr(IdentityGuard, "tick", lambda self, now: None)
+
+
+def download_for_deleted_instance_is_reported():
+    async def run():
+        async with trio.open_nursery() as nursery:
+            await test_executor.test_download_for_a_deleted_instance_does_not_block_later_downloads(nursery)
+
+    trio.run(run)
+
+
+def skip_downloads_silently(patch):
+    async def report_nothing(self, model_id):
+        pass
+
+    patch.setattr(DownloadManager, "report_pending", report_nothing)
+
+
+def running_task_of_deleted_instance_ends_as_failed():
+    state = make_state(nodes=("a",))
+    state.tasks["t-1"] = make_task(task_id="t-1", task_status=TaskStatus.RUNNING)
+    [(_, report)] = decider.orphan_cleanup_commands(state)
+    assert report.task.task_status is TaskStatus.FAILED
+
+
+def keep_status_of_orphaned_tasks(patch):
+    patch.setattr(decider, "ACTIVE_TASK_STATUSES", frozenset())
+
+
+def ignore_addresses_while_masterless(patch):
+    original = PeerRequestHandler._handle_hello
+
+    def handle_hello(self, request, hello, now, effects):
+        response = original(self, request, hello, now, effects)
+        if isinstance(response, ErrorResponse):
+            effects.messages[:] = [message for message in effects.messages if not isinstance(message, Subscribe)]
+        return response
+
+    patch.setattr(PeerRequestHandler, "_handle_hello", handle_hello)
+
+
+MUTATIONS = {
+    voter_ignores_heartbeat_of_earlier_master: follow_earlier_masters,
+    voter_ignores_records_of_earlier_master: follow_earlier_masters,
+    voter_ignores_log_tail_of_earlier_master: follow_earlier_masters,
+    voter_ignores_snapshot_of_earlier_master: follow_earlier_masters,
+    voter_ignores_welcome_of_earlier_master: follow_earlier_masters,
+    wiped_node_that_found_its_cluster_does_not_bootstrap_another: bootstrap_whenever_the_log_is_empty,
+    test_identity.test_delayed_rejection_from_the_grace_period_does_not_stop_the_node: trust_delayed_rejections,
+    download_for_deleted_instance_is_reported: skip_downloads_silently,
+    running_task_of_deleted_instance_ends_as_failed: keep_status_of_orphaned_tasks,
+    test_rejoin.test_strict_cluster_elects_a_master_after_every_node_reboots_at_a_new_address: (
+        ignore_addresses_while_masterless
+    ),
+}
+
+
+@pytest.mark.parametrize("scenario", MUTATIONS)
+def test_scenario_passes_and_detects_its_bug(monkeypatch, scenario):
+    scenario()
+    MUTATIONS[scenario](monkeypatch)
+    with pytest.RaisesGroup(AssertionError, allow_unwrapped=True):
+        scenario()
