@@ -3,7 +3,8 @@
 import pytest
 
 from exo_cli.engine.core.strategies import tensor
-from tests.engine.inference.mlx.test_checkpoints import check_split_reuse, disable_compile
+from tests.engine.inference.conftest import disable_compile
+from tests.engine.inference.mlx.test_checkpoints import check_split_reuse
 from tests.engine.inference.mlx.test_memory_model import check_published_model, lazy_ops
 from tests.support.published_configs import PUBLISHED_CONFIGS
 from tests.support.tiny_architectures import CONFIGS

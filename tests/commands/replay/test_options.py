@@ -1,14 +1,16 @@
 """Tests for replay mode selection: no option is silently ignored."""
 
+import os
+import re
 from dataclasses import fields
-from itertools import combinations
+from functools import cache
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from exo_cli.commands.replay.options import (
     COMPARE_MODE,
-    DEPENDENT_OPTIONS,
     MODES,
     REPORT_MODE,
     ReplayArgs,
@@ -16,7 +18,10 @@ from exo_cli.commands.replay.options import (
     select_mode,
 )
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.protocol.log_format import append_crc
+from tests.support import fork_server
 
+STALE = str(Path("tests/data/recordings/stale-after-crash.bin").resolve())
 HOST = SimpleNamespace()
 OPTION_VALUES = {
     "without": (1,),
@@ -39,19 +44,40 @@ def test_every_option_belongs_to_a_mode():
     assert supported == set(OPTION_NAMES)
 
 
-@pytest.mark.parametrize(("first", "second"), list(combinations(OPTION_NAMES, 2)))
-def test_option_pair_is_supported_by_selected_mode_or_rejected(first, second):
-    candidates = [mode for mode in MODES if {first, second} & {*mode.selected_by}] or [REPORT_MODE]
-    missing_dependency = candidates == [REPORT_MODE] and any(
-        option in DEPENDENT_OPTIONS and not {first, second} & {*DEPENDENT_OPTIONS[option][0]}
-        for option in (first, second)
-    )
-    if not missing_dependency and any({first, second} <= {*mode.selected_by, *mode.accepts} for mode in candidates):
-        mode = select_mode(make_args(first, second))
-        assert {first, second} <= {*mode.selected_by, *mode.accepts}
-    else:
-        with pytest.raises(UsageError):
-            select_mode(make_args(first, second))
+@pytest.fixture(scope="module")
+def logs(tmp_path_factory):
+    """An intact log, and copies with a torn tail, a corrupt record and an event of an unknown type."""
+    folder = tmp_path_factory.mktemp("logs")
+    export = [fork_server.PROGRAM, "replay", STALE, "--export", folder / "intact"]
+    assert fork_server.run(export, env=os.environ | {"EXO_HOME": str(folder / "home")}).returncode == 0
+    *lines, last = (folder / "intact").read_bytes().splitlines(keepends=True)
+    unknown = re.sub(rb'"event":\{"type":"', rb"\g<0>Future", last.partition(b',"crc":')[0]) + b"}"
+    (folder / "torn").write_bytes(b"".join(lines) + last[:20])
+    (folder / "corrupt").write_bytes(b"".join([*lines[:-1], lines[-1].replace(b'"at"', b'"ta"'), last]))
+    (folder / "unknown").write_bytes(b"".join(lines) + append_crc(unknown))
+    return folder
+
+
+@pytest.mark.parametrize(
+    "mode",
+    [
+        "--events", "--stats", "--show runners", "--without 3", "--bisect index==20", "--timeline",
+        "--reducer exo_cli.engine.core.reducer:apply", "--export -",
+    ],
+)  # fmt: skip
+def test_each_option_has_an_effect_or_is_rejected(exo, logs, mode):
+    @cache
+    def run(log, options=""):
+        return exo("replay", str(logs / log), *mode.split(), *options.split())
+
+    assert run("intact").code != 2
+    modifiers = {
+        "intact": ["--at 9", "--from 9", "--to 9", "--check", "--redact", "-o jsonl", "--node x"],
+        "torn": ["--strict"],
+        "corrupt": ["--skip-bad"],
+        "unknown": ["--skip-unknown"],
+    }
+    assert [option for log, options in modifiers.items() for option in options if run(log, option) == run(log)] == []
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Keep in-process engines from patching MLX ops, because other tests compare results bit for bit."""
 
+import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference.mlx.cpu import ops
@@ -10,3 +11,9 @@ def disable_cpu_ops():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ops, "install_cpu_ops", lambda: None)
         yield
+
+
+@pytest.fixture(autouse=True)
+def disable_compile():
+    """On a CPU, `mx.compile` runs a C++ compiler for each function."""
+    mx.disable_compile()

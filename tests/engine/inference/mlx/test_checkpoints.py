@@ -4,7 +4,6 @@ import json
 import random
 from contextlib import ExitStack
 
-import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
@@ -19,17 +18,11 @@ from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.rank_worker import load_stage
+from tests.support.tiers import sample
 from tests.support.tiny_architectures import CONFIGS, VARIANTS, write_tiny_model
 
-pytestmark = pytest.mark.long
 TEMPLATE = "{% for m in messages %}[{{ m.role[0] }}]{{ m.content }}{% endfor %}[a]{{ '(hm' if add_generation_prompt }}"
 SYSTEM = "Answer briefly and politely."
-
-
-@pytest.fixture(autouse=True)
-def disable_compile():
-    """On a CPU, `mx.compile` runs a C++ compiler for each function."""
-    mx.disable_compile()
 
 
 def chat(*turns, system=SYSTEM):
@@ -93,7 +86,7 @@ class Server:
         assert self.logprobs[request.task_id] == pytest.approx(self.logprobs[cold.task_id], abs=1e-4)
 
 
-@pytest.mark.parametrize("name", CONFIGS | VARIANTS)
+@pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss"))
 def test_later_requests_reuse_the_common_prefix(tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
     first = server.run(FIRST)
@@ -102,7 +95,7 @@ def test_later_requests_reuse_the_common_prefix(tmp_path, name):
         server.assert_matches_cold_run(request, params)
 
 
-@pytest.mark.parametrize("name", ["llama", "gpt_oss", "nemotron_h"])
+@pytest.mark.parametrize("name", sample(["llama", "gpt_oss", "nemotron_h"], "gpt_oss"))
 def test_conversation_that_fills_the_context_is_reused_within_the_reservation(tmp_path, name):
     server, turns = Server(write_model(tmp_path / "m", name), context=512), ["word " * 60]
     previous = server.run(chat(*turns))
@@ -137,7 +130,7 @@ def test_checkpoints_survive_a_restart(tmp_path, name):
     after.assert_matches_cold_run(request, SECOND_TURN)
 
 
-@pytest.mark.parametrize("name", ["gpt_oss", "nemotron_h"])
+@pytest.mark.parametrize("name", sample(["gpt_oss", "nemotron_h"], "gpt_oss"))
 def test_overlapping_and_cancelled_requests_leak_no_checkpoints(tmp_path, name):
     server, rng, cancelled, requests = Server(write_model(tmp_path / "m", name)), random.Random(0), set(), []
     for index in range(16):
@@ -178,9 +171,11 @@ def check_split_reuse(tmp_path, name, ranks, kv_bits=None, **instance):
         group.stop()
 
 
+@pytest.mark.long
 def test_pipeline_reuses_checkpoints_and_quantized_caches_of_later_ranks(tmp_path):
     check_split_reuse(tmp_path, "gemma4", 2, kv_bits=8)
 
 
+@pytest.mark.long
 def test_pipeline_whose_first_rank_has_only_recurrent_state(tmp_path):
     check_split_reuse(tmp_path, "qwen3_5", 2, borders=(0, 1, 6))

@@ -20,11 +20,11 @@ from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.fake_ring import MicrobatchRunner
 from tests.engine.inference.rank_worker import load_stage
 from tests.engine.inference.tiny_models import CONFIGS, CONTEXT, write_model
+from tests.support.tiers import sample
 
 BATCHING_ARCHITECTURES = [
     name for name, architecture in BASELINE_ARCHITECTURES.items() if architecture.supports_batching
 ]
-pytestmark = pytest.mark.long
 PROMPTS = {f"t-{number}": "word " * number + "?" for number in (1, 20, 3, 8)}
 """Lengths differ so that prefill overlaps decode and no two requests are at the same position."""
 MODEL_RUNNERS = {
@@ -108,7 +108,12 @@ def generate_unbatched(model, prompts, **sampling):
 @pytest.mark.parametrize(
     ("architecture", "runner_factory"),
     [
-        *((name, LocalModelRunner) for name in BATCHING_ARCHITECTURES),
+        ("llama", LocalModelRunner),
+        *(
+            pytest.param(name, LocalModelRunner, marks=pytest.mark.long)
+            for name in BATCHING_ARCHITECTURES
+            if name != "llama"
+        ),
         *(("gemma3_text", runner) for runner in list(MODEL_RUNNERS.values())[1:]),
     ],
 )
@@ -267,7 +272,7 @@ def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_fac
     assert harness.finish() == generate_unbatched(models("llama"), {"first": "first", "last": "last"}, max_tokens=40)
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", sample(range(15), 0, 1, 2))
 def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, seed):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     rng, lengths = random.Random(seed), {}

@@ -5,7 +5,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
-import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.sampling import Sampling
@@ -19,15 +18,14 @@ from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, write_mod
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.rank_worker import load_stage
 from tests.engine.runner.child_harness import RunnerProcess
+from tests.support.tiers import sample
 from tests.support.tiny_architectures import CONFIGS
 
-pytestmark = pytest.mark.long
 COSTS = {3: 1.3, 7: 2.0}
 
 
 @pytest.fixture(scope="module", autouse=True)
 def llama(tmp_path_factory):
-    mx.disable_compile()
     return write_model(tmp_path_factory.mktemp("speculation") / "m", "llama")
 
 
@@ -60,7 +58,7 @@ def compare_with_plain(monkeypatch, server, params):
     return request
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", sample(CONFIGS, "qwen3_5", "gpt_oss"))
 def test_every_architecture_speculates_exactly_or_not_at_all(monkeypatch, tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
     request = compare_with_plain(monkeypatch, server, chat(max_tokens=7))
@@ -132,6 +130,7 @@ def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
     assert drafts[-1] == noise[20:27]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
 def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
     server = Server(llama)
