@@ -77,7 +77,8 @@ def test_each_option_has_an_effect_or_is_rejected(exo, logs, mode):
         "corrupt": ["--skip-bad"],
         "unknown": ["--skip-unknown"],
     }
-    assert [option for log, options in modifiers.items() for option in options if run(log, option) == run(log)] == []
+    ignored = [option for log, options in modifiers.items() for option in options if run(log, option) == run(log)]
+    assert ignored == (["-o jsonl"] if mode.startswith("--show") else []), "only --show prints JSON by default"
 
 
 @pytest.mark.parametrize(
