@@ -187,9 +187,16 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "Made": "EngineOutput",
         "engines_here": "available_engines",
         "engine_for": "create_engine",
+        "Engine.begin": "add_request",
+        "Engine.seats": "max_concurrent_requests",
+        "SupportsDraftModel": "exo_cli.compat.engine_protocols:SupportsDraftModel",
+        "SupportsEncryptedRing": "exo_cli.compat.engine_protocols:SupportsEncryptedRing",
+        "SupportsRdma": "exo_cli.compat.engine_protocols:SupportsRdma",
     },
     "exo_cli.engine.inference.scripted": {
         "Played": "ScriptOutput",
+        "ScriptedEngine.begin": "add_request",
+        "ScriptedEngine.seats": "max_concurrent_requests",
     },
     "exo_cli.engine.replay.debug_modes": {
         "EVENT": "EVENT_ADAPTER",

@@ -136,8 +136,8 @@ class Instance(ResolvedOptions):
 
     @property
     def effective_draft(self) -> Draft:
-        """The draft source in use. Prompt lookup is mlx's default, unless the instance may have 0.1.0 nodes."""
-        return self.draft or ("lookup" if self.placement and self.engine == "mlx" else "none")
+        """The draft source in use. Prompt lookup is mlx's default."""
+        return self.draft or ("lookup" if self.engine == "mlx" else "none")
 
     @property
     def effective_options(self) -> dict[str, object]:

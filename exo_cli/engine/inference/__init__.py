@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Literal, NamedTuple, Protocol, runtime_checkable
+from typing import Literal, NamedTuple, Protocol
 
+from exo_cli.compat import adapt
 from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance, Shard
@@ -77,9 +78,27 @@ class RunnerOptions(NamedTuple):
     cpu_dtype: Literal["stored", "float32"] | None = None
 
 
+@dataclass(slots=True)
+class EngineResources:
+    """What the node obtains only after it created the engine. The runner fills in each before the call that needs it.
+
+    Attributes:
+        ring_key: For `connect`: the key that encrypts the traffic between ranks.
+        rdma_devices: For `connect`: the devices that connect the ranks by RDMA.
+        draft_path: For `load` on rank 0: the files of the draft model.
+    """
+
+    ring_key: Secret | None = None
+    rdma_devices: DeviceMatrix | None = None
+    draft_path: Path | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class EngineConfig:
-    """Engine configuration. `threads` is the matmul thread count; `RunnerOptions` documents the last five fields."""
+    """Everything that configures an engine. `instance` has the options of the placement.
+
+    `threads` is the matmul thread count. `RunnerOptions` documents the five fields from `cache_folder` on.
+    """
 
     instance: Instance
     shard: Shard
@@ -90,6 +109,7 @@ class EngineConfig:
     prefixes_folder: Path | None = None
     prefixes_bytes: int = 0
     cpu_dtype: Literal["stored", "float32"] | None = None
+    resources: EngineResources = field(default_factory=EngineResources, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,11 +160,11 @@ EngineOutput = TextDelta | ToolCall | Image | ImageProgress | GenerationResult |
 class Engine(Protocol):
     """Runs one shard of a model. Methods are called from one thread, in the order listed.
 
-    On rank 0, `begin` adds up to `seats` concurrent tasks and `step` advances all of them.
+    On rank 0, `add_request` adds up to `max_concurrent_requests` tasks and `step` advances all of them.
     """
 
     @property
-    def seats(self) -> int:
+    def max_concurrent_requests(self) -> int:
         """Maximum number of concurrent tasks."""
 
     @property
@@ -161,7 +181,7 @@ class Engine(Protocol):
     def warmup(self, cancelled: Cancelled) -> None:
         """Run chunked prefill and decode once, on every rank. Raises OperationCancelledError if cancelled."""
 
-    def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
+    def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Add a task (rank 0 only). Raising rejects the task, which then produces no output."""
 
     def step(self) -> Iterable[tuple[str, EngineOutput]]:
@@ -175,27 +195,6 @@ class Engine(Protocol):
 
     def close(self) -> None:
         """Release all resources."""
-
-
-@runtime_checkable
-class SupportsDraftModel(Protocol):
-    """An engine that can use a draft model. On rank 0, the runner sets `draft_path` before it calls `load`."""
-
-    draft_path: Path | None
-
-
-@runtime_checkable
-class SupportsEncryptedRing(Protocol):
-    """An engine that can encrypt the traffic between ranks. The runner sets `ring_key` before it calls `connect`."""
-
-    ring_key: Secret | None
-
-
-@runtime_checkable
-class SupportsRdma(Protocol):
-    """An engine that can connect its ranks by RDMA. The runner sets `rdma_devices` before it calls `connect`."""
-
-    rdma_devices: DeviceMatrix | None
 
 
 Factory = Callable[[EngineConfig, str], Engine]
@@ -234,4 +233,5 @@ def create_engine(setting: EngineConfig) -> Engine:
         factory = plugin.load()
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
-    return factory(setting, argument)
+    adapt(engine := factory(setting, argument), Engine)
+    return engine

@@ -286,7 +286,7 @@ class ScriptedEngine:
         if not argument or not path.is_file():
             raise EngineError(f"script {argument!a} not found", "bad_script")
         self._script = parse_script(path.read_text().splitlines(), setting.shard.rank)
-        self.seats = self._script.max_concurrent_requests
+        self.max_concurrent_requests = self._script.max_concurrent_requests
         self._scheduler = RoundRobinScheduler()
         self._request_count = 0
 
@@ -319,7 +319,7 @@ class ScriptedEngine:
         """Run the stop phase."""
         self._run_phase("stop", _never_cancelled)
 
-    def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
+    def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Schedule the directives for the next request. Counting tokens does not advance the script."""
         if isinstance(params, EmbeddingParams):
             raise EngineError("the scripted engine does not support embeddings", "unsupported")

@@ -43,9 +43,6 @@ from exo_cli.engine.inference import (
     GroupLostError,
     OperationCancelledError,
     RunnerOptions,
-    SupportsDraftModel,
-    SupportsEncryptedRing,
-    SupportsRdma,
     create_engine,
 )
 from exo_cli.engine.runner import oneshot
@@ -131,20 +128,18 @@ class RunnerLoop:
             case Connect(ring=ring, key=key):
                 self._require_status(entry, "RunnerIdle")
                 self._report_status(RunnerConnecting())
-                if key is not None:
-                    if not isinstance(self._engine, SupportsEncryptedRing):
-                        raise RunnerCommandError("the engine cannot encrypt its ring")
-                    self._engine.ring_key = parse_secret(key)
-                if isinstance(self._engine, SupportsRdma):
-                    self._engine.rdma_devices = entry.rdma_devices
+                resources = self._assigned_setting.resources
+                resources.ring_key, resources.rdma_devices = (
+                    None if key is None else parse_secret(key),
+                    entry.rdma_devices,
+                )
                 self._engine.connect(ring, self._assigned_setting.shard.rank)
                 self._report_status(RunnerConnected())
             case Load(model_path=model_path, draft_path=draft_path):
                 self._require_status(
                     entry, *(["RunnerIdle"] if self._assigned_setting.shard.world_size == 1 else []), "RunnerConnected"
                 )
-                if draft_path is not None and isinstance(self._engine, SupportsDraftModel):
-                    self._engine.draft_path = Path(draft_path)
+                self._assigned_setting.resources.draft_path = Path(draft_path) if draft_path else None
                 self._load_model(Path(model_path))
             case Warmup():
                 self._require_status(entry, "RunnerLoaded")

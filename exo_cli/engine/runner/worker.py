@@ -251,7 +251,7 @@ class Worker:
     @property
     def has_capacity(self) -> bool:
         """Whether the engine can accept another request."""
-        return self.n_running < self._engine.seats
+        return self.n_running < self._engine.max_concurrent_requests
 
     def add_request(self, command: Generate) -> None:
         """Start a task. On a nonzero rank, block until it finishes.
@@ -269,7 +269,7 @@ class Worker:
             if self._rank != 0:
                 raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
             with convert_panics():
-                self._engine.begin(command.task_id, command.params, lambda: self._is_cancelled(command.task_id))
+                self._engine.add_request(command.task_id, command.params, lambda: self._is_cancelled(command.task_id))
         except Exception as error:
             self._finish_task(command.task_id, error)
             if isinstance(error, GroupLostError):

@@ -108,9 +108,10 @@ def load_engines(strategy, rank_arg, addresses, *folders):
 
 def main(*arguments):
     for name, engine in load_engines(*arguments):
-        if (runner := engine._model_runner) is None:
+        if engine._leader is None:
             engine.follow()
             continue
+        runner = engine._leader.model_runner
         sys.stdout.write(json.dumps([name, run_requests(runner)]) + "\n")
         runner.finish_tasks(1)
 

@@ -40,7 +40,7 @@ def count_pending_edges(store):
 
 def main(*arguments):
     for name, engine in load_engines(*arguments):
-        runner, samples = engine._model_runner, []
+        runner, samples = engine._leader and engine._leader.model_runner, []
         store = runner.kv_caches if runner else engine._follower.rows
         if runner:
             start_batch(runner)

@@ -47,7 +47,7 @@ def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strat
     )  # fmt: skip
     return Instance(
         instance_id="i-1", model_card=card, engine=engine, strategy=strategy, context_tokens=context, shards=shards
-    ).model_copy(update=fields)
+    ).model_copy(update={"draft": "none", **fields})
 
 
 def make_chat_params(text="hello", *, stop=(), **sampling):

@@ -14,12 +14,12 @@ from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worke
 class FakeEngine:
     """An engine that yields predefined outputs at each step."""
 
-    seats = 4
+    max_concurrent_requests = 4
 
     def __init__(self, *steps):
         self._steps = iter(steps)
 
-    def begin(self, *_):
+    def add_request(self, *_):
         """Accept any request."""
 
     def step(self):
@@ -60,7 +60,7 @@ def test_error_after_completion_sends_no_second_done(pipe):
 @pytest.mark.parametrize("error", [ValueError("bad \ud800"), type("PanicException", (BaseException,), {})("bad")])
 def test_a_panic_or_unencodable_error_fails_only_its_request(pipe, error):
     class FailingEngine:
-        def begin(self, *_):
+        def add_request(self, *_):
             raise error
 
     read_fd, write_fd = pipe

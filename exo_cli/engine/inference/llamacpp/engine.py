@@ -61,7 +61,6 @@ class LlamaCppEngine:
         if setting.shard.world_size > 1:
             raise EngineError("the llamacpp engine does not support sharding", "unsupported_strategy")
         self._config = setting
-        self.draft_path: Path | None = None
         # Opt-in, because llama.cpp reports no logprobs for verified tokens and has no switch per request.
         self._speculates = setting.instance.draft not in (None, "none")
         self._context_tokens = setting.instance.context_tokens
@@ -73,7 +72,7 @@ class LlamaCppEngine:
         self._poll_seconds = _POLL_SECONDS_RANGE[0]
 
     @property
-    def seats(self) -> int:
+    def max_concurrent_requests(self) -> int:
         """The number of running requests, plus one if the KV cache has room for another full context."""
         reserved_tokens, count = sum(request.reserved_tokens for request in self._running.values()), len(self._running)
         return count + (
@@ -104,12 +103,12 @@ class LlamaCppEngine:
         self._configure_server(params, model_path)
         if self._speculates:
             self._configure_speculation(params)
-        if self.draft_path is not None:
-            if not has_same_vocabulary(model_path, self.draft_path):
+        if (draft_path := self._config.resources.draft_path) is not None:
+            if not has_same_vocabulary(model_path, draft_path):
                 raise EngineError(
-                    f"--draft: {self.draft_path.name} and {model_path.name} have different vocabularies", "bad_model"
+                    f"--draft: {draft_path.name} and {model_path.name} have different vocabularies", "bad_model"
                 )
-            parts += read_gguf_headers(self.draft_path)
+            parts += read_gguf_headers(draft_path)
         model_bytes = sum(part.stat().st_size for part in parts)
         # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. A model that was forced onto
         # a node with too little memory stays mapped, so that it can be paged.
@@ -132,7 +131,7 @@ class LlamaCppEngine:
             sampling=Sampling(temperature=0, max_tokens=2),
             raw=True,
         )
-        self.begin("warm-up", params, cancelled)
+        self.add_request("warm-up", params, cancelled)
         while self._running:
             for _, output in self.step():
                 if isinstance(output, Exception):
@@ -140,7 +139,7 @@ class LlamaCppEngine:
         if cancelled():
             raise OperationCancelledError("warm-up")
 
-    def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
+    def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Validate a request and start its thread."""
         if not isinstance(params, ChatParams):
             raise EngineError(
@@ -216,8 +215,8 @@ class LlamaCppEngine:
         lookup, draft = params.speculative.ngram_simple, params.speculative.draft
         lookup.size_n, lookup.size_m = _LOOKUP_NGRAM_TOKENS, _LOOKUP_DRAFT_TOKENS
         types = [common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
-        if self.draft_path is not None:
-            draft.mparams.path, draft.p_min = str(self.draft_path), _MIN_DRAFT_PROBABILITY
+        if (draft_path := self._config.resources.draft_path) is not None:
+            draft.mparams.path, draft.p_min = str(draft_path), _MIN_DRAFT_PROBABILITY
             draft.cpuparams.n_threads = draft.cpuparams_batch.n_threads = params.cpuparams.n_threads
             types.append(common_speculative_type.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE)
         params.speculative.types = types

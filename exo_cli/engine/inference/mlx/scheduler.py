@@ -313,7 +313,6 @@ class SchedulerConfig:
     chunk_tokens: int
     budget: CacheBudget
     available_bytes: Callable[[], int]
-    supports_checkpoints: bool = True
     speculation: SpeculationConfig | None = None
     vision: "VisionEncoder | None" = None
 
@@ -324,8 +323,7 @@ class Scheduler:
     def __init__(self, model_runner: ModelRunner, tokenizer: ModelTokenizer, config: SchedulerConfig) -> None:
         self._model_runner, self._tokenizer, self._config = model_runner, tokenizer, config
         self._cache_manager = KVCacheManager(model_runner, config.budget, config.available_bytes)
-        needs_checkpoints = model_runner.kv_caches.needs_checkpoints()
-        self._uses_checkpoints = config.supports_checkpoints and needs_checkpoints
+        self._uses_checkpoints = model_runner.kv_caches.needs_checkpoints()
         self.restore_prefixes, self.save_prefixes = self._cache_manager.restore, self._cache_manager.save
         self._prefill_queue: deque[Request] = deque()
         self._count_queue: deque[Request] = deque()
@@ -333,7 +331,7 @@ class Scheduler:
         self._prefill_tokens_since_decode = 0
         self._steps = 0
         # A rejected draft cannot be trimmed from a sliding window or a recurrent state.
-        self._speculation = None if needs_checkpoints else config.speculation
+        self._speculation = None if self._uses_checkpoints else config.speculation
         self._drafter: Drafter | None = None
 
     @property

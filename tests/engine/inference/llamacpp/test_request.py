@@ -265,17 +265,17 @@ def test_admission_never_overcommits_kv_cache(make_request):
         request.process_chunk(make_progress_chunk(9))
 
     for count in range(2):
-        assert engine.seats == count + 1
+        assert engine.max_concurrent_requests == count + 1
         admit(f"{count}")
-    assert engine.seats == 2, "both requests may fill their context"
+    assert engine.max_concurrent_requests == 2, "both requests may fill their context"
     engine._running.clear()
     for count in range(MAX_CONCURRENT_REQUESTS):
-        assert engine.seats == count + 1
+        assert engine.max_concurrent_requests == count + 1
         admit(f"{count}", max_tokens=3)
-    assert engine.seats == MAX_CONCURRENT_REQUESTS
+    assert engine.max_concurrent_requests == MAX_CONCURRENT_REQUESTS
     engine._running.clear()
     admit("unlimited")
-    assert engine.seats == 2, "a request without a limit leaves room for any other"
+    assert engine.max_concurrent_requests == 2, "a request without a limit leaves room for any other"
 
 
 def test_tokens_are_reserved_before_server_tokenizes_prompt(make_request):

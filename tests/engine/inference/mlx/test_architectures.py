@@ -104,7 +104,7 @@ def test_unlisted_architecture_is_batched(tmp_path):
     engine.load(folder, lambda loaded, _total: progress.append(loaded), lambda: False)
     engine.warmup(lambda: False)
     assert "lfm2" not in ARCHITECTURES
-    assert engine.seats == MAX_CONCURRENT_REQUESTS
+    assert engine.max_concurrent_requests == MAX_CONCURRENT_REQUESTS
     assert {*progress} == {*range(1, LAYERS + 1)}
 
 

@@ -38,7 +38,9 @@ def load(folder):
 
 
 def run(engine, cancelled=lambda: False, **fields):
-    engine.begin("t", ImageParams(**{"prompt": "a cat", "size": "64x64", "seed": 3, "steps": 2} | fields), cancelled)
+    engine.add_request(
+        "t", ImageParams(**{"prompt": "a cat", "size": "64x64", "seed": 3, "steps": 2} | fields), cancelled
+    )
     outputs = []
     while not outputs or not isinstance(outputs[-1], GenerationResult | Exception):
         outputs += [output for _, output in engine.step()]

@@ -11,7 +11,6 @@ from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import EngineConfig, EngineError, OperationCancelledError, RunnerOptions
-from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.loader import (
     Precision,
     compute_in_weight_dtype,
@@ -21,6 +20,7 @@ from exo_cli.engine.inference.mlx.loader import (
     select_precision,
 )
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
+from exo_cli.engine.inference.mlx.shard_loader import negotiate_precision, reserved_cache_budget
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS, split_weights, write_model
 from tests.engine.runner.child_harness import make_instance
@@ -227,8 +227,8 @@ def test_cpu_dtype_option_selects_precision(tmp_path, assigned, cpu_dtype, is_fl
     """A placement that reserved memory only for the stored weights overrides the option."""
     instance = make_instance("mlx")
     options = RunnerOptions(tmp_path, cpu_dtype=cpu_dtype)
-    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, assigned, *options), "")
-    assert engine._negotiate_precision().float32 == is_float32
+    config = EngineConfig(instance, instance.shards[0], 1, assigned, *options)
+    assert negotiate_precision(config, None).float32 == is_float32
 
 
 @pytest.mark.parametrize(("dtype", "quantized"), [("float16", True), ("bfloat16", False), ("float32", False)])
@@ -246,13 +246,11 @@ def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
 
 
 @pytest.mark.parametrize("on_gpu", [False, True])
-def test_kv_cache_budget_equals_the_reservation(tmp_path, on_gpu):
+def test_kv_cache_budget_equals_the_reservation(on_gpu):
     card = card_from_config("m", CONFIGS["gpt_oss"], 0)
     instance = make_instance("mlx", layers=card.n_layers).model_copy(update={"model_card": card})
-    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "auto", *RunnerOptions(tmp_path)), "")
-    engine._all_on_gpu = on_gpu
     cost = estimate_memory(card, "mlx", instance.context_tokens, on_cpu=not on_gpu)
-    assert engine._cache_budget.reserved_bytes == [cost.cumulative_bytes[-1]]
+    assert reserved_cache_budget(instance, on_cpu=not on_gpu).reserved_bytes == [cost.cumulative_bytes[-1]]
 
 
 def test_stale_index_loads_the_same_weights(tmp_path):

@@ -60,7 +60,7 @@ def generate(engine, *requests):
     """Run requests concurrently. Return each one's usage and text deltas."""
     deltas, usages = [[] for _ in requests], [None] * len(requests)
     for index, params in enumerate(requests):
-        engine.begin(str(index), params, lambda: False)
+        engine.add_request(str(index), params, lambda: False)
     while None in usages:
         for task_id, output in engine.step():
             if isinstance(output, Exception):

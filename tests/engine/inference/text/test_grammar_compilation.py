@@ -87,11 +87,11 @@ def engine(tmp_path_factory):
 
 
 def test_decode_continues_during_grammar_compilation(engine):
-    compiler = BlockingCompiler(engine._tokenizer.precompile_grammar)
+    compiler = BlockingCompiler(engine._leader.tokenizer.precompile_grammar)
     engine._grammar_queue = GrammarQueue(compiler)
-    engine.begin("json", JSON_PARAMS, lambda: False)
-    engine.begin("text", make_chat_params(max_tokens=5, temperature=0), lambda: False)
-    engine.begin("rejected", JSON_PARAMS.model_copy(update={"json_schema": '{"not": {}}'}), lambda: False)
+    engine.add_request("json", JSON_PARAMS, lambda: False)
+    engine.add_request("text", make_chat_params(max_tokens=5, temperature=0), lambda: False)
+    engine.add_request("rejected", JSON_PARAMS.model_copy(update={"json_schema": '{"not": {}}'}), lambda: False)
     outputs = {"json": [], "text": [], "rejected": []}
 
     def run_until_done(name):
@@ -110,6 +110,6 @@ def test_decode_continues_during_grammar_compilation(engine):
 
 def test_only_pending_request_can_be_cancelled_during_compilation(engine):
     engine._grammar_queue = GrammarQueue(BlockingCompiler())
-    engine.begin("cancelled", JSON_PARAMS.model_copy(update={"sampling": Sampling()}), lambda: True)
+    engine.add_request("cancelled", JSON_PARAMS.model_copy(update={"sampling": Sampling()}), lambda: True)
     [(name, output)] = engine.step()
     assert (name, output.reason) == ("cancelled", "cancelled")

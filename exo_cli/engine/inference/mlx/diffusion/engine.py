@@ -43,7 +43,7 @@ MIN_CPU_KERNEL_BYTES = 256 << 20
 class DiffusionEngine:
     """An `Engine` for image generation and edits."""
 
-    seats, cache_bytes = 1, 0
+    max_concurrent_requests, cache_bytes = 1, 0
 
     def __init__(self, config: EngineConfig, _argument: str = "") -> None:
         self._config = config
@@ -63,7 +63,7 @@ class DiffusionEngine:
     def warmup(self, cancelled: Cancelled) -> None:
         """Skip the warm-up, which would take as long as an image."""
 
-    def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
+    def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Start rendering in the model's thread."""
         if not isinstance(params, ImageParams):
             raise EngineError("the diffusion engine only generates images", "unsupported")

@@ -37,7 +37,7 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _MAX_MMAP_THRESHOLD_BYTES = -1, -3, 32 << 
 class EmbeddingEngine:
     """Implements `Engine` for `EmbeddingParams`."""
 
-    seats = 32
+    max_concurrent_requests = 32
     cache_bytes = 0
     _tokenizer: InputTokenizer
     _model: EmbeddingModel
@@ -88,7 +88,7 @@ class EmbeddingEngine:
         batch_tokens = ENGINES["mlx-embedding"].gpu_batch_tokens if device.on_gpu() else EMBEDDING_CPU_BATCH_TOKENS
         self._scheduler = EmbeddingScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
 
-    def begin(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
+    def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Tokenize a request and queue its inputs."""
         if not isinstance(params, EmbeddingParams) or not self._card.supports(params.capability):
             raise EngineError(f"{self._card.model_id} does not support {params.capability} requests", "unsupported")

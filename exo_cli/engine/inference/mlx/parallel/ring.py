@@ -58,7 +58,6 @@ class Op(IntEnum):
     LEAVE = 6
     DROP = 7
     CLEAR = 8
-    # 0.1.0 ranks do not know the following.
     CHECKPOINT = 9
     RESTORE = 10
     HEADROOM = 11
@@ -108,18 +107,13 @@ class Ring:
     awake, because a core is slow for a while after each sleep.
     """
 
-    def __init__(
-        self, addresses: Sequence[str], rank: int, *, float32_wire: bool = False, channel: Channel | None = None
-    ) -> None:
+    def __init__(self, addresses: Sequence[str], rank: int, *, channel: Channel | None = None) -> None:
         """Use `channel`, or join MLX's TCP ring and block until all ranks have joined.
-
-        `float32_wire` widens hidden states in transit, as 0.1.0 ranks expect. All ranks must agree on it.
 
         Raises:
             EngineError: the ring cannot be established.
         """
         self.rank, self.size = rank, len(addresses)
-        self._float32_wire = float32_wire
         self._tcp_addresses = None if channel else addresses
         self._channel = channel or MlxChannel(init_tcp_group(addresses, rank))
         self.group = self._channel.group
@@ -137,7 +131,7 @@ class Ring:
         parts = []
         if hidden is not None:
             header = replace(header, dtype_index=_DTYPES.index(hidden.dtype))
-            parts.append(hidden.astype(self._wire_dtype(header)))
+            parts.append(hidden)
             # Evaluate before sending the header, so that a rank that fails here can still send FAILED.
             mx.eval(parts)
         with self.guard_communication(self._next):
@@ -156,10 +150,9 @@ class Ring:
         return FrameHeader(Op(op), target, source, positions, rows, batch, bool(needs_logits), dtype_index)
 
     def receive_hidden(self, header: FrameHeader, hidden_size: int) -> mx.array:
-        """Receive the hidden states [B, L, D] that follow a COMPUTE header, restoring their original dtype."""
+        """Receive the hidden states [B, L, D] that follow a COMPUTE header."""
         with self.guard_communication(self._previous):
-            hidden = self._channel.receive((header.rows, header.positions, hidden_size), self._wire_dtype(header))
-        return hidden.astype(_DTYPES[header.dtype_index])
+            return self._channel.receive((header.rows, header.positions, hidden_size), _DTYPES[header.dtype_index])
 
     def all_agree(self, vote: bool) -> bool:
         """Block until every rank has voted, and return whether all voted True."""
@@ -187,9 +180,6 @@ class Ring:
             raise GroupLostError(f"rank {self.rank} lost its connection to {peer}: {error}") from error
         finally:
             self._waiting_since = None
-
-    def _wire_dtype(self, header: FrameHeader) -> mx.Dtype:
-        return mx.float32 if self._float32_wire else _DTYPES[header.dtype_index]
 
     def _run_watchdog(self) -> None:
         """Exit the process if a ring operation times out. The supervisor reports the message written to stderr.

@@ -1,0 +1,210 @@
+"""Prepares one rank of the MLX engine: its weights, precision and kernels, and what rank 0 needs to serve."""
+
+from dataclasses import dataclass, replace
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.models.sharding import is_splittable
+from exo_cli.engine.core.models.vision import supports_image_input
+from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
+from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
+from exo_cli.engine.inference.mlx import device, loader
+from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
+from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
+from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, ModelRunner, Stage, StageSpec
+from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
+from exo_cli.engine.inference.mlx.prefix_cache import FAST_KERNELS_MODE, DiskPrefixCache
+from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig
+from exo_cli.engine.inference.mlx.speculation import SpeculationConfig, estimate_verify_costs
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
+from exo_cli.engine.system.resources import usable_cpu_count
+
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.parallel import StrategyModule
+    from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderShard:
+    """What rank 0 serves requests with. `supports_batching` is None if only a trial can tell."""
+
+    model_runner: ModelRunner
+    tokenizer: ModelTokenizer
+    scheduler_config: SchedulerConfig
+    default_sampling: Sampling
+    supports_batching: bool | None
+    profiler: RankProfiler | None
+    disk_cache: DiskPrefixCache | None
+
+
+class ShardLoader:
+    """Loads a shard on construction. All ranks must do so together, because they negotiate over the ring."""
+
+    def __init__(
+        self, config: EngineConfig, ring: "Ring | None", path: Path, on_progress: Progress, cancelled: Cancelled
+    ) -> None:
+        self._config, self._ring = config, ring
+        instance, shard = config.instance, config.shard
+        is_tensor_parallel = _tensor_parallel_size(instance) > 1
+
+        def report_conversion(done_bytes: int, total_bytes: int) -> None:
+            # Converting takes far longer than loading, so it stands for all layers but the last.
+            on_progress((len(shard.layers) - 1) * done_bytes // total_bytes, len(shard.layers))
+
+        self._folder = folder = loader.open_model_directory(
+            path, config.cache_folder, trusts_code=config.trusts_code, on_conversion=report_conversion
+        )
+        _check_layer_count(folder, shard.n_layers)
+        if ring and not is_splittable(folder.config):
+            raise EngineError(
+                f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
+            )
+        if shard.rank == 0:  # Before the weights, so that a broken tokenizer fails quickly.
+            self._tokenizer = load_tokenizer(folder.path, folder.config, trusts_code=config.trusts_code)
+        self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
+        self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
+        self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
+        self._model = loader.load_model(
+            folder, self._stage_spec, self.precision, on_progress, cancelled, self._shard_weights
+        )
+        # Tensor-parallel ranks must sum arrays of one type, and a CPU rank computes GGUF models in float32.
+        if path.is_file() and device.on_gpu() and not is_tensor_parallel:
+            loader.compute_in_weight_dtype(self._model)
+        self.model_bytes = loader.model_bytes(self._model)
+        self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model)
+        if ring and is_tensor_parallel and self.precision.float32_activations:
+            from exo_cli.engine.inference.mlx.parallel.tensor import connect_fused_decoder
+
+            connect_fused_decoder(self._model, ring)
+        if instance.kv_bits:
+            card = instance.model_card
+            if card.layout is None or card.layout.kv_group_size is None:
+                raise EngineError(f"the KV cache of {card.model_id} cannot be quantized", "unsupported_model")
+            quantize_kv_cache(self._model, instance.kv_bits, card.layout.kv_group_size)
+            self._compute_mode += f", {instance.kv_bits}-bit KV cache"
+
+    def create_follower(self, ring: "Ring") -> "FollowerRank":
+        """Return the shard as a rank that executes rank 0's commands."""
+        return self._strategy.Follower(Stage(self._model, self._stage_spec), ring)
+
+    def create_leader(self, cancelled: Cancelled) -> LeaderShard:
+        """Add the parts that only rank 0 has: speculation, image input and the on-disk prefix cache."""
+        config, instance, folder = self._config, self._config.instance, self._folder
+        speculation = vision = profiler = disk_cache = None
+        if instance.effective_draft != "none":
+            draft_model = self._load_draft_model(cancelled)
+            costs = estimate_verify_costs(self._model, fast_kernels=self.precision.fast_kernels)
+            speculation = SpeculationConfig(costs, draft_model)
+        if supports_image_input(folder.config):
+            from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
+
+            vision = VisionEncoder(folder, self._kernel_thread_count())
+        runner: ModelRunner
+        if not folder.is_native:
+            generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
+            runner = LocalModelRunner(generic, eager=self._is_eager)
+        elif self._ring is None:
+            runner = LocalModelRunner(Stage(self._model, self._stage_spec), eager=self._is_eager)
+        else:
+            runner = leader = self._strategy.Leader(Stage(self._model, self._stage_spec), self._ring)
+            profiler = RankProfiler(leader)
+        if config.prefixes_folder is not None and self._ring is None:  # A sharded KV cache is not saved.
+            disk_cache = DiskPrefixCache(config.prefixes_folder, folder.path, self._compute_mode, config.prefixes_bytes)
+        # Without a layout, no workspace was reserved for larger chunks.
+        gpu_chunk_tokens = MAX_CHUNK_TOKENS if instance.model_card.layout else INTERLEAVED_CHUNK_TOKENS
+        limits = SchedulerConfig(
+            instance.context_tokens,
+            gpu_chunk_tokens if self._all_on_gpu else MIN_CHUNK_TOKENS,
+            reserved_cache_budget(instance, on_cpu=not self._all_on_gpu),
+            runner.available_bytes,
+            speculation=speculation,
+            vision=vision,
+        )
+        return LeaderShard(
+            runner, self._tokenizer, limits, folder.sampling, folder.supports_batching, profiler, disk_cache
+        )
+
+    def _load_draft_model(self, cancelled: Cancelled) -> DraftModel | None:
+        draft, target = self._config.instance.draft_instance, self._config.instance.model_card
+        if draft is None or (path := self._config.resources.draft_path) is None:
+            return None
+        card, folder = draft.model_card, loader.open_model_directory(path, self._config.cache_folder)
+        _check_layer_count(folder, card.n_layers)
+        if not has_same_vocabulary(self._tokenizer, load_tokenizer(folder.path, folder.config), card.vocab_size):
+            raise EngineError(
+                f"--draft: {card.model_id} and {target.model_id} have different vocabularies", "bad_model"
+            )
+        stage_spec = StageSpec(range(card.n_layers))
+        model = loader.load_model(folder, stage_spec, self.precision, lambda *_: None, cancelled)
+        if path.is_file() and device.on_gpu():
+            loader.compute_in_weight_dtype(model)
+        self.model_bytes += loader.model_bytes(model)
+        self._install_cpu_kernels(model)
+        return DraftModel(Stage(model, stage_spec), card, target, draft.context_tokens)
+
+    def _shard_weights(self, model: object) -> None:
+        if self._ring is not None:
+            self._strategy.shard_model(model, self._ring)
+
+    def _install_cpu_kernels(self, model: object) -> tuple[bool, str]:
+        """Install CPU kernels if available. Return (whether decode is eager, compute mode for the disk cache key)."""
+        precision = self.precision
+        compute_mode = "float32" if precision.float32 else "stored"
+        if not precision.float32_activations or not device.has_cpu_kernels():
+            return False, compute_mode
+        from exo_cli.engine.inference.mlx.cpu.fused_decoder import fuse_layers
+        from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+
+        device.set_blas_threads(1)
+        eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
+        if precision.fast_kernels and hasattr(model, "model"):
+            fuse_layers(model.model)
+        return eager, f"{compute_mode}, by kernels{FAST_KERNELS_MODE if precision.fast_kernels else ''}"
+
+    def _kernel_thread_count(self) -> int:
+        """Return the matmul thread count, sharing cores with ranks that other nodes run on this machine."""
+        if self._ring is not None:
+            return max(1, min(self._config.threads, (usable_cpu_count() - 1) // self._ring.local_ranks))
+        return device.kernel_thread_count(self._config.threads)
+
+    @property
+    def _strategy(self) -> "StrategyModule":
+        return cast("StrategyModule", import_module(STRATEGIES[self._config.instance.strategy].runtime))
+
+
+def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loader.Precision:
+    """Select the weight and activation precision. Tensor-parallel ranks must agree on both."""
+    requested = config.precision
+    if requested == "auto" and config.cpu_dtype is not None and not device.on_gpu():
+        requested = config.cpu_dtype
+    precision, float32_activations = loader.select_precision(requested), not device.on_gpu()
+    if tensor_ring is not None:
+        if not tensor_ring.all_agree(precision.float32) and precision.float32:
+            precision = loader.Precision(False, "weights as stored: to match another rank")
+        float32_activations = tensor_ring.all_agree(device.has_cpu_kernels())
+    return replace(precision, float32_activations=float32_activations)
+
+
+def reserved_cache_budget(instance: Instance, *, on_cpu: bool) -> CacheBudget:
+    """Return the memory that placement reserved for caches and prefill. A CPU rank sets the limits for its group."""
+    card, tp_size = instance.model_card, _tensor_parallel_size(instance)
+    memory = RuntimeMemory(card, instance.context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=instance)
+    return CacheBudget(memory, [shard.layers for shard in instance.shards])
+
+
+def _tensor_parallel_size(instance: Instance) -> int:
+    return load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards))
+
+
+def _check_layer_count(folder: loader.ModelDirectory, n_layers: int) -> None:
+    actual_layers = get_text_config(folder.config).get("num_hidden_layers", n_layers)
+    if folder.is_native and actual_layers != n_layers:
+        raise EngineError(
+            f"{folder.path.name} has {actual_layers} layers, but the instance expects {n_layers}", "bad_model"
+        )
