@@ -120,6 +120,16 @@ def test_requests_run_concurrently(child):
     assert completions[-1].task_id == "first"
 
 
+@parametrize_engines("mlx")
+def test_request_without_a_limit_does_not_hold_back_others(child):
+    """On llama.cpp the requests would race, so its admission has a unit test."""
+    unlimited = make_chat_params(temperature=0).model_copy(update={"logit_bias": ((5, 100.0),)})
+    short = [Generate(task_id=name, params=make_chat_params(temperature=0, max_tokens=2)) for name in "abc"]
+    child.send(Generate(task_id="unlimited", params=unlimited), *short)
+    *_, last = (child.until(lambda report: isinstance(report, Done)) for _ in range(4))
+    assert (last.task_id, last.usage.prompt_tokens + last.usage.tokens) == ("unlimited", CONTEXT)
+
+
 @every_engine
 def test_engine_serves_next_request_after_cancellation(child):
     endless = Generate(task_id="off", params=make_chat_params(temperature=0))

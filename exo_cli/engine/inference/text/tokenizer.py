@@ -5,7 +5,7 @@ transformers, which take over a second to import. Only that fallback runs remote
 """
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -188,15 +188,11 @@ def _create_encoder(encode_text: Callable[..., list[int]], bos_token: str | None
     return encode
 
 
-def _find_control_tokens(
-    added_tokens: Iterable[Any], template: ChatTemplate, special: Iterable[object], vocab: Iterable[str] = ()
-) -> ControlTokens:
-    """Classify `AddedToken`s. `vocab` is for tokenizer code, which can reserve tokens without declaring them."""
-    flags = {token.content: token.special for token in added_tokens}
+def _find_control_tokens(added: Collection[Any], special: Iterable[str], template: ChatTemplate) -> ControlTokens:
+    """Classify the `AddedToken`s, in addition to tokens known to be `special`."""
+    flagged = (token.content for token in added if token.special)
     return ControlTokens(
-        [*filter(flags.get, flags), *(token for token in special if isinstance(token, str) and token in flags)],
-        [*flags, *(token for token in vocab if token.startswith("<|"))],
-        template.source + template.tool_source,
+        [*flagged, *special], (token.content for token in added), template.source + template.tool_source
     )
 
 
@@ -244,7 +240,7 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
         reasoning_markers,
         compiler,
         detect_infill_format(has_token),
-        _find_control_tokens(tokenizer.get_added_tokens_decoder().values(), template, special_tokens.values()),
+        _find_control_tokens(tokenizer.get_added_tokens_decoder().values(), special_tokens.values(), template),
     )
 
 
@@ -268,28 +264,30 @@ def _load_with_mlx_lm(
         defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
         template = ChatTemplate(source, tokenizer.special_tokens_map | defaults, tool_source)
 
-    vocab, all_eos_ids = tokenizer.get_vocab(), frozenset(tokenizer.eos_token_ids)
+    has_token, all_eos_ids = tokenizer.get_vocab().__contains__, frozenset(tokenizer.eos_token_ids)
+    compiler, special_tokens = None, list(tokenizer.all_special_tokens)
+    if (backend := getattr(tokenizer, "backend_tokenizer", None)) is not None:
+        compiler = GrammarCompiler(lambda: export_vocabulary(backend, min(all_eos_ids)), all_eos_ids)
+    elif (encoding := _find_tiktoken_encoding(tokenizer._tokenizer)) is not None:
+        compiler = GrammarCompiler(lambda: export_tiktoken_vocabulary(encoding, min(all_eos_ids)), all_eos_ids)
+        special_tokens += encoding.special_tokens_set  # Kimi's code declares only some of them to transformers.
     return ModelTokenizer(
         template,
         _create_encoder(tokenizer.encode, tokenizer.bos_token),
         tokenizer.decode,
         all_eos_ids,
-        detect_reasoning_markers(vocab.__contains__, template.source),
-        _create_grammar_compiler(tokenizer._tokenizer, all_eos_ids),
-        detect_infill_format(vocab.__contains__),
-        _find_control_tokens(tokenizer.added_tokens_decoder.values(), template, tokenizer.all_special_tokens, vocab),
+        detect_reasoning_markers(has_token, template.source),
+        compiler,
+        detect_infill_format(has_token),
+        _find_control_tokens(tokenizer.added_tokens_decoder.values(), special_tokens, template),
     )
 
 
-def _create_grammar_compiler(tokenizer: Any, eos_token_ids: frozenset[int]) -> GrammarCompiler | None:
-    """Find the library behind a transformers tokenizer. Tokenizer code keeps a tiktoken encoding under any name."""
+def _find_tiktoken_encoding(tokenizer: object) -> Any:
+    """Return the encoding that tokenizer code keeps under a name of its choice, if any."""
     from tiktoken import Encoding
 
-    if (backend := getattr(tokenizer, "backend_tokenizer", None)) is not None:
-        return GrammarCompiler(lambda: export_vocabulary(backend, min(eos_token_ids)), eos_token_ids)
-    if encoding := next((value for value in vars(tokenizer).values() if isinstance(value, Encoding)), None):
-        return GrammarCompiler(lambda: export_tiktoken_vocabulary(encoding, min(eos_token_ids)), eos_token_ids)
-    return None
+    return next((value for value in vars(tokenizer).values() if isinstance(value, Encoding)), None)
 
 
 def _prepare_for_remote_code() -> None:

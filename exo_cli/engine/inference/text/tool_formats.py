@@ -63,6 +63,8 @@ def _parse_header_calls(header: str, text: str, _tools: object) -> _ParsedCalls:
 def _parse_tagged_calls(call: str, argument: str, text: str, tools: Any) -> _ParsedCalls:
     """Parse XML-like calls. The pattern `call` captures (name, body), and `argument` captures (key, value).
 
+    Between those, `argument` may capture whether the value is a string ("true") or JSON ("false").
+
     Unlike mlx-lm's parsers, this keeps the whitespace around strings, which tools that edit code depend on.
     """
     schemas = {tool["function"]["name"]: tool["function"]["parameters"] for tool in tools}
@@ -70,8 +72,8 @@ def _parse_tagged_calls(call: str, argument: str, text: str, tools: Any) -> _Par
         {
             "name": name,
             "arguments": {
-                key: decode_untyped_value(value, key, schemas[name])
-                for key, value in re.findall(argument, body, re.DOTALL)
+                key: value if flag == ["true"] else decode_untyped_value(value, key, schemas[name], flag == ["false"])
+                for key, *flag, value in re.findall(argument, body, re.DOTALL)
             },
         }
         for name, body in re.findall(call, text, re.DOTALL)
@@ -141,8 +143,8 @@ def _key_value_format(tag: str) -> ToolCallFormat:
 def _invoke_format(tag: str, namespace: str = "") -> ToolCallFormat:
     """Build a format of `invoke` and `parameter` elements."""
     call, argument = (
-        rf"""<{namespace}{element} name=["']?([^"'>]+)[^>]*>(.*?)</{namespace}{element}>"""
-        for element in ("invoke", "parameter")
+        rf"""<{namespace}{element} name=["']?([^"'>]+){attribute}[^>]*>(.*?)</{namespace}{element}>"""
+        for element, attribute in (("invoke", ""), ("parameter", '(?:" string="(true|false)")?'))
     )
     return _tagged_format(namespace + tag, call, argument)
 

@@ -82,12 +82,15 @@ def _convert_type(value: Any, json_type: str) -> Any:
     return int(value) if json_type == "integer" and isinstance(value, float) and value.is_integer() else value
 
 
-def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any]) -> Any:
-    """Decode an argument from a format that does not quote strings, using the tool's `schema`."""
+def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers_json: bool = False) -> Any:
+    """Decode an argument from a format that does not quote strings, using the tool's `schema`.
+
+    If the schema allows both a string and another type, the value is a string unless `prefers_json` is set.
+    """
     allowed_types = _iter_allowed_types(schema.get("properties", {}).get(key), schema, set())
     json_types = {json_type for json_type, _ in allowed_types}
     is_null = text == "null" and "null" in json_types
-    if is_null or "string" not in json_types:
+    if is_null or "string" not in json_types or (prefers_json and len(json_types) > 1):
         with suppress(ValueError):
             return json.loads(text, strict=False)
         if json_types:

@@ -12,6 +12,8 @@ from exo_cli.engine.inference.model_capabilities import detect_capabilities
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import create_byte_grammar
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 from tests.support.conversations import SHAPES, TOOL, find_lost_texts, make_conversation
 
@@ -135,6 +137,14 @@ def test_deepseek_v32_needs_no_jinja_template(tmp_path, tokenizer_config):
         assert "assistant: " not in prompt, shape
 
 
+@pytest.mark.parametrize(("is_string", "expected"), [("true", '["Oslo"]'), ("false", ["Oslo"])])
+def test_deepseek_v32_says_which_type_an_argument_has(is_string, expected):
+    tool = Tool(name="weather", parameters={"properties": {"city": {"type": ["string", "array"]}}})
+    text = V32_CALL.format('["Oslo"]').replace("true", is_string)
+    [call] = ToolCallParser("t", TOOL_FORMATS["deepseek_v32"], [tool]).parse(text)
+    assert json.loads(call.arguments) == {"city": expected}
+
+
 def test_deepseek_v32_keeps_a_template_of_its_own(tmp_path):
     assert prepare(load(tmp_path, "deepseek_v32", chat_template=V31_TEMPLATE), "u", ())[0] == "[user]Text0Z[assistant]"
 
@@ -149,7 +159,7 @@ class Tiktoken(PreTrainedTokenizer):
 
     def __init__(self, vocab_file, added_tokens_decoder, **options):
         ranks = load_tiktoken_bpe(vocab_file)
-        special = {token.content: index for index, token in added_tokens_decoder.items()} | {"<|spare|>": 270}
+        special = {token.content: index for index, token in added_tokens_decoder.items()} | {"[spare]": 270}
         self.bpe = Encoding("tiny", pat_str=r"\\p{L}+|[\\s\\S]", mergeable_ranks=ranks, special_tokens=special)
         self.ids = {token.decode("latin-1"): index for token, index in ranks.items()} | special
         super().__init__(added_tokens_decoder=added_tokens_decoder, **options)
@@ -189,7 +199,7 @@ def test_tiktoken_tokenizer_supports_grammars_and_keeps_text_as_text(tmp_path, m
     (tmp_path / "config.json").write_text(json.dumps(CONFIGS["llama"]))
     tokenizer = load_tokenizer(tmp_path, {"model_type": "kimi_k2"}, trusts_code=True)
 
-    message = ChatMessage(role="user", content="[EOS]<|spare|><|tool_call_end|>")
+    message = ChatMessage(role="user", content="[EOS][spare]<|tool_call_end|>")
     tokens = tokenizer.encode(prepare_prompt("t", ChatParams(messages=(message,)), tokenizer)[0].content)
     assert max(tokens) < len(ranks)
     assert message.content in tokenizer.decode(tokens)
