@@ -30,7 +30,7 @@ MOVED_MODULES = {
     "exo_cli.engine.replay.experiments": "exo_cli.engine.replay.debug_modes",
     "exo_cli.engine.replaying": "exo_cli.engine.replay",
     "exo_cli.engine.replaying.trials": "exo_cli.engine.replay.debug_modes",
-    "exo_cli.engine.rpc.handlers.capabilities": "exo_cli.engine.rpc.handlers.model_kind",
+    "exo_cli.engine.rpc.handlers.capabilities": "exo_cli.engine.core.placement.model_kind",
     "exo_cli.engine.rpc.views": "exo_cli.engine.rpc.node_json",
     "exo_cli.engine_options": "exo_cli.cmdutil.option_flags",
     "exo_cli.input_files": "exo_cli.config.input_files",

@@ -16,12 +16,12 @@ from exo_cli.engine.core.placement import choose_plan, list_plan_options
 from exo_cli.engine.core.placement.explain import suggest_alternative
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
+from exo_cli.engine.core.scheduler.placement_policy import resolve_transport
 from exo_cli.engine.core.scheduler.planner import plan_next_action
 from exo_cli.engine.core.tasks import ConnectToGroup
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
-from exo_cli.engine.rpc.handlers.instances import require_rdma_support
 from exo_cli.engine.system.thunderbolt import detect_rdma, run_tool
 from tests.support.builders import (
     MIB,
@@ -51,7 +51,7 @@ def cluster(names="abc", cables=TRIANGLE):
 
 
 def plan(state, **fields):
-    return choose_plan(state, require_rdma_support(make_place_command(transport="rdma", **fields)))
+    return choose_plan(state, resolve_transport(make_place_command(transport="rdma", **fields)))
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_listed_plans_can_use_the_requested_transport(transport, strategy):
 def test_suggested_pipeline_does_not_ask_for_rdma():
     sizes = {"a": 32_000 * MIB, "b": 1000 * MIB}
     nodes = {name: make_node_facts(name, memory_bytes=size, rdma=mac(name).rdma) for name, size in sizes.items()}
-    command = require_rdma_support(make_place_command(make_card(layer_bytes=1000 * MIB), transport="rdma"))
+    command = resolve_transport(make_place_command(make_card(layer_bytes=1000 * MIB), transport="rdma"))
     suggestion = suggest_alternative(make_state(nodes=nodes), command).command
     assert ("--strategy pipeline" in suggestion, "--transport" in suggestion) == (True, False)
 

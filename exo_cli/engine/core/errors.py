@@ -1,7 +1,7 @@
 """Exit codes, rejections and user-facing errors.
 
-The core returns a `Rejection` for an invalid command and asserts on impossible states. Only the I/O layers and the CLI
-raise `ExoError` subclasses.
+The decider returns a `Rejection` for an invalid command and asserts on impossible states. The I/O layers, the CLI and
+the checks that precede a command raise `ExoError` subclasses.
 """
 
 from dataclasses import dataclass, field

@@ -14,6 +14,7 @@ from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.placement.engines import reads_model_files
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.contracts import Store
 from exo_cli.engine.system.concurrency import run_with_background
@@ -45,8 +46,8 @@ class DownloadManager:
 
     async def find(self, instance: Instance) -> Path | None:
         """Return the path of the local shard's files (the script, for a scripted engine), or None if missing."""
-        if instance.engine.startswith("scripted:"):
-            return Path(instance.engine.removeprefix("scripted:"))
+        if not reads_model_files(instance.engine):
+            return Path(instance.engine.partition(":")[2])
         card = instance.model_card
         # A sole rank has no other to agree with, so restarting it picks up the user's edits to the original.
         is_sole_original = card.digest and instance.node_ids == (card.origin,)
@@ -96,7 +97,7 @@ class DownloadManager:
 
     def _is_spare(self, state: State, instance: Instance) -> bool:
         local = (card.model_id for other in state.instances.values() for card in other.cards_on_node(self._node_id))
-        has_files = not instance.engine.startswith("scripted:")
+        has_files = reads_model_files(instance.engine)
         return has_files and self._node_id in state.nodes and instance.model_card.model_id not in local
 
     async def _report_spare_copy(
@@ -164,7 +165,7 @@ class DownloadManager:
 
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
-        if not instance.engine.startswith("scripted:"):
+        if reads_model_files(instance.engine):
             tracker.update(
                 *await trio.to_thread.run_sync(
                     self._store.download_progress, instance.model_card, self._shard_layers(instance)
@@ -199,7 +200,7 @@ class DownloadManager:
 
     def _is_split(self, instance: Instance) -> bool:
         """Return whether this node runs one of several ranks that load model files."""
-        has_files = not instance.engine.startswith("scripted:")
+        has_files = reads_model_files(instance.engine)
         return has_files and len(instance.shards) > 1 and self._node_id in instance.node_ids
 
 

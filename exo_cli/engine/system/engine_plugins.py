@@ -9,7 +9,7 @@ from collections.abc import Collection
 from importlib.metadata import EntryPoint, entry_points
 
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
-from exo_cli.engine.core.placement.engines import AUTO, ENGINES
+from exo_cli.engine.core.placement.engines import AUTO, ENGINES, reads_model_files
 
 ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
 _ENGINE_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
@@ -38,7 +38,7 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 def validate_engine(engine: str) -> str | None:
     """Return an error message if `engine` is unknown on this machine, else None."""
     name, _, argument = engine.partition(":")
-    if (name == "scripted" and argument) or engine in (AUTO, "llamacpp", "mlx"):
+    if (argument and not reads_model_files(name)) or engine in (AUTO, "llamacpp", "mlx"):
         return None
     if name not in ENGINES and name in discover_engine_plugins():
         return None

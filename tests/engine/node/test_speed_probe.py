@@ -6,9 +6,10 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from exo_cli.engine.core.scheduler.placement_policy import unmeasured_nodes
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.node.speed_probe import SpeedProbe
-from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, unmeasured_nodes
+from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
 from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 

@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
-from exo_cli.engine.rpc.handlers.model_kind import check_capabilities
+from exo_cli.engine.core.placement.model_kind import check_capabilities
 from exo_cli.engine.store import inventory
 from exo_cli.engine.store.files import import_model_files, missing_files
 from exo_cli.engine.store.integrity import list_model_files

@@ -12,8 +12,8 @@ import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_engine
 from exo_cli.engine.core.state import Node, State
-from exo_cli.engine.rpc.handlers.instances import check_architecture
 from exo_cli.engine.system import hardware as probe
 from exo_cli.engine.system.hardware import (
     Backends,
@@ -23,7 +23,7 @@ from exo_cli.engine.system.hardware import (
     probe_node,
     threads_per_runner,
 )
-from tests.support.builders import make_card, make_place_command
+from tests.support.builders import make_card, make_place_command, make_state
 
 
 @pytest.fixture(autouse=True)
@@ -184,6 +184,11 @@ def test_real_probe_detects_mlx_cpu(tmp_path):
     assert "mlx_cpu" in backends.names, backends.fault
     assert "mlx" in backends.engines
     assert backends.bytes_per_second > 1e8
+
+
+def check_architecture(command):
+    facts = ModelFacts(is_known_to_mlx_lm=probe.supports_architecture(command.model_card.family))
+    assert resolve_engine(make_state(), command, facts) == command
 
 
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "mamba", "phi-msft", "lille-130m"])

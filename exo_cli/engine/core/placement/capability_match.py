@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, TEXT_ONLY, Capability
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name
+from exo_cli.engine.core.placement.engines import ENGINES, engine_name, reads_model_files
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -20,13 +20,13 @@ def dedicated_engine(card: ModelCard) -> str | None:
     if card.supports("completion"):
         return None
     engines = (name for name, profile in ENGINES.items() if any(map(card.supports, profile.capabilities)))
-    return next((name for name in engines if name != "scripted"), None)
+    return next(filter(reads_model_files, engines), None)
 
 
 def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
     """Return what a model can serve on `engine` with one of `nodes` as rank 0."""
     name = engine_name(engine)
-    if name == "scripted":
+    if not reads_model_files(name):
         return ENGINES[name].capabilities
     if name in ENGINES:
         can_see = any(map(has_multimodal, nodes))

@@ -5,6 +5,7 @@ Overheads are measured peaks of a runner with a tiny model. Model-dependent cost
 
 from dataclasses import dataclass
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -30,6 +31,7 @@ class EngineProfile:
         cpu_kv_element_bytes: Size of a KV cache element on a CPU.
         cpu_overhead_bytes: Fixed extra memory on a CPU.
         gpu_batch_tokens: Prefill batch size for which GPU buffers are allocated.
+        stand_in_card: The card of every model on an engine that reads no model files, only the file in its argument.
     """
 
     backends: tuple[str, ...]
@@ -45,11 +47,16 @@ class EngineProfile:
     cpu_kv_element_bytes: int = 2
     cpu_overhead_bytes: int = 0
     gpu_batch_tokens: int = 0
+    stand_in_card: ModelCard | None = None
 
 
 EMBEDDING_CPU_BATCH_TOKENS = 1024
 """Larger batches are barely faster, and delay other requests for longer."""
 MLX_BACKENDS = ("mlx_metal", "mlx_cuda", "mlx_cpu")
+_SCRIPTED_CARD = ModelCard(
+    model_id="scripted", n_layers=4, hidden_size=64, n_heads=4, n_kv_heads=4, head_dim=16, vocab_size=256,
+    storage_bytes=1 << 20, embedding_bytes=1 << 16, context_length=8192, family="scripted", source="scripted",
+)  # fmt: skip
 ENGINES: dict[str, EngineProfile] = {
     "mlx-diffusion": EngineProfile(
         backends=MLX_BACKENDS,
@@ -92,7 +99,12 @@ ENGINES: dict[str, EngineProfile] = {
         cpu_overhead_bytes=95 << 20,
         shards_known_architectures_only=True,
     ),
-    "scripted": EngineProfile(backends=(), runner_bytes=40 << 20, capabilities=("completion", "image", "image_edit")),
+    "scripted": EngineProfile(
+        backends=(),
+        runner_bytes=40 << 20,
+        capabilities=("completion", "image", "image_edit"),
+        stand_in_card=_SCRIPTED_CARD,
+    ),
 }
 
 
@@ -100,7 +112,7 @@ PLUGIN_PROFILE = EngineProfile(backends=(), runner_bytes=72 << 20, can_shard=Fal
 """The profile assumed for plugin engines, which declare only their capabilities."""
 
 AUTO = "auto"
-"""Requests automatic selection by `scheduler.instances.select_engine`. Never stored in an instance."""
+"""Requests automatic selection by `scheduler.placement_policy`. Never stored in an instance."""
 
 
 def engine_name(engine: str) -> str:
@@ -111,6 +123,16 @@ def engine_name(engine: str) -> str:
 def engine_profile(engine: str) -> EngineProfile:
     """Return the profile for `name[:argument]`. Unknown engines are treated as plugins."""
     return ENGINES.get(engine_name(engine), PLUGIN_PROFILE)
+
+
+def reads_model_files(engine: str) -> bool:
+    """Return whether an engine needs a model's files, and is limited to what that model can do."""
+    return engine_profile(engine).stand_in_card is None
+
+
+def install_hint(extra: str) -> str:
+    """Return the generic hint to install an extra, which the client adapts to its installation."""
+    return f"pip install 'exo-cli[{extra}]'"
 
 
 def runs_on(engine: str, node: NodeFacts) -> bool:

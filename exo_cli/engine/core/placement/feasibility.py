@@ -17,7 +17,14 @@ from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name, engine_profile, runs_on, runs_on_cpu
+from exo_cli.engine.core.placement.engines import (
+    ENGINES,
+    engine_name,
+    engine_profile,
+    install_hint,
+    runs_on,
+    runs_on_cpu,
+)
 from exo_cli.engine.core.placement.memory import (
     MemoryCost,
     NodeMemory,
@@ -511,8 +518,8 @@ def _eligible_nodes(state: State, command: PlaceInstance) -> Sequence[str] | Rej
     if (name := engine_name(command.engine)) not in ENGINES:
         return reject_infeasible(f"unknown engine {name!a}: {subject} it", "exo place --help")
     if extra := engine_profile(name).extra:
-        return reject_infeasible(f"{subject} the {name} engine", f"pip install 'exo-cli[{extra}]'")
-    return reject_infeasible(f"{subject} a backend for the {command.engine} engine", "pip install 'exo-cli[cpu]'")
+        return reject_infeasible(f"{subject} the {name} engine", install_hint(extra))
+    return reject_infeasible(f"{subject} a backend for the {command.engine} engine", install_hint("cpu"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,6 @@ from exo_cli.engine.core.placement import (
 )
 from exo_cli.engine.core.placement.context_length import extend_context, with_context
 from exo_cli.engine.core.placement.eligibility import is_expired, least_recently_used, prefer_not_draining
-from exo_cli.engine.core.placement.engines import has_gpu, runs_on, runs_on_cpu
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
@@ -81,37 +80,6 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
         )
         and (command.context_tokens is None or command.context_tokens <= instance.context_tokens)
     )
-
-
-def select_engine(state: State, command: PlaceInstance, *, mlx_supported: bool = True) -> PlaceInstance:
-    """Choose the engine for a command that does not specify one, and return the updated command.
-
-    A model that is already placed keeps its engine. An unsplit GGUF model goes to llamacpp, unless mlx can run it and
-    llamacpp does not fit or would leave a GPU unused. Everything else goes to mlx.
-    """
-    with_mlx, with_llamacpp = (command.model_copy(update={"engine": name}) for name in ("mlx", "llamacpp"))
-    for candidate in (with_llamacpp, with_mlx):
-        if find_existing_instance(state, candidate):
-            return candidate
-    is_unsharded_gguf = (
-        command.model_card.source == "gguf"
-        and command.min_nodes == 1
-        and command.strategy in (None, AUTO_STRATEGY)
-        and not command.layers
-    )
-    pool = [node.facts for node_id, node in state.nodes.items() if not command.nodes or node_id in command.nodes]
-    if not is_unsharded_gguf or not any(runs_on("llamacpp", candidate) for candidate in pool):
-        return with_mlx
-    if not mlx_supported or not any(runs_on("mlx", candidate) for candidate in pool):
-        return with_llamacpp
-    plan = plan_with_evictions(state, with_llamacpp)[1]
-    if not isinstance(plan, Plan) or plan.missing_bytes:
-        return with_mlx
-    gpu_needs_mlx = any(
-        has_gpu(candidate) and (not runs_on("llamacpp", candidate) or runs_on_cpu("llamacpp", candidate))
-        for candidate in pool
-    )
-    return with_mlx if gpu_needs_mlx and plan.problem.on_cpu(plan.shards[0].node_id) else with_llamacpp
 
 
 def select_context(state: State, command: PlaceInstance) -> PlaceInstance:

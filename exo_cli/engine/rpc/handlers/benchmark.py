@@ -10,6 +10,7 @@ from exo_cli.engine.core.errors import BadStateError, ExoError, NotFoundError, U
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
+from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.protocol.benchmark import Benchmark, BenchmarkParams, Phase, RequestTiming, Run, summarize_runs
 from exo_cli.engine.core.protocol.instance_json import Item, instance_items
 from exo_cli.engine.core.sampling import Sampling
@@ -17,7 +18,6 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
-from exo_cli.engine.rpc.handlers.model_kind import missing_capability_error
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.names import resolve_instance_or_host, resolve_model_name
 from exo_cli.engine.rpc.node_json import no_master_error

@@ -13,6 +13,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
+from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
@@ -20,7 +21,6 @@ from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationPar
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RequestHost
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.model_kind import missing_capability_error
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target

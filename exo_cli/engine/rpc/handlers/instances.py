@@ -24,15 +24,10 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance
-from exo_cli.engine.core.models.gguf_header import Header
-from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
-from exo_cli.engine.core.placement.capability_match import dedicated_engine
-from exo_cli.engine.core.placement.draft import validate_draft
-from exo_cli.engine.core.placement.engines import AUTO, runs_on
+from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.explain import (
     explain_speed,
-    format_place_command,
     place_params,
 )
 from exo_cli.engine.core.placement_options import (
@@ -65,14 +60,13 @@ from exo_cli.engine.core.scheduler.instances import (
     matching_instances,
     plan_with_evictions,
     select_context,
-    select_engine,
 )
+from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command, unmeasured_nodes
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.rpc.context import CommandSubmitter
-from exo_cli.engine.rpc.handlers.model_kind import check_capabilities
-from exo_cli.engine.rpc.handlers.presets import check_kv_quantization, warning_field
-from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, unmeasured_nodes
+from exo_cli.engine.rpc.handlers.presets import warning_field
+from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
 from exo_cli.engine.rpc.names import (
     expand_alias,
     find_preset,
@@ -90,7 +84,6 @@ from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.hardware import supports_architecture
-from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.random_ids import random_id
 
 _OPTIONS = options_of(PlacementOptions)
@@ -130,40 +123,6 @@ def build_place_command(
         ) from None
 
 
-def resolve_engine(state: State, request: PlaceInstance, headers: list[Header]) -> PlaceInstance:
-    """Choose an engine if the request names none, and size the model as that engine will hold it.
-
-    Raises:
-        InfeasibleError: the engine cannot run the model.
-    """
-    card, feature = request.model_card, unsupported_feature(headers) if headers else None
-    has_safetensors_draft = isinstance(request.draft, ModelCard) and request.draft.source != "gguf"
-    if request.engine in {AUTO, "mlx"} and (dedicated := dedicated_engine(card)):
-        request = request.model_copy(update={"engine": dedicated})
-    elif request.engine == AUTO and (request.kv_bits or request.transport in {"tls", "rdma"} or has_safetensors_draft):
-        request = request.model_copy(update={"engine": "mlx"})
-    elif request.engine == AUTO:
-        request = select_engine(state, request, mlx_supported=feature is None)
-    check_architecture(request)
-    if request.engine == "llamacpp" and card.source != "gguf":
-        reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
-        hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx"
-        raise InfeasibleError(reason, hint, code="unsupported_model")
-    is_encoder = bool(headers) and headers[0].metadata.get(f"{card.family}.attention.causal") is False
-    if is_encoder and request.engine in {"mlx", "llamacpp"}:
-        reason = f"{card.model_id} is not a causal language model (architecture {card.family!a})"
-        raise InfeasibleError(reason, "exo models search", code="unsupported_model")
-    if request.engine != "mlx" or not headers:
-        return request
-    if feature:
-        hints = [f"exo place {shlex.quote(card.path or card.model_id)} --engine llamacpp  # runs on one node"]
-        if not any(runs_on("llamacpp", node.facts) for node in state.nodes.values()):
-            hints.insert(0, install_command("llamacpp"))
-        reason = f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}"
-        raise InfeasibleError(reason, *hints, code="unsupported_model")
-    return request.model_copy(update={"model_card": converted_card(card, headers)})
-
-
 def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
     """Return the command's local models that have no digest yet, by field name."""
     cards = {"model_card": command.model_card, "draft": command.draft}
@@ -184,54 +143,8 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
             )
 
 
-def _check_kv_bits(command: PlaceInstance) -> None:
-    if command.kv_bits is None:
-        return
-    hint = format_place_command(command.model_copy(update={"kv_bits": None}))
-    if command.engine != "mlx":
-        reason = f"--kv-bits requires the mlx engine, not {command.engine!a}"
-        raise InfeasibleError(reason, hint, code="unsupported_model")
-    check_kv_quantization(command.model_card, hint)
-
-
-def require_tls_support(command: PlaceInstance, *, has_secret: bool) -> PlaceInstance:
-    """Restrict a command that requires TLS to pipelines. Raises InfeasibleError if it cannot be encrypted."""
-    if command.transport != "tls":
-        return command
-    if command.engine != "mlx" or command.strategy == "tensor":
-        hint = format_place_command(command.model_copy(update={"engine": "mlx", "strategy": "pipeline"}))
-        raise InfeasibleError("--transport tls requires the mlx engine and the pipeline strategy", hint)
-    if not has_secret:
-        raise InfeasibleError("--transport tls requires a cluster secret", "exo cluster init")
-    return command.model_copy(update={"strategy": command.strategy or "pipeline"})
-
-
-def require_rdma_support(command: PlaceInstance) -> PlaceInstance:
-    """Restrict a command that requires RDMA to tensor parallelism. Raises InfeasibleError if it asks otherwise."""
-    if command.transport != "rdma":
-        return command
-    supported = command.model_copy(update={"engine": "mlx", "strategy": "tensor", "layers": None})
-    if command.engine != "mlx" or command.strategy == "pipeline" or command.layers:
-        reason = "--transport rdma requires the mlx engine and the tensor strategy"
-        raise InfeasibleError(reason, format_place_command(supported))
-    return supported
-
-
 def _encryption_field(instance: Instance, *, has_secret: bool) -> Item:
     return {"encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else {}
-
-
-def check_architecture(command: PlaceInstance) -> None:
-    """Raise InfeasibleError if mlx-lm cannot load the model's architecture, before anything is downloaded."""
-    card = command.model_card
-    if (
-        command.engine == "mlx"
-        and card.source != "gguf"
-        and not card.own_code
-        and not supports_architecture(card.family)
-    ):
-        reason = f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support"
-        raise InfeasibleError(reason, "exo models search", code="unsupported_model")
 
 
 def _resolve_node_id(name: str, nodes: list[Item], fields: dict[str, object]) -> str:
@@ -375,7 +288,7 @@ class InstanceHandlers:
             params = params | {key: value for key, value in defaults.items() if params.get(key) is None}
         engine = self._node.engine_name(str_param(params, "engine"))
         card = await self._resolve_card(name, engine)
-        headers = await self._node.store.gguf_headers(card)
+        facts = await self._read_facts(card)
         warning = await warning_field(self._node, card)
         state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
         last_deletion = state.latest_tombstone(card.model_id) if params.get("again") else None
@@ -383,13 +296,15 @@ class InstanceHandlers:
             default_keep_alive = last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
         draft = await self._resolve_draft(str_param(params, "draft"), engine)
-        requested = await self._prepare_draft(
-            resolve_engine(state, command.model_copy(update={"draft": draft}), headers)
-        )
-        check_capabilities(state, requested, str_param(params, "capability"))
-        _check_kv_bits(requested)
         has_secret = self._node.secret is not None
-        requested = require_tls_support(require_rdma_support(requested), has_secret=has_secret)
+        requested = resolve_command(
+            state,
+            command.model_copy(update={"draft": draft}),
+            facts,
+            await self._read_facts(draft) if isinstance(draft, ModelCard) else ModelFacts(),
+            has_secret=has_secret,
+            capability=str_param(params, "capability"),
+        )
         unmeasured = await self._measure_nodes(requested, params)
         warning = warning | unmeasured
         command = select_context(state := self._node.state, requested)
@@ -434,24 +349,13 @@ class InstanceHandlers:
         names = await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds) if node_ids else []
         return {"unmeasured_nodes": names} if names else {}
 
+    async def _read_facts(self, card: ModelCard) -> ModelFacts:
+        return ModelFacts(await self._node.store.gguf_headers(card), supports_architecture(card.family))
+
     async def _resolve_draft(self, name: str | None, engine: str) -> Draft | None:
         if name is None or name in DRAFT_KEYWORDS:
             return cast("Draft | None", name)
         return await self._resolve_card(await resolve_model_name(self._node, name), engine)
-
-    async def _prepare_draft(self, command: PlaceInstance) -> PlaceInstance:
-        """Size a draft model for the command's engine. Raises InfeasibleError if the draft source is unusable."""
-        if isinstance(draft := command.draft, ModelCard):
-            if not draft.supports("completion"):
-                raise InfeasibleError(
-                    f"--draft: {draft.model_id} does not generate text", "exo models search", code="unsupported_model"
-                )
-            alone = PlaceInstance(model_card=draft, engine=command.engine)
-            draft = resolve_engine(self._node.state, alone, await self._node.store.gguf_headers(draft)).model_card
-        if reason := validate_draft(command.model_card, draft, command.engine):
-            hint = format_place_command(command.model_copy(update={"draft": None}))
-            raise InfeasibleError(f"--draft: {reason}", hint, code="unsupported_model")
-        return command.model_copy(update={"draft": draft})
 
     async def _known_nodes(self, params: Params) -> list[Item]:
         """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
@@ -528,10 +432,10 @@ class InstanceHandlers:
         raise BadStateError(f"instance {instance_id} was placed but has already been deleted", "exo runners")
 
     async def _resolve_card(self, name: str, engine: str) -> ModelCard:
-        if engine.startswith("scripted:"):
+        if (stand_in := engine_profile(engine).stand_in_card) is not None:
             if error := validate_model_name(name):
                 raise UsageError(error, "exo place smollm2")
-            return scripted_card(name)
+            return stand_in.model_copy(update={"model_id": name})
         card = await self._node.store.resolve(name)
         if card.revision:
             return card
@@ -603,21 +507,3 @@ class InstanceHandlers:
             item = resolve_instance_or_host(query, self._node.state)
         result = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
         return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
-
-
-def scripted_card(name: str) -> ModelCard:
-    """Build a card for the scripted test engine: a small four-layer model without files."""
-    return ModelCard(
-        model_id=name,
-        n_layers=4,
-        hidden_size=64,
-        n_heads=4,
-        n_kv_heads=4,
-        head_dim=16,
-        vocab_size=256,
-        storage_bytes=1 << 20,
-        embedding_bytes=1 << 16,
-        context_length=8192,
-        family="scripted",
-        source="scripted",
-    )

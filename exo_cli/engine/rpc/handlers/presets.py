@@ -9,9 +9,10 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UsageError, format_validation_error
+from exo_cli.engine.core.errors import ConflictError, UsageError, format_validation_error
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, PresetOptions, option_values
 from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.scheduler.placement_policy import check_kv_quantization
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
 from exo_cli.engine.rpc.params import str_param
@@ -23,13 +24,6 @@ if TYPE_CHECKING:
 
 _HELP = "exo models add --help"
 _SETTINGS = Preset.model_fields.keys() - {"name", "model"}
-
-
-def check_kv_quantization(card: ModelCard, hint: str) -> None:
-    """Raise InfeasibleError unless the mlx engine can quantize the model's KV cache."""
-    if card.layout is None or card.layout.kv_group_size is None:
-        reason = f"--kv-bits: the KV cache of {card.model_id} (architecture {card.family!a}) cannot be quantized"
-        raise InfeasibleError(reason, hint, code="unsupported_model")
 
 
 class PresetHandlers:
@@ -68,8 +62,8 @@ class PresetHandlers:
         preset = _merge_with_parent(requested, parent) if parent else requested
         if (context := preset.context_tokens or 1) > card.context_length:
             raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
-        if preset.kv_bits and card.source != "gguf":  # A GGUF card gets its layout at placement.
-            check_kv_quantization(card, _HELP)
+        if card.source != "gguf":  # A GGUF card gets its layout at placement.
+            check_kv_quantization(card, preset, _HELP)
         if preset.draft is not None and preset.draft not in DRAFT_KEYWORDS:
             await store.resolve(preset.draft)  # Compatibility depends on the engine, so placement checks it.
         await trio.to_thread.run_sync(store.presets.save, preset)

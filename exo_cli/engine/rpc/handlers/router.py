@@ -25,6 +25,7 @@ from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capabilit
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
+from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.core.protocol.instance_json import Item, instance_item, instance_status
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
@@ -34,7 +35,6 @@ from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
-from exo_cli.engine.rpc.handlers.model_kind import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address

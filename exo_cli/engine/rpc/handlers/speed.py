@@ -1,52 +1,17 @@
-"""On-demand speed measurement: the `measure_speed` RPC, and the placements that call it."""
+"""On-demand speed measurement: the `measure_speed` RPC, and its use on several nodes at once."""
 
 from contextlib import suppress
 
 import trio
 
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.eligibility import is_in_use
-from exo_cli.engine.core.placement.engines import runs_on
-from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.instance_json import Item
-from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
-from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.rpc.context import CommandSubmitter
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import Emit, Params
 
-MIN_MODEL_BYTES = 1 << 30
-"""A smaller model loads in about the time that a measurement takes, so its default split does not wait for one."""
 _POLL_SECONDS = 0.25
-
-
-def unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
-    """Return the nodes whose speed is unknown and matters to a placement, or to the list of its alternatives."""
-    is_auto = command.strategy == AUTO_STRATEGY
-    if command.engine != "mlx" and not (is_auto and command.engine == "llamacpp"):
-        return []
-    unmeasured = [
-        node_id
-        for node_id, node in state.nodes.items()
-        if node.facts.speed is None
-        and runs_on("mlx", node.facts)
-        and node_id not in state.cordons
-        and (not command.nodes or node_id in command.nodes)
-    ]
-    if lists_all or not unmeasured:
-        return unmeasured
-    if command.layers or find_existing_instance(state, command):
-        return []
-    if is_auto:
-        return unmeasured
-    if command.model_card.storage_bytes < MIN_MODEL_BYTES:
-        return []
-    plan = plan_with_evictions(state, command)[1]
-    if not isinstance(plan, Plan) or len(plan.shards[0].layers) == command.model_card.n_layers:
-        return []
-    return [shard.node_id for shard in plan.shards if shard.node_id in unmeasured]
 
 
 class SpeedHandlers:

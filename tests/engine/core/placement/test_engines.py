@@ -6,7 +6,7 @@ from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import choose_plan, list_plan_options, suggest_alternative
 from exo_cli.engine.core.placement.engines import PLUGIN_PROFILE, engine_profile, runs_on
 from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
-from exo_cli.engine.core.scheduler.instances import select_engine
+from exo_cli.engine.core.scheduler.placement_policy import select_engine
 from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_place_command, make_state
 
 CARD = make_card(source="gguf", path="/m.gguf")

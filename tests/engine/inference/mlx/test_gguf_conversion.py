@@ -13,10 +13,10 @@ from tokenizers import Tokenizer
 
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, card_from_headers
+from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_engine
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
-from exo_cli.engine.rpc.handlers.instances import resolve_engine
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 
@@ -68,7 +68,9 @@ def random_blocks(kind, rows=600, columns=256):
 def resolve(file, engine, engines=("mlx", "llamacpp")):
     card, headers = read_gguf(file, "m")
     return resolve_engine(
-        make_state(nodes={"a": make_node_facts(engines=engines)}), make_place_command(card, engine=engine), headers
+        make_state(nodes={"a": make_node_facts(engines=engines)}),
+        make_place_command(card, engine=engine),
+        ModelFacts(headers),
     )
 
 
@@ -241,4 +243,4 @@ def test_embedding_models_are_rejected_before_placement(tmp_path, engine):
 
 def test_llamacpp_rejects_safetensors_before_placement():
     with pytest.raises(InfeasibleError, match="only GGUF"):
-        resolve_engine(make_state(), make_place_command(make_card(), engine="llamacpp"), [])
+        resolve_engine(make_state(), make_place_command(make_card(), engine="llamacpp"), ModelFacts())

@@ -13,10 +13,10 @@ from exo_cli.engine.core.models.capabilities import (
 )
 from exo_cli.engine.core.models.diffusion import FAMILY_BY_PIPELINE
 from exo_cli.engine.core.placement.capability_match import format_capabilities, served_capabilities
+from exo_cli.engine.core.placement.engines import install_hint
 from exo_cli.engine.core.placement.explain import format_place_command
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.system.installation import install_command
 
 EXAMPLE_MODELS: Mapping[Capability, str] = {
     "completion": "smollm2",
@@ -64,7 +64,7 @@ def missing_capability_error(
     label = CAPABILITY_LABELS[required]
     if engine == "mlx" and card.supports(required):
         reason = f"{label} requires the multimodal extra on the node that runs {card.model_id}"
-        return UsageError(reason, f"{install_command('multimodal')}  # then restart the node", code="missing_extra")
+        return UsageError(reason, install_hint("multimodal"), code="missing_extra")
     subject = f"the {engine} engine" if card.supports(required) else card.model_id
     reason = f"{subject} does not support {label}, only {format_capabilities(served)}"
     return UsageError(reason, f"exo place {EXAMPLE_MODELS[required]}", code="missing_capability")

@@ -1,0 +1,195 @@
+"""What a node decides about a placement before it submits it: the engine, the transport and the nodes to measure.
+
+These functions raise instead of returning a `Rejection`, because their failures never reach the master or the log.
+"""
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.models.gguf_header import Header
+from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
+from exo_cli.engine.core.placement import Plan, format_place_command
+from exo_cli.engine.core.placement.capability_match import dedicated_engine
+from exo_cli.engine.core.placement.draft import validate_draft
+from exo_cli.engine.core.placement.engines import AUTO, has_gpu, install_hint, runs_on, runs_on_cpu
+from exo_cli.engine.core.placement.model_kind import check_capabilities
+from exo_cli.engine.core.placement_options import EngineOptions
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
+
+MIN_MODEL_BYTES = 1 << 30
+"""A smaller model loads in about the time that a measurement takes, so its default split does not wait for one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFacts:
+    """What the node has read about a model besides its card: GGUF headers, and whether mlx-lm has its architecture."""
+
+    headers: Sequence[Header] = ()
+    is_known_to_mlx_lm: bool = True
+
+
+def resolve_command(
+    state: State,
+    command: PlaceInstance,
+    model: ModelFacts,
+    draft: ModelFacts,
+    *,
+    has_secret: bool,
+    capability: str | None = None,
+) -> PlaceInstance:
+    """Return the command to submit for a request, with its engine and the strategy that its transport implies.
+
+    Raises:
+        InfeasibleError: the engine cannot run the model with these options.
+        UsageError: the instance would lack `capability`.
+    """
+    command = _resolve_draft(state, resolve_engine(state, command, model), draft)
+    check_capabilities(state, command, capability)
+    if command.kv_bits:
+        hint = format_place_command(copy_with(command, {"kv_bits": None}))
+        if command.engine != "mlx":
+            raise _unsupported(f"--kv-bits requires the mlx engine, not {command.engine!a}", hint)
+        check_kv_quantization(command.model_card, command, hint)
+    return resolve_transport(command, has_secret=has_secret)
+
+
+def _unsupported(reason: str, *hints: str) -> InfeasibleError:
+    return InfeasibleError(reason, *hints or ["exo models search"], code="unsupported_model")
+
+
+def resolve_engine(state: State, command: PlaceInstance, facts: ModelFacts) -> PlaceInstance:
+    """Choose an engine if the command names none, and size the model as that engine will hold it.
+
+    Raises:
+        InfeasibleError: the engine cannot run the model.
+    """
+    card, headers = command.model_card, facts.headers
+    feature = unsupported_feature(headers) if headers else None
+    has_safetensors_draft = isinstance(command.draft, ModelCard) and command.draft.source != "gguf"
+    if command.engine in {AUTO, "mlx"} and (dedicated := dedicated_engine(card)):
+        command = copy_with(command, {"engine": dedicated})
+    elif command.engine == AUTO and (command.kv_bits or command.transport in {"tls", "rdma"} or has_safetensors_draft):
+        command = copy_with(command, {"engine": "mlx"})
+    elif command.engine == AUTO:
+        command = select_engine(state, command, mlx_supported=feature is None)
+    _check_model_format(card, command.engine, facts)
+    if command.engine != "mlx" or not headers:
+        return command
+    if feature:
+        hints = [f"exo place {shlex.quote(card.path or card.model_id)} --engine llamacpp  # runs on one node"]
+        if not any(runs_on("llamacpp", node.facts) for node in state.nodes.values()):
+            hints.insert(0, install_hint("llamacpp"))
+        raise _unsupported(f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}", *hints)
+    return copy_with(command, {"model_card": converted_card(card, headers)})
+
+
+def _check_model_format(card: ModelCard, engine: str, facts: ModelFacts) -> None:
+    if engine == "mlx" and card.source != "gguf" and not card.own_code and not facts.is_known_to_mlx_lm:
+        raise _unsupported(f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support")
+    if engine == "llamacpp" and card.source != "gguf":
+        reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
+        raise _unsupported(reason, f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx")
+    is_encoder = bool(facts.headers) and facts.headers[0].metadata.get(f"{card.family}.attention.causal") is False
+    if is_encoder and engine in {"mlx", "llamacpp"}:
+        raise _unsupported(f"{card.model_id} is not a causal language model (architecture {card.family!a})")
+
+
+def select_engine(state: State, command: PlaceInstance, *, mlx_supported: bool = True) -> PlaceInstance:
+    """Choose the engine for a command that does not specify one, and return the updated command.
+
+    A model that is already placed keeps its engine. An unsplit GGUF model goes to llamacpp, unless mlx can run it and
+    llamacpp does not fit or would leave a GPU unused. Everything else goes to mlx.
+    """
+    with_mlx, with_llamacpp = (command.model_copy(update={"engine": name}) for name in ("mlx", "llamacpp"))
+    for candidate in (with_llamacpp, with_mlx):
+        if find_existing_instance(state, candidate):
+            return candidate
+    is_unsharded_gguf = (
+        command.model_card.source == "gguf"
+        and command.min_nodes == 1
+        and command.strategy in (None, AUTO_STRATEGY)
+        and not command.layers
+    )
+    pool = [node.facts for node_id, node in state.nodes.items() if not command.nodes or node_id in command.nodes]
+    if not is_unsharded_gguf or not any(runs_on("llamacpp", candidate) for candidate in pool):
+        return with_mlx
+    if not mlx_supported or not any(runs_on("mlx", candidate) for candidate in pool):
+        return with_llamacpp
+    plan = plan_with_evictions(state, with_llamacpp)[1]
+    if not isinstance(plan, Plan) or plan.missing_bytes:
+        return with_mlx
+    gpu_needs_mlx = any(
+        has_gpu(candidate) and (not runs_on("llamacpp", candidate) or runs_on_cpu("llamacpp", candidate))
+        for candidate in pool
+    )
+    return with_mlx if gpu_needs_mlx and plan.problem.on_cpu(plan.shards[0].node_id) else with_llamacpp
+
+
+def _resolve_draft(state: State, command: PlaceInstance, facts: ModelFacts) -> PlaceInstance:
+    """Size a draft model for the command's engine. Raises InfeasibleError if the draft source is unusable."""
+    if isinstance(draft := command.draft, ModelCard):
+        if not draft.supports("completion"):
+            raise _unsupported(f"--draft: {draft.model_id} does not generate text")
+        draft = resolve_engine(state, PlaceInstance(model_card=draft, engine=command.engine), facts).model_card
+    if reason := validate_draft(command.model_card, draft, command.engine):
+        raise _unsupported(f"--draft: {reason}", format_place_command(copy_with(command, {"draft": None})))
+    return copy_with(command, {"draft": draft})
+
+
+def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) -> None:
+    """Raise InfeasibleError if the options quantize a KV cache that the mlx engine cannot quantize."""
+    if options.kv_bits and (card.layout is None or card.layout.kv_group_size is None):
+        reason = f"--kv-bits: the KV cache of {card.model_id} (architecture {card.family!a}) cannot be quantized"
+        raise _unsupported(reason, hint)
+
+
+def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> PlaceInstance:
+    """Restrict RDMA to tensor parallelism and TLS to pipelines. Raises InfeasibleError if the command cannot be."""
+    if command.transport == "rdma":
+        supported = copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": None})
+        if command.engine != "mlx" or command.strategy == "pipeline" or command.layers:
+            reason = "--transport rdma requires the mlx engine and the tensor strategy"
+            raise InfeasibleError(reason, format_place_command(supported))
+        return supported
+    if command.transport != "tls":
+        return command
+    if command.engine != "mlx" or command.strategy == "tensor":
+        hint = format_place_command(copy_with(command, {"engine": "mlx", "strategy": "pipeline"}))
+        raise InfeasibleError("--transport tls requires the mlx engine and the pipeline strategy", hint)
+    if not has_secret:
+        raise InfeasibleError("--transport tls requires a cluster secret", "exo cluster init")
+    return copy_with(command, {"strategy": command.strategy or "pipeline"})
+
+
+def unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
+    """Return the nodes whose speed is unknown and matters to a placement, or to the list of its alternatives."""
+    is_auto = command.strategy == AUTO_STRATEGY
+    if command.engine != "mlx" and not (is_auto and command.engine == "llamacpp"):
+        return []
+    unmeasured = [
+        node_id
+        for node_id, node in state.nodes.items()
+        if node.facts.speed is None
+        and runs_on("mlx", node.facts)
+        and node_id not in state.cordons
+        and (not command.nodes or node_id in command.nodes)
+    ]
+    if lists_all or not unmeasured:
+        return unmeasured
+    if command.layers or find_existing_instance(state, command):
+        return []
+    if is_auto:
+        return unmeasured
+    if command.model_card.storage_bytes < MIN_MODEL_BYTES:
+        return []
+    plan = plan_with_evictions(state, command)[1]
+    if not isinstance(plan, Plan) or len(plan.shards[0].layers) == command.model_card.n_layers:
+        return []
+    return [shard.node_id for shard in plan.shards if shard.node_id in unmeasured]

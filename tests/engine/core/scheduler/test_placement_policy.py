@@ -1,0 +1,47 @@
+"""The engine and strategy that a request's options imply."""
+
+import pytest
+
+from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
+from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
+
+STATE = make_state(nodes={name: make_node_facts(name, engines=("mlx", "llamacpp")) for name in "ab"})
+
+
+def resolve(*, has_secret=True, **options):
+    command = make_place_command(make_card(source="gguf"), **{"engine": "auto", **options})
+    return resolve_command(STATE, command, ModelFacts(), ModelFacts(), has_secret=has_secret)
+
+
+@pytest.mark.parametrize(
+    ("options", "engine", "strategy"),
+    [
+        ({}, "llamacpp", None),
+        ({"transport": "tcp"}, "llamacpp", None),
+        ({"transport": "tls"}, "mlx", "pipeline"),
+        ({"transport": "tls", "strategy": "auto"}, "mlx", "auto"),
+        ({"transport": "rdma"}, "mlx", "tensor"),
+        ({"draft": make_card("small")}, "mlx", None),
+    ],
+)
+def test_options_select_the_engine_and_strategy(options, engine, strategy):
+    command = resolve(**options)
+    assert (command.engine, command.strategy) == (engine, strategy)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason", "hint"),
+    [
+        ({"transport": "tls", "has_secret": False}, "requires a cluster secret", "exo cluster init"),
+        ({"transport": "tls", "strategy": "tensor"}, "the pipeline strategy", "--strategy pipeline --transport tls"),
+        ({"transport": "rdma", "engine": "llamacpp"}, "the tensor strategy", "--strategy tensor --transport rdma"),
+        ({"kv_bits": 8, "engine": "llamacpp"}, "requires the mlx engine", "--engine llamacpp"),
+        ({"kv_bits": 8, "reschedule": False}, "cannot be quantized", " --no-reschedule"),
+    ],
+)
+def test_incompatible_options_are_refused_with_a_working_hint(options, reason, hint):
+    with pytest.raises(InfeasibleError, match=reason) as raised:
+        resolve(**options)
+    assert raised.value.hints[0].endswith(hint)
+    assert "--kv-bits" not in raised.value.hints[0]
