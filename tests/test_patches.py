@@ -126,6 +126,13 @@ def test_fused_decoder(cache_type, arguments):
     assert np.asarray(cache.offset).item() == 3
 
 
+def test_model_fixes():
+    """YaRN reads the two attributes that are replaced. tests/oracle checks each corrected model."""
+    rope, x = import_model_module("rope_utils").YarnRoPE(4), mx.ones((1, 1, 3, 4))
+    rope._freqs, rope.mscale = mx.array([1.0, 3.0]), 2.0
+    assert mx.allclose(rope(x), 2 * nn.RoPE(4, base=9)(x), atol=1e-6)
+
+
 def test_pipeline_stages():
     """A model calls plain functions in place of its modules, and a shallow copy can have another backbone."""
     model, tokens = make_llama(), mx.array([[1]])

@@ -49,6 +49,11 @@ PATCHES = {
         ".inference.mlx.cpu.fused_decoder",
         "Runs layers as native code, which writes KV buffers by address and advances caches with a negative `trim`.",
     ),
+    "model_fixes": Patch(
+        "mlx-lm",
+        ".inference.mlx_lm_fixes.layers .inference.mlx_lm_fixes.rope",
+        "Replaces RoPE, masks, routers and `sanitize` in built models, where mlx-lm differs from transformers.",
+    ),
     "pipeline_stages": Patch(
         "mlx-lm",
         ".inference.mlx.model_runner",

@@ -5,6 +5,7 @@ A card is built from `config.json` and the weight file sizes, or from a GGUF hea
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Self
 
 from pydantic import Field, model_validator
@@ -19,6 +20,7 @@ from exo_cli.engine.core.models.capabilities import (
 )
 from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, nemotron_pattern
 from exo_cli.engine.core.models.layout import ModelLayout
+from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
 from exo_cli.engine.core.models.weight_files import get_text_config
 
@@ -113,6 +115,8 @@ def card_from_config(
     Raises:
         ValueError: a required key is missing or is not a positive integer.
     """
+    with suppress(ValueError):  # The card needs few settings. The loader reports the others.
+        config = normalize_config(config)
     fields = get_text_config(config)
     fields = {**{canonical: fields[alias] for alias, canonical in _CONFIG_ALIASES.items() if alias in fields}, **fields}
     # Recurrent models have no attention heads. Counting one reserves memory for their state.

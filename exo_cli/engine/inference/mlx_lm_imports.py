@@ -3,12 +3,15 @@
 That file imports transformers, which takes longer than loading a small model.
 """
 
+import copy
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES, Architecture
+from exo_cli.engine.core.models.model_config import normalize_config
+from exo_cli.engine.core.models.settings_support import find_unsupported_setting
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.inference import EngineError, patches
 
@@ -23,31 +26,29 @@ class ModelParts:
 
 
 def build_model(config: Mapping[str, Any]) -> Any:
-    """Build a natively supported model from `config`, with lazy placeholder weights."""
-    architecture = str(config.get("model_type"))
-    if architecture not in ARCHITECTURES:
-        raise EngineError(f"architecture {architecture!a} does not support sharding", "unsupported_model")
-    module = import_model_module(ARCHITECTURES[architecture].module)
-    fields = _decode_floats(dict(config))
-    if ARCHITECTURES[architecture].text_prefixes:
-        text_fields: Any = get_text_config(fields)
-        fields = {**(text_fields.get("rope_parameters") or {}), **text_fields, "model_type": architecture}
-    for key in fields.keys() & ARCHITECTURES[architecture].inherited_options:
-        fields.get("text_config", fields).setdefault(key, fields[key])
-    return module.Model(module.ModelArgs.from_dict(fields))
+    """Build any model that mlx-lm implements, with lazy placeholder weights. Every load path starts here.
 
+    The model's `sanitize` converts stored tensors, which may be lazy stand-ins, to its parameters.
 
-def _decode_floats(value: Any) -> Any:
-    """Copy a config, decoding the form in which transformers stores non-finite numbers."""
-    match value:
-        case {"__float__": "Infinity" | "-Infinity" | "NaN" as text}:
-            return float(text)
-        case dict():
-            return {key: _decode_floats(item) for key, item in value.items()}
-        case list():
-            return [_decode_floats(item) for item in value]
-        case _:
-            return value
+    Raises:
+        EngineError: The model has a setting that cannot be honored.
+        ValueError, KeyError, TypeError: The config is invalid, or mlx-lm lacks the architecture.
+    """
+    from exo_cli.engine.inference.mlx_lm_fixes import apply_fixes
+
+    fields = normalized = normalize_config(config)
+    if reason := find_unsupported_setting(normalized):
+        raise EngineError(reason, "unsupported_model")
+    if architecture := ARCHITECTURES.get(str(config.get("model_type"))):
+        module = import_model_module(architecture.module)
+        model_class, args_class = module.Model, module.ModelArgs
+        if architecture.text_prefixes:
+            fields = {**get_text_config(normalized), "model_type": config["model_type"]}
+    else:
+        model_class, args_class = import_mlx_lm_full("utils")._get_classes(normalized)
+    model = model_class(args_class.from_dict(copy.deepcopy(fields)))  # Some classes modify their config.
+    apply_fixes(model, normalized)
+    return model
 
 
 def get_model_parts(model: Any) -> ModelParts:

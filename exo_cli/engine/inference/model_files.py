@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from exo_cli.engine.core.models.gguf_header import Header
+from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.weight_files import format_remote_code_error
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.store.gguf_reader import read_headers
@@ -19,6 +20,14 @@ def load_model_json(folder: Path, name: str) -> dict[str, Any]:
         raise EngineError(f"cannot read {name} in {folder}", "bad_model") from error
     except ValueError as error:
         raise EngineError(f"{folder}/{error}", "bad_model") from error
+
+
+def load_model_config(folder: Path) -> dict[str, Any]:
+    """Load and normalize a model's config.json. Raises EngineError if it is unreadable or invalid."""
+    try:
+        return normalize_config(load_model_json(folder, "config.json"))
+    except ValueError as error:
+        raise EngineError(f"{folder.name} has an invalid config.json: {error}", "bad_model") from error
 
 
 def load_optional_model_json(folder: Path, name: str) -> dict[str, Any]:

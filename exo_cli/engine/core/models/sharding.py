@@ -17,6 +17,8 @@ def is_splittable(config: Mapping[str, object]) -> bool:
     if not is_known_architecture(config):
         return False
     fields = get_text_config(config)
+    if isinstance(indexers := fields.get("indexer_types"), list) and "shared" in indexers:
+        return False
     return not any(fields.get(key, True) for key in ARCHITECTURES[str(config["model_type"])].cross_layer_options)
 
 

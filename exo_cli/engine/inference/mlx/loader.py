@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from inspect import signature
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Literal, cast
 
 import mlx.core as mx
@@ -25,7 +26,7 @@ from exo_cli.engine.inference.mlx_lm_imports import (
     import_mlx_lm_full,
     import_model_module,
 )
-from exo_cli.engine.inference.model_files import load_model_json, load_optional_model_json
+from exo_cli.engine.inference.model_files import load_model_config, load_optional_model_json
 from exo_cli.engine.inference.text.generation_config import parse_generation_config, parse_gguf_sampling
 from exo_cli.engine.system.installation import install_command
 
@@ -145,7 +146,7 @@ def _dequantize_module(module: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class ModelDirectory:
-    """A model directory, its validated config, and the sampling defaults from generation_config.json."""
+    """A model directory, its normalized config, and the sampling defaults from generation_config.json."""
 
     path: Path
     config: dict[str, Any]
@@ -174,7 +175,7 @@ def open_model_directory(
     if path.is_file():
         gguf_sampling = parse_gguf_sampling(model_files.read_gguf_headers(path)[path].metadata)
         path = convert_gguf_cached(cache_folder, path, on_conversion)
-    config = load_model_json(path, "config.json")
+    config = load_model_config(path)
     if "model_file" in config:
         model_files.check_remote_code(path, config["model_file"], trusts_code=trusts_code)
     generation_config = load_optional_model_json(path, "generation_config.json")
@@ -203,7 +204,7 @@ def load_model(
     if folder.is_native and _can_load_directly(folder):
         model, unread = _load_directly(folder, stage_spec)
     else:
-        model = _load_with_mlx_lm(folder)
+        model, _ = load_with_mlx_lm(folder)
         if folder.is_native:
             prune_to_stage(model, stage_spec)
         unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
@@ -259,24 +260,32 @@ def _can_load_directly(folder: ModelDirectory) -> bool:
     return has_native_weights(folder.config, lambda name: (folder.path / name).exists())
 
 
-def _load_with_mlx_lm(folder: ModelDirectory) -> Any:
-    has_remote_code = "model_file" in folder.config  # Already checked by open_model_directory.
-    # Do not write __pycache__ into the model directory.
-    sys.dont_write_bytecode = sys.dont_write_bytecode or has_remote_code
+def _build_model(folder: ModelDirectory) -> Any:
     try:
-        model, _ = import_mlx_lm_full("utils").load_model(folder.path, lazy=True, trust_remote_code=has_remote_code)
+        return build_model(folder.config)
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        raise EngineError(f"{folder.path.name} has an invalid config.json: {error}", "bad_model") from error
+
+
+def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
+    """Return the whole model with lazy weights, and its stored config. mlx-lm reads third-party quantizations."""
+    options: dict[str, Any] = {"trust_remote_code": True}  # Already checked by open_model_directory.
+    if "model_file" in folder.config:
+        sys.dont_write_bytecode = True  # Do not write __pycache__ into the model directory.
+    else:
+        model = _build_model(folder)
+        options = {"get_model_classes": lambda config: (lambda _: model, SimpleNamespace(from_dict=dict))}
+    try:
+        model, config = import_mlx_lm_full("utils").load_model(folder.path, lazy=True, **options)
     except (FileNotFoundError, ValueError, KeyError, TypeError) as error:
         # The message may list hundreds of weights; the log has the full text.
         raise EngineError(f"{folder.path.name} cannot be loaded: {str(error)[:300]}", "bad_model") from error
-    return model
+    return model, config
 
 
 def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict[int, list[mx.array]]]:
     """Return the pruned model with lazy weights, and the stored tensors that each layer is computed from."""
-    try:
-        model = build_model(folder.config)
-    except (ValueError, KeyError, TypeError) as error:
-        raise EngineError(f"{folder.path.name} has an invalid config.json: {error}", "bad_model") from error
+    model = _build_model(folder)
     checkpoint = open_checkpoint(folder.path, stage_spec.layers, len(get_model_parts(model).backbone.layers))
     try:
         weights = checkpoint.sanitize(model)

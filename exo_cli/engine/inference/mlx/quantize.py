@@ -10,7 +10,7 @@ import mlx.core as mx
 from mlx.utils import tree_flatten
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.loader import open_model_directory
+from exo_cli.engine.inference.mlx.loader import load_with_mlx_lm, open_model_directory
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.store.files import CONFIG, INDEX, MANIFEST, is_auxiliary_file
 from exo_cli.engine.system.files import create_once
@@ -39,7 +39,7 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int, on_progress: Calla
         raise EngineError(f"{source} is already quantized", "bad_model")
     mlx_lm = import_mlx_lm_full("utils")
     try:
-        model, config = mlx_lm.load_model(folder.path, lazy=True)
+        model, config = load_with_mlx_lm(folder)
         model, config = mlx_lm.quantize_model(model, config, None, bits)
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         raise EngineError(f"mlx-lm cannot quantize {source}: {error}", "unsupported_model") from error

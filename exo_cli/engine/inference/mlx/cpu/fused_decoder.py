@@ -53,6 +53,8 @@ def _attention_shape(layer: Any) -> AttentionShape | None:
     if f"{type(layer).__module__}.{type(layer).__name__}" not in _LAYER_TYPES or getattr(layer, "use_sliding", False):
         return None
     attention, rope = layer.self_attn, layer.self_attn.rope
+    if hasattr(attention, "mask_window"):
+        return None
     if not all(hasattr(attention[f"{name}_proj"], "cpu_matmul") for name in "qkvo"):
         return None
     head_dim = attention.q_proj.cpu_matmul.matrix.rows // attention.n_heads

@@ -18,7 +18,7 @@ from exo_cli.engine.inference.mlx.embedding.scheduler import Array
 from exo_cli.engine.inference.mlx.embedding.tokenizer import TokenizedInput
 from exo_cli.engine.inference.mlx.loader import quantize_modules
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
-from exo_cli.engine.inference.model_files import load_model_json
+from exo_cli.engine.inference.model_files import load_model_config, load_model_json
 from exo_cli.engine.store.files import CONFIG, weight_files
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
@@ -30,7 +30,7 @@ class EmbeddingModel:
 
     def __init__(self, folder: Path, *, is_reranker: bool) -> None:
         """Load the weights lazily. Raises EngineError if the model is damaged or has an unsupported module."""
-        config = load_model_json(folder, CONFIG)
+        config = load_model_config(folder)
         self._family, self._is_reranker = str(config.get("model_type")), is_reranker
         self._pooling: dict[str, Any] = {"pooling_mode": "lasttoken" if self._family == "qwen3" else "mean"}
         self.normalize = False
@@ -60,7 +60,7 @@ class EmbeddingModel:
     def _load_network(self, folder: Path, config: dict[str, Any]) -> Any:
         module = import_mlx_vlm(f"models.{EMBEDDING_MODULES[self._family]}")
         model_class = module.SequenceClassificationModel if self._is_reranker else module.Model
-        network = model_class(module.ModelConfig.from_dict(_flatten_rope_parameters(config)))
+        network = model_class(module.ModelConfig.from_dict(config))
         stored = {name: value for file in weight_files(folder) for name, value in _load_tensors(file).items()}
         # Early BERT checkpoints use TensorFlow's names.
         weights = network.sanitize(
@@ -132,17 +132,3 @@ def _load_dense(folder: Path) -> list[Any]:
 
 def _load_tensors(file: Path) -> Any:
     return mx.load(str(file))
-
-
-def _flatten_rope_parameters(config: dict[str, Any]) -> dict[str, Any]:
-    """Add the RoPE bases of a transformers 5 config under their older names, which are the ones that mlx-vlm reads."""
-    rope = config.get("rope_parameters") or {}
-    full, sliding = (rope.get(kind, rope).get("rope_theta") for kind in ("full_attention", "sliding_attention"))
-    bases = {
-        "rope_theta": full,
-        "global_rope_theta": full,
-        "rope_global_base_freq": full or config.get("rope_theta"),
-        "local_rope_theta": sliding,
-        "rope_local_base_freq": sliding,
-    }
-    return config | {name: base for name, base in bases.items() if base}

@@ -14,8 +14,8 @@ import mlx.core as mx
 from mlx.utils import tree_map
 
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_PIXELS
+from exo_cli.engine.core.models.model_config import get_rope_parameters, get_text_fields
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES, has_bidirectional_images
-from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.checkpoint import open_vision_weights
@@ -64,8 +64,7 @@ class VisionEncoder:
     @cached_property
     def rope_axes(self) -> mx.array:
         """The axis (time, height or width) of each M-RoPE frequency, [1, 1, F]."""
-        config: Any = get_text_config(self._folder.config)
-        sections = (config.get("rope_parameters") or config["rope_scaling"])["mrope_section"]
+        sections = get_rope_parameters(get_text_fields(self._folder.config))["mrope_section"]
         if self.family.mrope == "chunked":
             axes = [axis for axis, size in enumerate(sections) for _ in range(size)]
         else:

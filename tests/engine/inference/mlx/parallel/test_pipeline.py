@@ -13,6 +13,7 @@ import pytest
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.tasks import ImageParams
 from exo_cli.engine.inference import EngineError, GroupLostError
+from exo_cli.engine.inference.mlx.loader import load_with_mlx_lm, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader
 from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op
@@ -73,7 +74,7 @@ def test_three_rank_logits_equal_single_rank(single_rank_logits, three_rank_logi
 def test_single_rank_logits_match_mlx_lm(folders, name):
     """`Stage` must apply the final norm, LM head and KV cache as the original model does."""
     folder = folders[MODEL_NAMES.index(name)]
-    reference, _ = import_mlx_lm_full("utils").load_model(folder)
+    reference, _ = load_with_mlx_lm(open_model_directory(folder, folder))
     cache = import_mlx_lm_full("models.cache").make_prompt_cache(reference)
     runner = LocalModelRunner(load_stage(folder))
     runner.fork(1, 0, 0)

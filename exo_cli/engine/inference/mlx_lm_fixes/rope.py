@@ -1,0 +1,68 @@
+"""Rebuild each layer's RoPE from the config. Many of mlx-lm's architectures ignore its scaling."""
+
+import math
+from importlib import import_module
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.core.models.model_config import Config, get_rope_parameters, has_rope_per_layer_type
+from exo_cli.engine.core.models.weight_files import LAYER_PATTERN
+
+_REPLACEABLE = {"RoPE", "YarnRoPE", "SuScaledRoPE", "DeepseekV2YarnRotaryEmbedding"}
+_SCALES_ONLY_FULL_ATTENTION = {"gemma3", "gemma3n", "olmo3"}
+_IGNORES_PARTIAL_FACTOR = {"glm", "recurrent_gemma"}
+
+
+def fix_rope(model: Any, fields: Config, family: str) -> None:
+    """Replace the RoPE modules of the decoder layers."""
+    is_per_type = has_rope_per_layer_type(fields)
+    for path, module in model.named_modules():
+        built, layer = module.get("rope"), LAYER_PATTERN.search(f"{path}.")
+        if (kind := type(built).__name__) not in _REPLACEABLE:
+            continue
+        if kind == "RoPE" and family in _SCALES_ONLY_FULL_ATTENTION and not is_per_type:
+            continue
+        layer_types = fields.get("layer_types") if is_per_type else None
+        parameters = get_rope_parameters(
+            fields, layer_types[int(layer[1])] if layer_types and layer else "full_attention"
+        )
+        if is_per_type:  # transformers reads this only from a flat `rope_parameters`.
+            parameters.pop("truncate", None)
+        if fields.keys() & {"layer_rope_theta", "attn_config"} or "rope_theta" not in parameters:
+            parameters["rope_theta"] = getattr(built, "base", None)
+        if kind == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
+            built._scale = parameters.get("attention_factor") or built._scale
+        # Dynamic NTK scaling starts beyond max_position_embeddings.
+        elif parameters["rope_theta"] and parameters["rope_type"] != "dynamic":
+            dims = getattr(built, "dims", None) or getattr(built, "dim", None) or fields["qk_rope_head_dim"]
+            if family in _IGNORES_PARTIAL_FACTOR:
+                dims = int(module.head_dim * parameters.get("partial_rotary_factor", 0.5))
+            traditional = fields.get("rope_interleave", getattr(built, "traditional", family == "deepseek_v2"))
+            traditional = built.traditional if path.endswith("indexer") else traditional
+            module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
+
+
+def _create_rope(dims: int, traditional: bool, parameters: Config, max_positions: int | None) -> Any:
+    base, parameters = parameters["rope_theta"], {"original_max_position_embeddings": max_positions, **parameters}
+    rope = import_module("mlx_lm.models.rope_utils").initialize_rope(dims, base, traditional, parameters, max_positions)
+    if parameters["rope_type"] == "yarn":
+        rope._freqs, rope.mscale = _compute_yarn(dims, base, parameters)
+    return rope
+
+
+def _compute_yarn(dims: int, base: float, parameters: Config) -> tuple[mx.array, float]:
+    """Return YaRN's periods and input scale (arXiv:2309.00071). mlx-lm lacks `truncate` and `attention_factor`."""
+    factor, context = parameters["factor"], parameters["original_max_position_embeddings"]
+    low, high = (
+        dims / 2 * math.log(context / (2 * math.pi * turns), base)
+        for turns in (parameters.get("beta_fast") or 32, parameters.get("beta_slow") or 1)
+    )
+    if parameters.get("truncate", True):
+        low, high = math.floor(low), math.ceil(high)
+    low, high = max(low, 0), min(high, dims - 1)
+    interpolated = mx.clip((mx.arange(dims // 2) - low) / (high - low or 0.001), 0, 1)
+    periods = base ** (mx.arange(0, dims, 2) / dims) / (1 - interpolated + interpolated / factor)
+    weights = parameters.get("mscale") or 0, parameters.get("mscale_all_dim") or 0
+    own, shared = (1 + 0.1 * weight * math.log(max(factor, 1)) for weight in (weights if all(weights) else (1, 0)))
+    return periods, parameters.get("attention_factor") or own / shared
