@@ -15,6 +15,7 @@ from pathlib import Path
 
 from bench.measure import Measurement, pin_to_core
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.inference.mlx.quantize import quantize_model
 from tests.e2e.cluster import wait_until
@@ -108,7 +109,7 @@ def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
 
 def place(machine: Machine, model: Path, **params: object) -> Item:
     with machine.client() as client:
-        return call_place(client, model=str(model), **OPTIONS, **params)
+        return call_place(client, rpc.place(model=str(model), **OPTIONS, **params))
 
 
 def place_option(machine: Machine, model: Path, plan: Item) -> str:

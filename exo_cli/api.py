@@ -7,16 +7,16 @@ error exported here, exo reports it like any built-in command's.
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 
 import typer
 
 from exo_cli import __version__
 from exo_cli.config.settings import option_source
-from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Endpoint, Message, ResponseStream, local_endpoint
+from exo_cli.engine.client import Client, consume_stream
+from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
 from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.errors import (
     AuthError,
@@ -37,6 +37,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.paths import Paths, find_paths
 from exo_cli.ui import views
@@ -130,11 +131,17 @@ class Host(OutputPrinter):
         """Connect to the node. The caller must close the client."""
         return Client(self.endpoint)
 
-    def _list_nodes(self) -> list[Message]:
+    def call(
+        self, request: rpc.Request[ResultT, Any], *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS
+    ) -> ResultT:
+        """Send one request, such as `rpc.nodes()`, on a new connection and return its result."""
+        with self.connect() as client:
+            return client.call(request, deadline_seconds=deadline_seconds)
+
+    def _list_nodes(self) -> list[rpc.Node]:
         """Fetch the nodes for their names, on a new connection because the command's may be streaming."""
         try:
-            with self.connect() as client:
-                return client.call("nodes", deadline_seconds=2).get("items") or []
+            return self.call(rpc.nodes(), deadline_seconds=2).get("items") or []
         except ExoError:
             return []
 
@@ -162,7 +169,7 @@ class Host(OutputPrinter):
 
         return port_holder(port)
 
-    def command_metadata(self) -> dict[str, Any]:
+    def command_metadata(self) -> rpc.CommandMetadata:
         """Build the metadata for a cluster command: a new idempotency key, the client version and the user."""
         import getpass
 
@@ -174,22 +181,20 @@ class Host(OutputPrinter):
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 
-    def wait_instance(self, client: Client, instance_id: str, goal: str, timeout_seconds: float | None) -> Message:
+    def wait_instance(self, client: Client, instance_id: str, goal: str, timeout_seconds: float | None) -> rpc.Instance:
         """Wait until an instance is `ready` or `deleted` and return it. Progress goes to stderr.
 
         If `timeout_seconds` is None, the wait fails after 10 minutes without progress.
         """
-        params: Message = {"instance_id": instance_id, "for": goal}
-        if timeout_seconds is not None:
-            params["timeout_seconds"] = timeout_seconds
+        params: rpc.WaitParams = {"instance_id": instance_id, "for": goal, "timeout_seconds": timeout_seconds}
         if self.console.shows_bars:
             params["per_node"] = True
-        stream: ResponseStream = ReconnectingClient(client, self.console.info).stream("wait", **params)
-        return self.follow(stream).get("item") or {}
+        stream = ReconnectingClient(client, self.console.info).stream(rpc.wait(**params))
+        return self.follow(stream).get("item") or {"instance_id": instance_id}
 
-    def wait_until_ready(self, client: Client, item: Message, timeout_seconds: float | None) -> Message:
+    def wait_until_ready(self, client: Client, item: rpc.Instance, timeout_seconds: float | None) -> rpc.Instance:
         """Wait until a placed instance is ready and return the updated item. Progress goes to stderr."""
-        instance_id, previous_message = str(item["instance_id"]), self.interrupt_message
+        instance_id, previous_message = item["instance_id"], self.interrupt_message
         if not client.hello.get("solo"):  # a solo node and its instances exit with the client
             notice = f"{instance_id} is still being placed (exo delete {instance_id} cancels it)"
             self.interrupt_message = f"interrupted; {notice}"
@@ -207,34 +212,31 @@ class Host(OutputPrinter):
             elapsed = format_elapsed(time.monotonic() - started_at)
             self.console.success(self.console.names.substitute(f"{model} is ready on {nodes} ({elapsed})"))
         else:
-            self.console.info(views.format_instance_progress(ready))
+            self.console.info(views.format_instance_progress(cast("rpc.ProgressItem", ready)))
         return item
 
-    def with_names(self, item: Message) -> Message:
+    def with_names(self, item: rpc.Instance) -> rpc.Instance:
         """Return an instance for a message on stderr: on a terminal, with its short model name and host names."""
         if not self.console.can_redraw:
             return item
         nodes = ", ".join(map(self.console.names.substitute, item.get("nodes") or ()))
-        return {**item, "model": shorten_model_name(str(item.get("model"))), "nodes": nodes}
+        return {**item, "model": shorten_model_name(str(item.get("model"))), "nodes": cast("Any", nodes)}
 
-    def follow(self, stream: ResponseStream, on_event: Callable[[Message], None] | None = None) -> Message:
+    def follow(
+        self, stream: Generator[EventT, None, ResultT], on_event: Callable[[EventT], None] | None = None
+    ) -> ResultT:
         """Consume an RPC stream and return its result. Each event goes to `on_event`, by default `show_progress`."""
         try:
-            while True:
-                (on_event or self.show_progress)(next(stream))
-        except StopIteration as stop:
-            result: Message = stop.value
-            return result
+            return consume_stream(stream, on_event or cast("Callable[[EventT], None]", self.show_progress))
         finally:
-            stream.close()
             self._progress_rows.clear()
             self.console.end_progress()
 
-    def show_progress(self, event: Message) -> None:
+    def show_progress(self, event: rpc.ProgressEvent) -> None:
         """Display a progress event, and ignore other events."""
         if event.get("type") != "progress":
             return
-        item: Message = event.get("item") or {}
+        item = event.get("item") or {}
         if self.console.shows_bars:
             # `position` tells the targets of one wait apart.
             self._progress_rows[event.get("position")] = build_progress_rows(event, self.console.names)

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from exo_cli.api import UnavailableError
+from exo_cli.api import UnavailableError, rpc
 from exo_serve.auth import AccessPolicy
 from exo_serve.generation import Generation, NodeRequest
 from exo_serve.metrics import Metrics
@@ -44,9 +44,9 @@ class ServerContext:
         Paths are never auto-placed, because that would let clients probe the local file system.
         """
         request = body.to_node_request(self.aliases.get(body.model, body.model))
-        if not self.auto_place or request.method not in {"chat", "embed", "image"} or body.model.startswith(("/", ".")):
+        if not self.auto_place or body.model.startswith(("/", ".")):
             return request
-        return NodeRequest(request.method, [{**choice, "place": True} for choice in request.choices])
+        return NodeRequest(request.method, [{**choice, **rpc.RoutingParams(place=True)} for choice in request.choices])
 
     @contextmanager
     def track(self, generation: Generation) -> Iterator[None]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from exo_cli.api import ExoError, InternalError
+from exo_cli.api import ExoError, InternalError, rpc
 
 if TYPE_CHECKING:
     from exo_cli.api import AsyncClient
@@ -24,7 +24,6 @@ CLIENT_NAME = "exo serve"
 MAX_BUFFERED_EVENTS = 64
 # The remaining choices wait here, so that one request cannot overflow a runner's queue.
 MAX_CONCURRENT_CHOICES = 8
-JsonObject = dict[str, Any]
 _LOG = logging.getLogger(__name__)
 
 
@@ -32,12 +31,8 @@ _LOG = logging.getLogger(__name__)
 class NodeRequest:
     """A streaming RPC method, with one set of parameters per choice."""
 
-    method: str
+    method: rpc.Method[..., Any, Any, Any]
     choices: Sequence[Mapping[str, object]]
-
-
-EVENTS_METHOD = "events"
-"""The RPC method that follows the event log; the only streaming method used here that runs no inference."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +40,7 @@ class ChoiceDelta:
     """An incremental RPC event for one choice."""
 
     choice: int
-    event: JsonObject
+    event: rpc.GenerationEvent
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +48,7 @@ class ChoiceResult:
     """The final RPC result of one choice."""
 
     choice: int
-    item: JsonObject
+    item: rpc.Generation
 
 
 GenerationEvent = ChoiceDelta | ChoiceResult
@@ -109,7 +104,8 @@ class Generation:
         return []
 
     async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
-        async with self._node.stream(self.request.method, client=CLIENT_NAME, **self.request.choices[choice]) as events:
+        request = self.request.method(client=CLIENT_NAME, **self.request.choices[choice])
+        async with self._node.stream(request) as events:
             async for event in events:
                 if event.get("type") in {"waiting", "started"}:
                     continue

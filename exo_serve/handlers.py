@@ -5,15 +5,15 @@ The state and events are passed through from the node. They contain no prompts o
 
 import os
 import shlex
-from typing import Annotated
+from typing import Annotated, cast
 
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ExoError, NotFoundError, UnavailableError, UsageError
+from exo_cli.api import ExoError, NotFoundError, UnavailableError, UsageError, rpc
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
-from exo_serve.generation import EVENTS_METHOD, ChoiceDelta, ChoiceResult, Generation, JsonObject, NodeRequest
+from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation, NodeRequest
 from exo_serve.http import Exchange
 from exo_serve.metrics import METRICS_CONTENT_TYPE
 from exo_serve.streaming import SSE_CONTENT_TYPE, SSE_KEEP_ALIVE, encode_sse, stream_generation
@@ -48,10 +48,10 @@ async def list_running(context: ServerContext, exchange: Exchange, _id: str) -> 
     await exchange.reply(200, {"models": models})
 
 
-async def _fetch_model_info(context: ServerContext, instance: JsonObject) -> JsonObject:
+async def _fetch_model_info(context: ServerContext, instance: rpc.Instance) -> rpc.ModelInfo:
     """Return a model's size and capabilities, or nothing if it was just deleted or the node predates the method."""
     try:
-        return dict((await context.node.call("model_info", model=instance["model"]))["item"])
+        return (await context.node.call(rpc.model_info(model=instance["model"])))["item"]
     except ExoError:
         return {}
 
@@ -98,13 +98,13 @@ async def show_model(context: ServerContext, exchange: Exchange, model: str) -> 
     await exchange.reply(200, openai.format_model_entry(model, await find_instance(context, model)))
 
 
-async def find_instance(context: ServerContext, name: str) -> JsonObject:
+async def find_instance(context: ServerContext, name: str) -> rpc.Instance:
     """Return the instance that serves a model name, preset or alias. Raises NotFoundError."""
     instances = await _fetch_instances_by_name(context)
     if name in instances:
         return instances[name]
-    reply = await context.node.call("instances", model=name.removeprefix("model/"))
-    matches: list[JsonObject] = [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
+    reply = await context.node.call(rpc.instances(model=name.removeprefix("model/")))
+    matches = [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
     if not matches:
         raise NotFoundError(
             f"model {name!a} is not placed", f"exo place {shlex.quote(name or 'MODEL')}", code="no_instance"
@@ -112,25 +112,23 @@ async def find_instance(context: ServerContext, name: str) -> JsonObject:
     return matches[0]
 
 
-async def _fetch_instances_by_name(context: ServerContext) -> dict[str, JsonObject]:
+async def _fetch_instances_by_name(context: ServerContext) -> dict[str, rpc.Instance]:
     """Map every model name, preset and alias to its instance."""
-    placed = dict[str, JsonObject]()
+    placed = dict[str, rpc.Instance]()
     for instance in await _fetch_instances(context):
-        placed |= {
-            str(name): instance for name in (instance["model"], *instance.get("presets", ())) if name not in placed
-        }
+        placed |= {name: instance for name in (instance["model"], *instance.get("presets", ())) if name not in placed}
     return placed | {alias: placed[name] for alias, name in context.aliases.items() if name in placed}
 
 
-async def _fetch_instances(context: ServerContext) -> list[JsonObject]:
-    return list((await context.node.call("instances"))["items"])
+async def _fetch_instances(context: ServerContext) -> list[rpc.Instance]:
+    return (await context.node.call(rpc.instances()))["items"]
 
 
 async def check_health(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond with 200 if any model is ready, otherwise with 503 and the reason."""
     try:
         ready = sorted(
-            {str(instance["model"]) for instance in await _fetch_instances(context) if instance["status"] == "ready"}
+            {instance["model"] for instance in await _fetch_instances(context) if instance["status"] == "ready"}
         )
         reason = None if ready else "no model is ready"
     except ExoError as error:
@@ -141,10 +139,10 @@ async def check_health(context: ServerContext, exchange: Exchange, _id: str) -> 
 async def show_metrics(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond with server and cluster metrics in Prometheus format."""
     try:
-        status = (await context.node.call("status", deadline_seconds=STATUS_TIMEOUT_SECONDS))["item"]
+        status = (await context.node.call(rpc.status(), deadline_seconds=STATUS_TIMEOUT_SECONDS))["item"]
     except ExoError:
         status = None
-    running = [generation for generation in context.running.values() if generation.request.method != EVENTS_METHOD]
+    running = [generation for generation in context.running.values() if generation.request.method is not rpc.events]
     exchange.start_response(200, {"content-type": METRICS_CONTENT_TYPE})
     await exchange.end(context.metrics.render(running, status))
 
@@ -167,7 +165,7 @@ class EventsQuery(RequestModel):
 
 async def show_state(context: ServerContext, exchange: Exchange, _id: str) -> None:
     """Respond with the committed cluster state. Pass its `index` to `/events` to follow later changes."""
-    await exchange.reply(200, (await context.node.call("state"))["item"])
+    await exchange.reply(200, (await context.node.call(rpc.state()))["item"])
 
 
 async def follow_events(context: ServerContext, exchange: Exchange, _id: str) -> None:
@@ -181,8 +179,8 @@ async def follow_events(context: ServerContext, exchange: Exchange, _id: str) ->
         exchange.start_response(200, {"content-type": SSE_CONTENT_TYPE})
         await exchange.end()
         return
-    params = {"follow": True} if after is None else {"follow": True, "after": after}
-    generation = Generation(f"events-{os.urandom(12).hex()}", context.node, NodeRequest(EVENTS_METHOD, [params]))
+    params: rpc.EventsParams = {"follow": True} if after is None else {"follow": True, "after": after}
+    generation = Generation(f"events-{os.urandom(12).hex()}", context.node, NodeRequest(rpc.events, [params]))
     with context.track(generation):
         await stream_generation(exchange, generation, RecordSerializer())
 
@@ -199,10 +197,11 @@ class RecordSerializer:
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Serialize a log record, or the initial comment that gives the starting index."""
-        if piece.event["type"] == "record":
-            record = piece.event["record"]
+        event = cast("rpc.RecordEvent", piece.event)
+        if event["type"] == "record":
+            record = event["record"]
             return b"id: %d\n" % record["index"] + encode_sse(record)
-        return f": after {piece.event['after']}\n\n".encode()
+        return f": after {event['after']}\n\n".encode()
 
     def serialize_result(self, _end: ChoiceResult) -> bytes:
         """Return no bytes: the event log has no final result."""

@@ -1,10 +1,12 @@
 """Prometheus metrics. Labels come from the route table, never from a request, which bounds their cardinality."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from exo_serve.generation import ChoiceResult, Generation, JsonObject
+from exo_cli.api import rpc
+from exo_serve.generation import ChoiceResult, Generation
 
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _LATENCY_BUCKETS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300)
@@ -58,11 +60,12 @@ class Metrics:
                 if usage["tokens"] > 1 and usage["seconds"] > first_token_seconds:
                     self._token_rate.observe((usage["tokens"] - 1) / (usage["seconds"] - first_token_seconds))
 
-    def render(self, running: Sequence[Generation], status: JsonObject | None) -> bytes:
+    def render(self, running: Sequence[Generation], status: rpc.Status | None) -> bytes:
         """Render all metrics in Prometheus text format. `status` is the cluster status, or None if the node is down."""
         self._running.set(len(running))
         self._waiting.set(sum(not generation.has_output for generation in running))
         self._is_up.set(status is not None)
+        values: Mapping[str, Any] = status or {}
         for key, gauge in self._node_gauges.items():
-            gauge.set((status or {}).get(key, float("nan")))
+            gauge.set(values.get(key, float("nan")))
         return generate_latest(self._registry)

@@ -16,12 +16,12 @@ from starlette import routing
 from starlette.convertors import PathConvertor, register_url_convertor
 
 from exo_cli import __version__
-from exo_cli.api import BadStateError, ExoError, NotFoundError, UsageError
+from exo_cli.api import BadStateError, ExoError, JsonObject, NotFoundError, UsageError
 from exo_serve import handlers
 from exo_serve.apis import anthropic, embeddings, ollama, openai, openai_responses
 from exo_serve.apis.openai_responses import ResponsesApiSerializer
 from exo_serve.context import ServerContext
-from exo_serve.generation import Generation, JsonObject, report_internal_error
+from exo_serve.generation import Generation, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
 from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_results, send_error, send_generation
 from exo_serve.validation import RequestModel, parse_body

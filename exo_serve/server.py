@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import trio
 
-from exo_cli.api import ConflictError, ExoError, Host, UsageError
+from exo_cli.api import ConflictError, ExoError, Host, UsageError, rpc
 from exo_serve.auth import is_loopback
 from exo_serve.context import ServerContext
 from exo_serve.routes import create_app
@@ -89,6 +89,6 @@ async def _report_startup(host: Host, context: ServerContext, listeners: list[tr
         address, port = listener.socket.getsockname()[:2]
         host.console.info(f"serving http://{f'[{address}]' if ':' in address else address}:{port}/v1")
     try:
-        await context.node.call("instances", deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
+        await context.node.call(rpc.instances(), deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
     except ExoError as error:
         host.console.info(f"warning: {error.message}; requests will fail until a node is running")

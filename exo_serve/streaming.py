@@ -13,13 +13,12 @@ from functools import partial
 from itertools import groupby
 from typing import Protocol
 
-from exo_cli.api import BadStateError, ExitCode, ExoError
+from exo_cli.api import BadStateError, ExitCode, ExoError, JsonObject, rpc
 from exo_serve.generation import (
     ChoiceDelta,
     ChoiceResult,
     Generation,
     GenerationEvent,
-    JsonObject,
     report_internal_error,
 )
 from exo_serve.http import ClientDisconnectedError, Exchange
@@ -104,10 +103,10 @@ def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = 
     return "".join(delta.event["text"] for delta in deltas if delta.choice == choice and delta.event["type"] == kind)
 
 
-def merge_content_blocks(deltas: Sequence[ChoiceDelta]) -> list[JsonObject]:
+def merge_content_blocks(deltas: Sequence[ChoiceDelta]) -> list[rpc.GenerationEvent]:
     """Convert deltas to ordered content blocks, merging adjacent text of the same type."""
-    blocks = list[JsonObject]()
-    for kind, events in groupby((delta.event for delta in deltas), key=lambda event: str(event["type"])):
+    blocks = list[rpc.GenerationEvent]()
+    for kind, events in groupby((delta.event for delta in deltas), key=lambda event: event["type"]):
         if kind == "call":
             blocks += events
         else:

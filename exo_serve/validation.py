@@ -6,8 +6,8 @@ would constrain the answer is rejected by name.
 
 import logging
 import re
-from collections.abc import Sequence
-from typing import Annotated, Any, ClassVar, TypeVar, get_args
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, ClassVar, ParamSpec, TypeVar, cast, get_args
 
 from pydantic import (
     AfterValidator,
@@ -23,7 +23,7 @@ from pydantic import (
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import core_schema
 
-from exo_cli.api import UsageError
+from exo_cli.api import JsonObject, UsageError, rpc
 from exo_serve.multipart import parse_multipart_form
 
 Body = TypeVar("Body", bound="RequestModel")
@@ -59,6 +59,7 @@ _UNSUPPORTED_CONSTRAINTS = {
     ),
 }
 """Fields of the emulated APIs and of other servers that cannot be ignored, and the error if an endpoint lacks one."""
+_Keywords = ParamSpec("_Keywords")
 
 
 def warn_ignored(kind: str, name: str) -> None:
@@ -211,6 +212,16 @@ def normalize_stops(stops: Stops | None) -> list[str]:
 def drop_none(**fields: Any) -> dict[str, Any]:
     """Return the fields that are not None, so the node applies its defaults to the rest."""
     return {name: value for name, value in fields.items() if value is not None}
+
+
+def _dropping_none(_keys: Callable[_Keywords, object]) -> Callable[_Keywords, JsonObject]:
+    """Return `drop_none` with the signature of a TypedDict, so that mypy checks the keys."""
+    return cast("Callable[_Keywords, JsonObject]", drop_none)
+
+
+chat_params = _dropping_none(rpc.ChatRequest)
+embedding_params = _dropping_none(rpc.EmbeddingRequest)
+image_params = _dropping_none(rpc.ImageRequest)
 
 
 def build_sampling_params(temperature: float | None, top_p: float | None) -> dict[str, Any]:

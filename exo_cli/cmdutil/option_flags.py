@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, TypeVar, get_args
 import typer
 
 from exo_cli.api import UsageError, normalize_model_name, parse_keep_alive
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import HelpGroup, Option, PlacementOptions, options_of
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., None])
@@ -47,9 +47,9 @@ def _build_parameter(key: str, option: Option) -> inspect.Parameter:
     )
 
 
-def parse_option_flags(flags: Mapping[str, Any]) -> Message:
+def parse_option_flags(flags: Mapping[str, Any]) -> JsonObject:
     """Convert the values of option flags to RPC parameters, omitting unset ones. Raises UsageError."""
-    params: Message = {}
+    params: JsonObject = {}
     for key, option in options_of(PlacementOptions).items():
         value: Any = flags.get(key)
         if not option.is_set(value):
@@ -79,7 +79,7 @@ def parse_node_list(nodes: str) -> list[str]:
     return names
 
 
-def parse_layer_split(layers: str) -> Message:
+def parse_layer_split(layers: str) -> JsonObject:
     """Parse a split such as `a=2,b=38` into the `nodes` and `layers` RPC parameters. Raises UsageError."""
     layer_counts: dict[str, int] = {}
     for entry in layers.split(","):

@@ -13,9 +13,11 @@ import typer
 from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name
 from exo_cli.cmdutil.option_flags import parse_option_text
 from exo_cli.config.input_files import load_toml
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place, require_option_support
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.schemas import documents
 from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
@@ -41,7 +43,7 @@ class ModelSpec:
 
     name: str
     replicas: int
-    params: Message
+    params: JsonObject
 
 
 @dataclass(slots=True)
@@ -55,10 +57,10 @@ class InstanceChange:
     model: str
     instance_id: str | None = None
     reason: str | None = None
-    to_node_request: Message = field(default_factory=dict[str, Any])
+    to_node_request: JsonObject = field(default_factory=dict[str, Any])
 
     @property
-    def item(self) -> Message:
+    def item(self) -> documents.Change:
         """The JSON representation of this change."""
         return {"instance_id": self.instance_id, "model": self.model, "action": self.action, "why": self.reason}
 
@@ -71,7 +73,7 @@ CHANGE = views.Kind(
         views.Column("ACTION", views.field_formatter("action")),
         views.Column("INSTANCE", views.field_formatter("instance_id")),
         views.Column("MODEL", views.field_formatter("model")),
-        views.Column("WHY", views.field_formatter("why"), label="REASON"),
+        views.Column("REASON", views.field_formatter("why")),
     ),
 )
 
@@ -134,21 +136,23 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
         ExoError: a model is unknown, or cannot be placed even after deletions.
     """
     # A draining instance and its replacement are one placement, represented by the later one.
-    placements = {item.get("placement_id", item["instance_id"]): item for item in client.call("instances")["items"]}
-    all_instances = {str(item["instance_id"]): item for item in placements.values()}
+    placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
+    all_instances = {item["instance_id"]: item for item in placements.values()}
     names, changes = dict[str, str](), list[InstanceChange]()
     for spec in specs:
         require_option_support(client, spec.params)  # An old node is no fault of the file.
         # Force the dry run, since deletions may free the memory it needs.
         try:
-            plan = call_place(client, **spec.params, dry_run=True, force=True)["item"]
+            plan = call_place(client, rpc.place(**spec.params | {"force": True}, dry_run=True))["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
-        model = str(plan["model"])
+        model = plan["model"]
         if (other := names.setdefault(model, spec.name)) != spec.name:
             raise _file_error(f"{other} and {spec.name} are the same model")
         instances = {key: item for key, item in all_instances.items() if item["model"] == model}
-        changes += _plan_model_changes(spec, model, instances, [key for key in plan["fitting"] if key in instances])
+        changes += _plan_model_changes(
+            spec, model, instances, [key for key in plan["matching_instances"] if key in instances]
+        )
     if prune:
         unlisted = {key: item for key, item in all_instances.items() if item["model"] not in names}
         changes += [InstanceChange("deleted", item["model"], key, "not in the file") for key, item in unlisted.items()]
@@ -156,7 +160,7 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
 
 
 def _plan_model_changes(
-    spec: ModelSpec, model: str, instances: Mapping[str, Message], fitting_ids: list[str]
+    spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], fitting_ids: list[str]
 ) -> Iterator[InstanceChange]:
     reschedule = spec.params.get("reschedule")
     matching_ids = [key for key in fitting_ids if reschedule in (None, instances[key].get("reschedule", reschedule))]
@@ -170,7 +174,7 @@ def _plan_model_changes(
         reason = (
             None if is_current else f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
         )
-        params: Message = {} if is_current else {"keep_alive_seconds": seconds}
+        params: JsonObject = {} if is_current else {"keep_alive_seconds": seconds}
         yield InstanceChange("unchanged" if is_current else "changed", model, instance_id, reason, params)
     for index in range(len(retained_ids), spec.replicas):
         params = {**spec.params, "new": index > 0 or bool(fitting_ids)}

@@ -5,9 +5,9 @@ from typing import Annotated, NoReturn
 import typer
 
 from exo_cli.api import Host
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.watch_client import RECONNECT_SECONDS, Delta, ListTracker, ReconnectingClient
 from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import Format
@@ -52,5 +52,5 @@ def _print_deltas(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
         host.headers = False
 
 
-def _mark_gone(item: Message) -> Message:
-    return {**item, **{key: "gone" for key in ("status", "state", "phase") if key in item}}
+def _mark_gone(item: JsonObject) -> JsonObject:
+    return {**item, **{key: "gone" for key in ("status", "state", "stage", "phase") if key in item}}

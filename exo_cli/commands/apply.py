@@ -16,8 +16,9 @@ from exo_cli.cmdutil.placement_file import (
     load_model_specs,
     plan_changes,
 )
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -73,19 +74,19 @@ class ChangeApplier:
         desired = [change for change in self._changes if change.action != "deleted"]
         for change in desired:
             if change.instance_id is None:
-                change.instance_id = str(self._place_or_free_memory(change)["instance_id"])
+                change.instance_id = self._place_or_free_memory(change)["instance_id"]
             elif change.to_node_request:
-                params = {"instance_id": change.instance_id, **change.to_node_request}
-                self._client.call("keep", **params, **self._host.command_metadata())
+                params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
+                self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
             self._print_change(change)
         for change in desired:
             if self._wait:
                 self._host.wait_until_ready(
-                    self._client, {"instance_id": change.instance_id}, self._remaining_seconds()
+                    self._client, {"instance_id": str(change.instance_id)}, self._remaining_seconds()
                 )
         self._delete_pending()
 
-    def _place_or_free_memory(self, change: InstanceChange) -> Message:
+    def _place_or_free_memory(self, change: InstanceChange) -> rpc.Instance:
         try:
             return self._place(change)
         except InfeasibleError:
@@ -94,17 +95,15 @@ class ChangeApplier:
         self._delete_pending()
         return self._place(change)
 
-    def _place(self, change: InstanceChange) -> Message:
-        item: Message = call_place(
-            self._client, self._host.console.info, **change.to_node_request, **self._host.command_metadata()
-        )["item"]
-        return item
+    def _place(self, change: InstanceChange) -> rpc.Instance:
+        request = rpc.place(**change.to_node_request, **self._host.command_metadata())
+        return call_place(self._client, request, self._host.console.info)["item"]
 
     def _delete_pending(self) -> None:
         deletes, self._pending_deletes = self._pending_deletes, []
         for change in deletes:
             with suppress(NotFoundError):  # already deleted
-                self._client.call("delete", instance_id=change.instance_id, **self._host.command_metadata())
+                self._client.call(rpc.delete(instance_id=change.instance_id, **self._host.command_metadata()))
         for change in deletes:
             if self._wait:
                 with suppress(NotFoundError):

@@ -16,9 +16,9 @@ from exo_cli.api import (
     UsageError,
     normalize_model_name,
 )
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.output import TABLE_FORMATS
-from exo_cli.ui.views import Item, field_formatter
+from exo_cli.ui.views import field_formatter
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 MAX_CONCURRENCY = 64
@@ -34,7 +34,7 @@ def _format_seconds(seconds: float | None) -> str:
     return f"{seconds * 1000:.1f}ms" if seconds < 1 else f"{seconds:.2f}s"
 
 
-def _format_range(item: Item) -> str:
+def _format_range(item: rpc.Benchmark) -> str:
     rates = [rate for rate in item["samples"] if rate is not None]
     return f"{min(rates):.1f}-{max(rates):.1f}" if len(rates) > 1 else "-"
 
@@ -100,16 +100,17 @@ def bench(
     host, streams = Host.of(ctx), _parse_concurrency(concurrency)
     with host.connect() as client:
         stream = client.stream(
-            "bench",
-            instance=instance and normalize_model_name(instance.removeprefix("instance/")),
-            prompt_tokens=prompt_tokens,
-            output_tokens=output_tokens,
-            concurrency=streams,
-            runs=runs,
+            rpc.bench(
+                instance=instance and normalize_model_name(instance.removeprefix("instance/")),
+                prompt_tokens=prompt_tokens,
+                output_tokens=output_tokens,
+                concurrency=streams,
+                runs=runs,
+            ),
             deadline_seconds=timeout,
         )
         reply = host.follow(stream, lambda event: host.console.progress(str(event.get("text", ""))))
-    items: list[Message] = reply["items"]
+    items = reply["items"]
     host.show_list(BENCHMARK, reply)
     if host.format in TABLE_FORMATS and not host.fields and len(items[0]["ranks"]) > 1:
         _show_ranks(host, items)
@@ -127,7 +128,7 @@ def _parse_concurrency(text: str) -> list[int]:
     return list(dict.fromkeys(map(int, parts)))
 
 
-def _show_ranks(host: Host, items: list[Message]) -> None:
+def _show_ranks(host: Host, items: list[rpc.Benchmark]) -> None:
     rows = tuple(
         (item["test"], str(item["concurrency"]), *_format_rank(rank)) for item in items for rank in item["ranks"]
     )
@@ -138,7 +139,7 @@ def _show_ranks(host: Host, items: list[Message]) -> None:
         host.console.info("ranks marked - cannot time communication separately from compute")
 
 
-def _format_rank(rank: Message) -> tuple[str, ...]:
+def _format_rank(rank: rpc.BenchmarkRank) -> tuple[str, ...]:
     compute, wait = rank["compute_seconds"], rank["wait_seconds"]
-    busy = f"{compute / (compute + wait):.0%}" if compute else "-"
+    busy = f"{compute / (compute + wait):.0%}" if compute and wait is not None else "-"
     return str(rank["rank"]), rank["node_name"], _format_seconds(compute), _format_seconds(wait), busy

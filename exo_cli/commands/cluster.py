@@ -25,8 +25,9 @@ from exo_cli.api import (
     WaitTimeoutError,
 )
 from exo_cli.engine.client.daemon import check_no_node_running, connect_if_running, start_detached_node, stop_node
-from exo_cli.engine.client.endpoint import Message, local_endpoint
+from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.system.cluster_files import archive_cluster_files, generate_secret, read_secret, write_secret
@@ -49,7 +50,7 @@ def lock_membership(host: Host, command: str) -> PidLock:
     return PidLock(host.paths.data / "cluster.lock", "this machine's cluster membership", "exo cluster show")
 
 
-def start_local_node(host: Host, options: NodeOptions) -> Message:
+def start_local_node(host: Host, options: NodeOptions) -> rpc.Node:
     """Start the local node in the background and return its details."""
     item = start_detached_node(host.paths.output(), *options.argv)
     host.console.info(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
@@ -58,10 +59,10 @@ def start_local_node(host: Host, options: NodeOptions) -> Message:
 
 def issue_invitation(host: Host, client: Client) -> None:
     """Create a join code and print the command to run on the joining machine."""
-    reply = client.call("invite")
-    item: Message = reply["item"]
+    reply = client.call(rpc.invite())
+    item = reply["item"]
     # Quote the address: zsh treats [fd00::1] as a glob.
-    command = f"exo cluster join {quote(item['code'] + '@' + str(item['address']).removesuffix(f':{PAIRING_PORT}'))}"
+    command = f"exo cluster join {quote(item['code'] + '@' + item['address'].removesuffix(f':{PAIRING_PORT}'))}"
     if not host.allows_summary:
         host.show_item(INVITATION, {**reply, "item": {**item, "command": command}})
         return
@@ -86,7 +87,7 @@ def promote(
     with host.connect() as client:
         reply = host.follow(
             client.stream(
-                "promote", node_id=node.removeprefix("node/"), timeout_seconds=timeout, **host.command_metadata()
+                rpc.promote(node_id=node.removeprefix("node/"), timeout_seconds=timeout, **host.command_metadata())
             )
         )
     if not host.allows_summary:
@@ -159,13 +160,13 @@ def build_node_options(listen: str | None, peers: tuple[str, ...] = (), *, stric
 
 def _check_strict(client: Client) -> None:
     """Raise ConflictError unless the cluster is strict. Strict mode can only be set at creation."""
-    if not client.call("status")["item"]["strict"]:
+    if not client.call(rpc.status())["item"]["strict"]:
         raise ConflictError("the cluster was created without --strict", "exo cluster invite")
 
 
 def _check_node_secret(client: Client, secret: Secret | None) -> None:
     """Raise ConflictError unless the running node has this secret. Nodes read the secret at startup."""
-    fingerprint = client.call("cluster")["item"].get("fingerprint")
+    fingerprint = client.call(rpc.cluster())["item"].get("fingerprint")
     if secret is None or fingerprint != secret.fingerprint:
         raise ConflictError(
             f"the local node (pid {client.hello.get('pid')}) was started without the cluster secret",
@@ -175,7 +176,7 @@ def _check_node_secret(client: Client, secret: Secret | None) -> None:
 
 def _check_listen_address(client: Client, listen: str | None) -> None:
     """Raise ConflictError if the running node listens on an address other than `listen`."""
-    if listen is not None and listen != (current := client.call("node")["item"]["listen"]):
+    if listen is not None and listen != (current := client.call(rpc.node())["item"]["listen"]):
         raise ConflictError(
             f"the local node is already listening on {current}", f"exo node stop && exo cluster init --listen {listen}"
         )
@@ -219,7 +220,7 @@ def leave(
 def _stop_and_deregister(host: Host, client: Client) -> None:
     """Stop the local node, then ask a peer to remove it. A node that is still running would rejoin."""
     node_id = client.hello.get("node_id")
-    nodes: list[Message] = [] if client.hello.get("solo") else client.call("nodes")["items"]
+    nodes = [] if client.hello.get("solo") else client.call(rpc.nodes())["items"]
     if len(nodes) > 1:
         _transfer_leadership(host, client, node_id)
     stop_node(client, STOP_TIMEOUT_SECONDS, host.console.progress)
@@ -229,14 +230,14 @@ def _stop_and_deregister(host: Host, client: Client) -> None:
     host.console.end_progress()
 
 
-def _transfer_leadership(host: Host, client: Client, node_id: object) -> None:
+def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> None:
     """Promote a peer, if there is one, and wait until the peers have a quorum without this node.
 
     Otherwise the cluster would stall for 10 seconds, or forever in strict mode.
     """
-    deadline, failed_ids = time.monotonic() + HANDOVER_TIMEOUT_SECONDS, set[object]()
+    deadline, failed_ids = time.monotonic() + HANDOVER_TIMEOUT_SECONDS, set[str]()
     while time.monotonic() < deadline:
-        nodes: list[Message] = client.call("nodes")["items"]
+        nodes = client.call(rpc.nodes())["items"]
         peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
         voters = [node for node in nodes if node["voter"]]
         if any(node["master"] for node in peers):
@@ -248,16 +249,20 @@ def _transfer_leadership(host: Host, client: Client, node_id: object) -> None:
         if not (candidates := [node["node_id"] for node in peers if node["node_id"] not in failed_ids]):
             return
         try:
-            host.follow(client.stream("promote", node_id=candidates[0], timeout_seconds=5.0, **host.command_metadata()))
+            host.follow(
+                client.stream(rpc.promote(node_id=candidates[0], timeout_seconds=5.0, **host.command_metadata()))
+            )
         except ExoError:
             failed_ids.add(candidates[0])  # a non-voter, or just lost
 
 
-def _notify_departure(host: Host, address: str, node_id: object) -> bool:
+def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:
     host.console.progress(f"notifying the node at {address}")
     try:
         with Client(Endpoint(address, "the cluster")) as client:
-            client.call("dismiss", deadline_seconds=DISMISS_TIMEOUT_SECONDS, node_id=node_id, **host.command_metadata())
+            client.call(
+                rpc.dismiss(node_id=node_id, **host.command_metadata()), deadline_seconds=DISMISS_TIMEOUT_SECONDS
+            )
     except NotFoundError:
         return True  # already removed
     except ExoError:
@@ -288,27 +293,27 @@ def rotate(
     if not host.allows_summary:
         host.show_item(ROTATION, reply)
         return
-    item: Message = reply["item"]
+    item = reply["item"]
     count = len(item["nodes"])
     host.console.info(f"rotated the secret on {count} {'node' if count == 1 else 'nodes'}; new fingerprint:")
     host.console.data(sanitize(str(item["fingerprint"])))
-    for node in item["late"]:
+    for node in item["unconfirmed"]:
         host.console.info(f"{sanitize(node)} is not responding; it will switch to the new secret when it returns")
-    for node in item["outside"]:
+    for node in item["excluded"]:
         host.console.info(
             f"{sanitize(node)} was excluded; on that machine, run exo cluster leave, then exo cluster join"
         )
 
 
-def _request_rotation(host: Host, client: Client, *, yes: bool) -> Message:
+def _request_rotation(host: Host, client: Client, *, yes: bool) -> rpc.ItemResult[rpc.Rotation]:
     try:
-        return client.call("rotate", deadline_seconds=ROTATE_TIMEOUT_SECONDS, yes=yes)
+        return client.call(rpc.rotate(yes=yes), deadline_seconds=ROTATE_TIMEOUT_SECONDS)
     except ConflictError as error:
         if error.code != "away" or not host.console.stdin_is_tty:
             raise
         question, action = f"{sanitize(error.message)}. Continue?", "nodes may be excluded"
         confirm.require_confirmation(host.console, question, subject=action, hint="exo cluster rotate --yes")
-        return client.call("rotate", deadline_seconds=ROTATE_TIMEOUT_SECONDS, yes=True)
+        return client.call(rpc.rotate(yes=True), deadline_seconds=ROTATE_TIMEOUT_SECONDS)
 
 
 JOIN_TIMEOUT_SECONDS = 30.0
@@ -360,7 +365,7 @@ def join(
     if not host.allows_summary:
         host.show_item(CLUSTER, reply)
     else:
-        item: Message = reply["item"]
+        item = reply["item"]
         host.console.info(f"joined a cluster of {format_count(len(item['nodes']), 'node')}")
         host.console.data(views.format_cell(item["cluster_id"]))
 
@@ -442,17 +447,17 @@ def _start_joining_node(host: Host, options: NodeOptions) -> None:
     host.interrupt_message = "interrupted; the node is still joining in the background (exo node show)"
 
 
-def _wait_until_joined(host: Host) -> Message:
+def _wait_until_joined(host: Host) -> rpc.ItemResult[rpc.Cluster]:
     """Wait until the local node is a live follower, then return the cluster's details."""
     deadline = time.monotonic() + JOIN_TIMEOUT_SECONDS
     with Client(local_endpoint()) as client:
         while True:
-            node: Message = client.call("node")["item"]
+            node = client.call(rpc.node())["item"]
             if node["phase"] == "following" and node["state"] == "alive":
                 host.console.end_progress()
-                return client.call("cluster")
+                return client.call(rpc.cluster())
             if time.monotonic() > deadline:
-                attempts = "".join(f"\n  {address}: {reason}" for address, reason in node["tried"].items())
+                attempts = "".join(f"\n  {address}: {reason}" for address, reason in node["peer_errors"].items())
                 raise WaitTimeoutError(
                     f"the node is running but found no master within {JOIN_TIMEOUT_SECONDS:.0f} s{attempts}",
                     "exo node show",
@@ -492,25 +497,23 @@ def show(ctx: typer.Context, output: OutputOption = None, endpoint: EndpointOpti
     Compare fingerprints to check that two machines have the same secret without revealing it.
     """
     host = Host.of(ctx)
-    with host.connect() as client:
-        reply = client.call("cluster")
+    reply = host.call(rpc.cluster())
     if host.allows_summary:
-        item = views.label_drop_reasons(reply["item"], "refused") if host.console.on_terminal else reply["item"]
-        table = Table(("", ""), tuple(_summary_rows(item)), value_labels={0: {"not let in": "rejected"}})
+        table = Table(("", ""), tuple(_summary_rows(reply["item"])))
         host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(CLUSTER, reply)
 
 
-def _format_rtt(link: views.Item) -> str:
+def _format_rtt(link: rpc.Link) -> str:
     return f"{seconds * 1000:.2f} ms" if isinstance(seconds := link.get("rtt_seconds"), float) else "-"
 
 
-def _format_bandwidth(link: views.Item) -> str:
+def _format_bandwidth(link: rpc.Link) -> str:
     return format_bit_rate(rate) if isinstance(rate := link.get("bytes_per_second"), int) else "-"
 
 
-def _format_selection(link: views.Item) -> str:
+def _format_selection(link: rpc.Link) -> str:
     return ("preferred" if link.get("preferred") else "yes") if link.get("selected") else "-"
 
 
@@ -547,7 +550,7 @@ def topology(
     host = Host.of(ctx)
     with host.connect() as client:
         reply = host.follow(
-            client.stream("topology", measure=measure),
+            client.stream(rpc.topology(measure=measure)),
             lambda event: host.console.progress(f"measuring the links of {sanitize(str(event.get('name')))}"),
         )
     host.show_list(LINK, reply, "no links: the cluster has one node")
@@ -562,18 +565,18 @@ app.command()(rotate)
 app.command()(leave)
 
 
-def _summary_rows(item: Message) -> Iterator[tuple[str, str]]:
+def _summary_rows(item: rpc.Cluster) -> Iterator[tuple[str, str]]:
     yield "cluster", views.format_cell(item.get("cluster_id"))
     yield "fingerprint", views.format_cell(item.get("fingerprint"))
     yield "master", views.format_cell(item.get("master"))
-    nodes: list[Message] = item.get("nodes") or []
+    nodes = item.get("nodes") or []
     for node in nodes:
         yield "node", " ".join(views.format_cell(node.get(key)) for key in ("node_id", "name", "state", "addresses"))
-    invitation: Message | None = item.get("invitation")
+    invitation = item.get("invitation")
     if invitation is not None:
         remaining = (
             f"{views.format_cell(invitation.get('seconds_left'))} s and "
             f"{views.format_cell(invitation.get('tries_left'))} tries"
         )
         yield "invitation", f"open at {views.format_cell(invitation.get('address'))} for {remaining}"
-    yield "not let in", views.format_cell(item.get("refused"))
+    yield "rejected", views.format_cell(item.get("refused"))

@@ -8,8 +8,8 @@ import typer
 from exo_cli.api import EndpointOption, Host, OutputOption, normalize_model_name
 from exo_cli.config.input_files import read_text
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, error_to_dict, sanitize
 
@@ -21,7 +21,7 @@ class Deletion:
 
     def __init__(self, selector: str) -> None:
         """Track the instance selected by an ID, ID prefix or model name."""
-        self.item: Message = {"instance_id": selector}
+        self.item: rpc.Instance = {"instance_id": selector}
         self.selector = selector
         self.deleted = self.absent = False
         self.error: ExoError | None = None
@@ -29,12 +29,12 @@ class Deletion:
     @property
     def instance_id(self) -> str:
         """The full instance ID, once the node has resolved the selector."""
-        return str(self.item["instance_id"])
+        return self.item["instance_id"]
 
     def submit(self, host: Host, client: Client, *, missing_ok: bool) -> None:
         """Send the delete command and record any error."""
         try:
-            self.item |= client.call("delete", instance_id=self.selector, **host.command_metadata())["item"]
+            self.item |= client.call(rpc.delete(instance_id=self.selector, **host.command_metadata()))["item"]
             host.console.info(f"deleting {self.instance_id}")
         except NotFoundError as error:
             if missing_ok:
@@ -57,7 +57,7 @@ class Deletion:
         except ExoError as error:
             self.error = error
 
-    def to_item(self) -> Message:
+    def to_item(self) -> rpc.Instance:
         """Return the outcome for JSON output."""
         error = None if self.error is None else error_to_dict(self.error)
         return {**self.item, "deleted": self.deleted, "error": error}
@@ -113,7 +113,7 @@ def _print_deleted(host: Host, target: Deletion) -> None:
 
 def _confirm_delete_all(host: Host, client: Client, *, yes: bool) -> list[str]:
     """Return the IDs of all instances, asking for confirmation unless `yes` is set."""
-    items: list[Message] = client.call("instances")["items"]
+    items = client.call(rpc.instances())["items"]
     if not items:
         host.console.info("no instances")
     elif not yes:
@@ -121,7 +121,7 @@ def _confirm_delete_all(host: Host, client: Client, *, yes: bool) -> list[str]:
         action, hint = "all instances will be deleted", "exo delete --all --yes"
         question = f"This deletes {names} and cancels their requests. Continue?"
         confirm.require_confirmation(host.console, question, subject=action, hint=hint)
-    return [str(item["instance_id"]) for item in items]
+    return [item["instance_id"] for item in items]
 
 
 def _parse_selectors(args: list[str], *, delete_all: bool) -> list[str]:

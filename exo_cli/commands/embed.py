@@ -19,8 +19,8 @@ from exo_cli.api import (
     normalize_model_name,
     split_inputs,
 )
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.text import replace_invalid_utf8
 from exo_cli.ui.console import format_json
 
@@ -75,8 +75,10 @@ def embed(
     host = Host.of(ctx)
     lines, n_truncated = _read_input(host, texts or [], file), 0
     with host.connect_or_start("command", start=start) as client:
-        instances = [item for item in client.call("instances")["items"] if "embedding" in item.get("capabilities", ())]
-        params = {
+        instances = [
+            item for item in client.call(rpc.instances())["items"] if "embedding" in item.get("capabilities", ())
+        ]
+        params: rpc.EmbeddingRequest = {
             "model": normalize_model_name(model) if model else _select_model(instances),
             "dimensions": dimensions,
             "prompt_name": prompt_name,
@@ -108,8 +110,8 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
     return chain([first], lines)
 
 
-def _select_model(instances: list[Message]) -> str:
-    models = sorted({str(instance["model"]) for instance in instances})
+def _select_model(instances: list[rpc.Instance]) -> str:
+    models = sorted({instance["model"] for instance in instances})
     if len(models) > 1:
         message = f"multiple embedding models are placed: {', '.join(models)}"
         raise UsageError(message, f"exo embed --model {shlex.quote(models[0])}", code="several_models")
@@ -117,17 +119,19 @@ def _select_model(instances: list[Message]) -> str:
 
 
 def _embed_lines(
-    host: Host, lines: Iterator[Line], params: Message, place: bool, n_tasks: int
-) -> Iterator[tuple[list[Line], Message]]:
+    host: Host, lines: Iterator[Line], params: rpc.EmbeddingRequest, place: bool, n_tasks: int
+) -> Iterator[tuple[list[Line], rpc.Generation]]:
     """Yield each batch with its result, in order, with up to `n_tasks` tasks in flight."""
 
-    def show_progress(event: Message) -> None:
+    def show_progress(event: rpc.GenerationEvent) -> None:
         if event["type"] == "waiting":
             host.console.progress(event["text"])
 
-    def run_task(batch: list[Line], *, is_first: bool = False) -> Iterator[tuple[list[Line], Message]]:
+    def run_task(batch: list[Line], *, is_first: bool = False) -> Iterator[tuple[list[Line], rpc.Generation]]:
         with host.connect() as client:
-            stream = client.stream("embed", inputs=[text for _, text in batch], place=place and is_first, **params)
+            stream = client.stream(
+                rpc.embed(**params | {"inputs": [text for _, text in batch], "place": place and is_first})
+            )
             reply = host.follow(stream, show_progress if is_first else lambda _event: None)
         yield batch, reply["item"]
 
@@ -183,7 +187,7 @@ class _Prefetcher(Generic[T]):
             self._queue.put(StopIteration())
 
 
-def _format_rows(batch: list[Line], result: Message) -> Iterator[str]:
+def _format_rows(batch: list[Line], result: rpc.Generation) -> Iterator[str]:
     for index, ((number, text), data) in enumerate(zip(batch, result["vectors"], strict=True)):
         fields = format_json({"line": number, "text": text, "truncated": index in result["truncated"]})
         # Nine digits identify a float32; the json module would print 17.

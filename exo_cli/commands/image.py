@@ -13,11 +13,12 @@ import typer
 
 from exo_cli.api import Column, EndpointOption, HeadersOption, Host, Kind, OutputOption, normalize_model_name
 from exo_cli.config.input_files import read_input_bytes, read_text
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.files import quote_path
 from exo_cli.engine.system.text import replace_invalid_utf8
+from exo_cli.schemas import documents
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.views import field_formatter
 
@@ -91,7 +92,7 @@ def image(
     text, source = _read_prompt(host, prompt, edit), None if edit is None else _read_source(edit)
     first_seed, paths = secrets.randbits(31) if seed is None else seed, dict[int, str]()
 
-    def on_event(event: Message) -> None:
+    def on_event(event: rpc.GenerationEvent) -> None:
         if event["type"] == "image" and not event["partial"]:
             suffix = f"-{event['number'] + 1}" if count > 1 else ""
             paths[event["number"]] = _save(base64.b64decode(event["data"]), out, suffix)
@@ -102,23 +103,24 @@ def image(
 
     with host.connect() as client:
         stream = client.stream(
-            "image",
-            model=model and normalize_model_name(model),
-            prompt=text,
-            image=source,
-            n=count,
-            size=size,
-            steps=steps,
-            guidance=guidance,
-            seed=first_seed,
-            place=place,
-            report_progress=True,
-            client="exo image",
+            rpc.image(
+                model=model and normalize_model_name(model),
+                prompt=text,
+                image=source,
+                n=count,
+                size=size,
+                steps=steps,
+                guidance=guidance,
+                seed=first_seed,
+                place=place,
+                report_progress=True,
+                client="exo image",
+            ),
             deadline_seconds=timeout,
         )
         reply = host.follow(stream, on_event)
     if out != "-":
-        items = [
+        items: list[documents.Image] = [
             {"path": path, "seed": (first_seed + number) % 2**32, "model": reply["item"]["model"]}
             for number, path in paths.items()
         ]
@@ -174,7 +176,7 @@ def _read_source(file: str) -> str:
     return base64.b64encode(data).decode()
 
 
-def _show_progress(host: Host, event: Message, count: int) -> None:
+def _show_progress(host: Host, event: rpc.GenerationEvent, count: int) -> None:
     label = f"image {event['number'] + 1} of {count}" if count > 1 else "image"
     if not event["steps"]:
         host.console.progress(f"generating {label}")

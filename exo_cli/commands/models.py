@@ -20,17 +20,18 @@ from exo_cli.api import (
 )
 from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
 from exo_cli.config.input_files import load_json
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import require_option_support
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count, parse_logit_bias
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement_options import PresetOptions, options_of
-from exo_cli.engine.rpc import STREAMING_METHODS
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
 
 
-def call_model_rpc(host: Host, method: str, **params: Any) -> Message:
+def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
     """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
     try:
         client = host.connect()
@@ -41,14 +42,14 @@ def call_model_rpc(host: Host, method: str, **params: Any) -> Message:
         from exo_cli.engine.rpc.handlers import models as handlers_models
 
         try:
-            return handlers_models.call_without_node(method, params, host.show_progress)
+            return handlers_models.call_without_node(request, host.show_progress)
         finally:
             host.console.end_progress()
     with client:
-        require_option_support(client, params)
-        if method in STREAMING_METHODS:
-            return host.follow(client.stream(method, **params))
-        return client.call(method, deadline_seconds=60, **params)
+        require_option_support(client, request.params)
+        if request.method.is_streaming:
+            return host.follow(client.stream(request))
+        return client.call(request, deadline_seconds=60)
 
 
 _EXPORT_HINT = "exo models show NAME -o json > card.json"
@@ -136,7 +137,7 @@ def add(
     for key, option in (("name", "NAME"), ("from", "--from")):
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
-    reply = call_model_rpc(host, "add_preset", **params, replace=replace)
+    reply = call_model_rpc(host, rpc.add_preset(**params, replace=replace))
     host.show_field(views.MODEL, reply, "model")
 
 
@@ -146,7 +147,7 @@ def _parse_logit_bias(text: str) -> tuple[int, float]:
     return bias
 
 
-def _parse_preset_document(document: object) -> Message:
+def _parse_preset_document(document: object) -> JsonObject:
     """Extract the preset parameters from `exo models show -o json` output. Raises BadDataError."""
     match document:
         case {"item": {"model": str(name), "from": str(source)} as item}:
@@ -212,21 +213,20 @@ def list_models(
     if not cluster:
         _print_models(host)
         return
-    with host.connect() as client:
-        reply = client.call("cluster_models", deadline_seconds=60)
+    reply = host.call(rpc.cluster_models(), deadline_seconds=60)
     host.show_list(views.NODE_MODEL, reply, "no models")
     for name in reply.get("silent") or ():
         host.console.info(f"no response from {name}")
 
 
 def _print_models(host: Host) -> None:
-    reply = call_model_rpc(host, "models")
+    reply = call_model_rpc(host, rpc.models())
     host.show_list(views.MODEL, reply, "no models")
     for item in reply["items"]:
         _print_warning(host, item)
 
 
-def _print_warning(host: Host, item: Message) -> None:
+def _print_warning(host: Host, item: rpc.Model) -> None:
     if item.get("warning"):
         host.console.info(views.format_model_warning(item))
 
@@ -245,17 +245,17 @@ def path(ctx: typer.Context, model: ModelArgument, endpoint: EndpointOption = No
     """Print the path of a fully downloaded model."""
     host = Host.of(ctx)
     item = _find_model(host, model)["item"]
-    if item.get("status") == "absent":
+    if item.get("state") == "absent":
         raise NotFoundError(f"{item.get('from')} is not downloaded", f"exo models pull {item.get('model')}")
-    if item.get("missing"):
-        missing_files = ", ".join(map(str, item["missing"][:3]))
+    if missing := item.get("missing"):
+        missing_files = ", ".join(missing[:3])
         raise NotFoundError(f"{item.get('path')} is missing {missing_files}", f"exo models pull {item.get('model')}")
     host.console.data(sanitize(str(item.get("path"))))
 
 
-def _find_model(host: Host, model: str) -> Message:
+def _find_model(host: Host, model: str) -> rpc.ItemResult[rpc.Model]:
     """Return the stored copy of a model that would be loaded, preferring complete ones. Raises NotFoundError."""
-    reply = call_model_rpc(host, "models", model=normalize_model_name(model))
+    reply = call_model_rpc(host, rpc.models(model=normalize_model_name(model)))
     if not reply["items"]:
         name = normalize_model_name(model)
         raise NotFoundError(f"{name!a} is not downloaded", f"exo models pull {name}", "exo models")
@@ -280,7 +280,7 @@ def pull(
             raise UsageError(f"{name!a} already specifies a revision", f"exo models pull {name}")
         name = f"{name}@{revision}"
     host.interrupt_message = f"interrupted; resume the download with: exo models pull {name}"
-    host.show_field(views.MODEL, call_model_rpc(host, "pull_model", model=name), "path")
+    host.show_field(views.MODEL, call_model_rpc(host, rpc.pull_model(model=name)), "path")
 
 
 @app.command()
@@ -296,7 +296,7 @@ def search(
     Without keywords, lists the whole catalog. Pass any result to exo place or exo models pull.
     """
     host = Host.of(ctx)
-    reply = call_model_rpc(host, "search_models", words=" ".join(words or ()))
+    reply = call_model_rpc(host, rpc.search_models(words=" ".join(words or ())))
     host.show_list(views.MODEL_SEARCH_RESULT, reply, "no models found")
     if reply.get("note"):
         host.console.info(str(reply["note"]))
@@ -317,7 +317,7 @@ def fit(
     per token.
     """
     host = Host.of(ctx)
-    host.show_list(views.MODEL_FIT, call_model_rpc(host, "fit_models", words=" ".join(words or ())), "no models fit")
+    host.show_list(views.MODEL_FIT, call_model_rpc(host, rpc.fit_models(words=" ".join(words or ()))), "no models fit")
 
 
 @app.command("import")
@@ -334,9 +334,9 @@ def import_model(
     are not converted. The model can then be placed by name on any machine that has it.
     """
     host = Host.of(ctx)
-    params = {"path": source and os.path.abspath(Path(source).expanduser())}  # noqa: PTH100 - do not resolve symlinks
-    name_param = {} if name is None else {"model": normalize_hub_name(name.removeprefix("model/"))}
-    host.show_field(views.MODEL, call_model_rpc(host, "import_model", **params, **name_param), "path")
+    path = source and os.path.abspath(Path(source).expanduser())  # noqa: PTH100 - do not resolve symlinks
+    name = name and normalize_hub_name(name.removeprefix("model/"))
+    host.show_field(views.MODEL, call_model_rpc(host, rpc.import_model(path=path, model=name)), "path")
 
 
 @app.command()
@@ -354,8 +354,8 @@ def convert(
     """
     host, name = Host.of(ctx), normalize_model_name(model)
     host.interrupt_message = f"interrupted; {name} was not converted"
-    name_param = {} if to is None else {"name": normalize_hub_name(to.removeprefix("model/"))}
-    reply = call_model_rpc(host, "convert_model", model=name, bits=bits, **name_param)
+    to = to and normalize_hub_name(to.removeprefix("model/"))
+    reply = call_model_rpc(host, rpc.convert_model(model=name, bits=bits, name=to))
     host.show_field(views.MODEL, reply, "path")
     _print_warning(host, reply["item"])
 
@@ -366,7 +366,7 @@ def verify(
 ) -> None:
     """Verify the checksums of a model's files."""
     host = Host.of(ctx)
-    reply = call_model_rpc(host, "verify_model", model=normalize_model_name(model))
+    reply = call_model_rpc(host, rpc.verify_model(model=normalize_model_name(model)))
     host.show_item(views.MODEL, reply)
     item = reply["item"]
     if damaged := item.get("damaged"):
@@ -388,13 +388,13 @@ def rm(ctx: typer.Context, model: ModelArgument, output: OutputOption = None, en
     """
     host = Host.of(ctx)
     try:
-        reply = call_model_rpc(host, "remove_model", model=normalize_model_name(model))
+        reply = call_model_rpc(host, rpc.remove_model(model=normalize_model_name(model)))
     except NotFoundError as error:
         name = error.details.get("full_name")
         if not (name and host.console.stdin_is_tty and host.console.err.isatty()):
             raise
         confirm.require_confirmation(host.console, f"Delete {name}?", subject=f"to delete {name}", hint=error.hints[0])
-        reply = call_model_rpc(host, "remove_model", model=name)
+        reply = call_model_rpc(host, rpc.remove_model(model=str(name)))
     host.show_item(views.MODEL, reply)
     if base_model := reply["item"].get("kept"):
         host.console.info(f"kept the files of {base_model}")

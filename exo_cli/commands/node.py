@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import typer
 
@@ -28,7 +28,6 @@ from exo_cli.api import (
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 from exo_cli.config.settings import NO_CONFIG_ENV
 from exo_cli.engine.client.daemon import check_no_node_running, start_detached_node, stop_node
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.service import (
     build_service_spec,
     create_service,
@@ -38,8 +37,10 @@ from exo_cli.engine.client.service import (
     withheld_variables,
 )
 from exo_cli.engine.core.lib.units import parse_bytes
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.node_options import CPU_DTYPES, NodeOptions
 from exo_cli.engine.system.paths import path_error
+from exo_cli.schemas import documents
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 
@@ -67,13 +68,15 @@ def drain(
     host = Host.of(ctx)
     with host.connect() as client:
         stream = client.stream(
-            "drain", node_id=node.removeprefix("node/"), timeout_seconds=timeout, force=force, **host.command_metadata()
+            rpc.drain(
+                node_id=node.removeprefix("node/"), timeout_seconds=timeout, force=force, **host.command_metadata()
+            )
         )
         reply = host.follow(stream, partial(_on_drain_event, host))
     _print_node_result(host, reply, "drained")
 
 
-def _on_drain_event(host: Host, event: Message) -> None:
+def _on_drain_event(host: Host, event: rpc.ProgressEvent) -> None:
     if event.get("type") == "cordoned":
         name = sanitize(str((event.get("item") or {}).get("node_id")))
         host.interrupt_message = (
@@ -91,11 +94,11 @@ def uncordon(
     host = Host.of(ctx)
     with host.connect() as client:
         _print_node_result(
-            host, client.call("uncordon", node_id=node.removeprefix("node/"), **host.command_metadata()), "uncordoned"
+            host, client.call(rpc.uncordon(node_id=node.removeprefix("node/"), **host.command_metadata())), "uncordoned"
         )
 
 
-def _print_node_result(host: Host, reply: Message, status: str) -> None:
+def _print_node_result(host: Host, reply: rpc.ItemResult[rpc.Node], status: str) -> None:
     if not host.allows_summary:
         host.show_item(views.NODE, reply)
     else:
@@ -147,18 +150,18 @@ def logs(
             host.headers = False
 
 
-def _parse_log_line(line: str) -> Message:
+def _parse_log_line(line: str) -> documents.LogLine:
     """Split a log line into time, level, source and text. Unstructured lines have only text."""
     match = _LOG_LINE_PATTERN.fullmatch(line)
-    at, level, source, text = match.groups() if match else (None, None, None, line)
-    return {"at": at, "level": level, "source": source, "text": text}
+    at, level, source = match.groups()[:3] if match else (None, None, None)
+    return {"at": at, "level": level, "source": source, "text": match[4] if match else line}
 
 
 def _stream_node_logs(host: Host, node: str | None, count: int, follow: bool) -> Iterator[str]:
     """Yield log lines over RPC from the connected node, or through it from another node."""
     node_id = node and node.removeprefix("node/")
     with host.connect() as client:
-        for event in client.stream("node_logs", node_id=node_id, lines=count, follow=follow):
+        for event in client.stream(rpc.node_logs(node_id=node_id, lines=count, follow=follow)):
             if event.get("type") == "line":
                 yield str(event.get("text"))
 
@@ -499,10 +502,10 @@ def start(
     from exo_cli.engine.node.node import run_node
 
     host.interrupt_message = "stopped"
-    run_node(options, on_ready=lambda info: _print_ready(host, info))
+    run_node(options, on_ready=lambda info: _print_ready(host, cast("rpc.Node", info)))
 
 
-def _print_ready(host: Host, info: dict[str, Any]) -> None:
+def _print_ready(host: Host, info: rpc.Node) -> None:
     listening = f" listening on {info['listen']}," if info.get("listen") else ""
     host.console.info(f"node {info.get('node_id')} ({info.get('name')}){listening} pid {info.get('pid')}")
     if info.get("log_dir"):
@@ -513,7 +516,7 @@ def _start_detached(host: Host, arguments: list[str]) -> None:
     check_no_node_running()
     # The arguments already include the settings. Disable config so that it cannot restore overridden ones.
     item = start_detached_node(host.paths.output(), *arguments, **{NO_CONFIG_ENV: "1"})
-    for address, reason in item["tried"].items():
+    for address, reason in item["peer_errors"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
     if item.get("chaos"):
         host.console.info(f"warning: --chaos {item['chaos']} is on: this node drops or delays messages")
@@ -552,8 +555,7 @@ def list_nodes(
     host = Host.of(ctx)
     if watch:
         watch_resource(host, views.NODE, "nodes", reconnect_timeout)
-    with host.connect() as client:
-        host.show_list(views.NODE, client.call("nodes"), "no nodes")
+    host.show_list(views.NODE, host.call(rpc.nodes()), "no nodes")
 
 
 @app.command()
@@ -568,8 +570,7 @@ def show(
 ) -> None:
     """Show the details of a node."""
     host = Host.of(ctx)
-    with host.connect() as client:
-        host.show_item(views.NODE, client.call("node", node_id=node and node.removeprefix("node/")))
+    host.show_item(views.NODE, host.call(rpc.node(node_id=node and node.removeprefix("node/"))))
 
 
 app.command()(logs)

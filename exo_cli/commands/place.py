@@ -18,9 +18,10 @@ from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
 from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS
 from exo_cli.ui.output import TABLE_FORMATS
@@ -29,7 +30,9 @@ _HELP_HINT = "exo place --help"
 _OPTIONS = options_of(PlacementOptions)
 
 
-def build_place_params(model: str | None, plan: str | None, flags: Message, implicit: Collection[str] = ()) -> Message:
+def build_place_params(
+    model: str | None, plan: str | None, flags: JsonObject, implicit: Collection[str] = ()
+) -> JsonObject:
     """Build the parameters of the `place` RPC from a model or plan file, and the values of the other flags.
 
     `implicit` names the values that were not on the command line. In a conflict they are ignored instead of rejected.
@@ -49,7 +52,7 @@ def build_place_params(model: str | None, plan: str | None, flags: Message, impl
         flags = flags | {key: None}
     if flags["every"] and not flags["dry_run"]:
         raise UsageError("--all requires --dry-run", "exo place smollm2 --dry-run --all")
-    params: Message = {"dry_run": flags["dry_run"], **({"all": True} if flags["every"] else {})}
+    params: JsonObject = {"dry_run": flags["dry_run"], **({"all": True} if flags["every"] else {})}
     if plan:
         return load_plan(plan) | params
     if not model:
@@ -57,7 +60,7 @@ def build_place_params(model: str | None, plan: str | None, flags: Message, impl
     return {"model": normalize_model_name(model), **parse_option_flags(flags), **params}
 
 
-def load_plan(file: str) -> Message:
+def load_plan(file: str) -> JsonObject:
     """Load `place` parameters from saved `exo place --dry-run -o json` output (`-` for stdin).
 
     Raises:
@@ -65,8 +68,8 @@ def load_plan(file: str) -> Message:
         BadDataError: the file is unreadable or is not a plan.
     """
     hint = "exo place MODEL --dry-run -o json > plan.json"
-    match load_json(file, "--plan", hint):
-        case {"revision": int(revision), "item": {"wish": {"model": str()} as params}}:
+    match rpc.place.add_aliases(load_json(file, "--plan", hint)):
+        case {"revision": int(revision), "item": {"request": {"model": str()} as params}}:
             return {**cast("Mapping[str, object]", params), "planned_at": revision}
         case _:
             raise BadDataError(f"--plan: {file} is not a placement plan", hint)
@@ -123,21 +126,21 @@ def place(
     params = build_place_params(model, plan, flags | {"dry_run": dry_run, "every": every}, implicit_options(ctx))
     with host.connect() as client:
         if dry_run:
-            _show_plans(host, call_place(client, host.console.info, **params))
+            _show_plans(host, call_place(client, rpc.place(**params), host.console.info))
         else:
-            reply = call_place(client, host.console.info, **params, **host.command_metadata())
+            reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
             if not flags["reschedule"] and reply["item"].get("reschedule"):
                 host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")
             _report_and_wait(host, client, reply, timeout, wait=wait)
 
 
-def _show_plans(host: Host, reply: Message) -> None:
+def _show_plans(host: Host, reply: rpc.Placement) -> None:
     """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
     if (items := reply.get("items")) is not None:
-        _print_warnings(host, reply)
+        _print_warnings(host, cast("rpc.Instance", reply))
         if host.format in TABLE_FORMATS and not (host.console.on_terminal or host.fields):
             # Scripts expect one row per strategy and node count, and `auto` may add a second one.
-            rows: dict[object, Message] = {}
+            rows: dict[object, rpc.PlanOption] = {}
             for entry in items:
                 rows.setdefault((entry.get("strategy"), entry.get("n_nodes")), entry)
             reply = {**reply, "items": list(rows.values())}
@@ -145,7 +148,7 @@ def _show_plans(host: Host, reply: Message) -> None:
         if not any(entry.get("why_not") is None for entry in items):
             raise typer.Exit(ExitCode.INFEASIBLE)
         return
-    item: Message = reply["item"]
+    item = reply["item"]
     _print_warnings(host, item)
     if host.format in MACHINE_FORMATS:
         host.show_item(views.INSTANCE, reply)
@@ -154,9 +157,9 @@ def _show_plans(host: Host, reply: Message) -> None:
         host.console.info(views.format_dry_run(host.with_names(item), reply.get("revision")))
 
 
-def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float | None, *, wait: bool) -> None:
+def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
     """Print the instance ID and, if `wait` is set, wait until the instance is ready."""
-    item: Message = reply["item"]
+    item = reply["item"]
     if host.format not in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, item)
@@ -170,7 +173,7 @@ def _report_and_wait(host: Host, client: Client, reply: Message, timeout: float 
         host.show_field(views.INSTANCE, reply, "instance_id")
 
 
-def _print_warnings(host: Host, item: Message) -> None:
+def _print_warnings(host: Host, item: rpc.Instance) -> None:
     for instance_id in item.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
     if (is_encrypted := item.get("encrypted")) is not None:

@@ -8,6 +8,7 @@ import typer
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, normalize_model_name
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 from exo_cli.engine.core.errors import ExoError, UsageError
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import replay, views
 from exo_cli.ui.console import Format, sanitize
 
@@ -55,8 +56,7 @@ def list_runners(
 def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None:
     if watching:
         watch_resource(host, views.RUNNER, "runners", reconnect_seconds)
-    with host.connect() as client:
-        host.show_list(views.RUNNER, client.call("runners"), "no runners")
+    host.show_list(views.RUNNER, host.call(rpc.runners()), "no runners")
 
 
 @app.command()
@@ -70,8 +70,7 @@ def why(
 ) -> None:
     """Explain what blocks runners: each planner rule and the condition that prevents it."""
     host = Host.of(ctx)
-    with host.connect() as client:
-        reply = client.call("why", id=_normalize_selector(subject))
+    reply = host.call(rpc.why(id=_normalize_selector(subject)))
     if not host.allows_summary:
         host.show_list(replay.PLANNER_REASON, reply)
     elif not reply["items"]:
@@ -101,7 +100,7 @@ def logs(
     host = Host.of(ctx)
     with host.connect() as client:
         runner_id, has_output = _normalize_selector(runner), False
-        for event in client.stream("runner_logs", runner_id=runner_id, lines=lines, follow=follow):
+        for event in client.stream(rpc.runner_logs(runner_id=runner_id, lines=lines, follow=follow)):
             if event.get("type") == "line":
                 has_output = True
                 host.console.text(f"{event.get('text', '')}\n")
@@ -132,7 +131,7 @@ def restart(
     host = Host.of(ctx)
     with host.connect() as client:
         try:
-            reply = client.call("restart", runner_id=_normalize_selector(runner), **host.command_metadata())
+            reply = client.call(rpc.restart(runner_id=_normalize_selector(runner), **host.command_metadata()))
         except ExoError as error:
             # Suggest one restart at a time so that a replica stays available.
             if isinstance(candidates := error.details.get("candidates"), list):
@@ -153,6 +152,6 @@ def forget(
 ) -> None:
     """Remove a runner whose node is lost or unresponsive."""
     host = Host.of(ctx)
-    with host.connect() as client:
-        reply = client.call("forget", runner_id=_normalize_selector(runner), **host.command_metadata())
-        host.show_item(views.RUNNER, reply)
+    host.show_item(
+        views.RUNNER, host.call(rpc.forget(runner_id=_normalize_selector(runner), **host.command_metadata()))
+    )

@@ -6,6 +6,7 @@ import typer
 
 from exo_cli.api import EndpointOption, Host, NotFoundError, UsageError
 from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.protocol import rpc
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -31,8 +32,7 @@ def state(
     """
     host = Host.of(ctx)
     if index is None:
-        with host.connect() as client:
-            document = client.call("state")["item"]
+        document: object = host.call(rpc.state())["item"]
     else:
         document = _replay_state(host, index)
     value = get_json_path(document, path)

@@ -6,9 +6,9 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import BadStateError, EndpointOption, ExitCode, FailedError, Format, Host, OutputOption
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.consensus.terms import format_term
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.display_names import shorten_model_name
 from exo_cli.ui.table import Role, Table
@@ -29,9 +29,8 @@ def status(
 ) -> None:
     """Show a summary of the cluster: nodes, master, instances, requests and downloads."""
     host = Host.of(ctx)
-    with host.connect() as client:
-        reply = client.call("status")
-    item: Message = reply.get("item") or {}
+    reply = host.call(rpc.status())
+    item = reply["item"]
     if host.allows_summary:
         summary = _label_summary(item) if host.console.on_terminal else item
         table = Table(("", ""), tuple(_summary_rows(summary)), roles={1: Role.MESSAGE})
@@ -42,28 +41,27 @@ def status(
         _raise_unhealthy(item)
 
 
-def _label_summary(item: Message) -> Message:
-    downloads = [
+def _label_summary(item: rpc.Status) -> rpc.Status:
+    downloads: list[rpc.Download] = [
         {**download, "model": shorten_model_name(str(download.get("model")))}
         for download in item.get("downloads") or ()
     ]
-    return {**views.label_drop_reasons(item, "dropped"), "downloads": downloads}
+    return {**item, "dropped": views.label_drop_reasons(item.get("dropped") or {}), "downloads": downloads}
 
 
-def _summary_rows(item: Message) -> Iterator[tuple[str, str]]:
+def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     yield "health", views.format_cell(item.get("health"))
     yield "cluster", views.format_cell(item.get("cluster_id"))
-    term = item.get("term")
     yield (
         "master",
-        f"{views.format_cell(item.get('master'))}, term {format_term(term) if isinstance(term, int) else '-'}",
+        f"{views.format_cell(item.get('master'))}, term {format_term(item['term'])}",
     )
     if item.get("strict"):
         yield "strict", "requires a quorum of voters"
-    yield "nodes", _format_state_counts(item, "nodes", "node_states")
-    yield "instances", _format_state_counts(item, "instances", "instance_states")
+    yield "nodes", _format_state_counts(item.get("nodes"), item.get("node_states"))
+    yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
     yield "chats", views.format_cell(item.get("chats"))
-    downloads: list[Message] = item.get("downloads") or []
+    downloads = item.get("downloads") or []
     yield "downloads", str(len(downloads))
     for download in downloads:
         progress = f"{format_bytes(download.get('downloaded_bytes'))} of {format_bytes(download.get('total_bytes'))}"
@@ -80,17 +78,17 @@ def _summary_rows(item: Message) -> Iterator[tuple[str, str]]:
             yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"
 
 
-def _format_state_counts(item: Message, total: str, states: str) -> str:
-    parts = [f"{count} {state}" for state, count in (item.get(states) or {}).items()]
-    return ", ".join(parts) or views.format_cell(item.get(total))
+def _format_state_counts(total: int, states: dict[str, int] | None) -> str:
+    parts = [f"{count} {state}" for state, count in (states or {}).items()]
+    return ", ".join(parts) or views.format_cell(total)
 
 
-def _format_problems(item: Message) -> list[str]:
-    problems: list[Message] = item.get("faults") or []
+def _format_problems(item: rpc.Status) -> list[str]:
+    problems = item.get("faults") or []
     return [f"{views.format_cell(problem.get('id'))} {views.format_cell(problem.get('what'))}" for problem in problems]
 
 
-def _raise_unhealthy(item: Message) -> None:
+def _raise_unhealthy(item: rpc.Status) -> None:
     """Raise an error that lists the cluster's problems, with the exit code of the most severe."""
     message = "\n  ".join(["cluster is not healthy:", *_format_problems(item)])
     if item.get("health") == "failed":

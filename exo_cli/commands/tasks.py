@@ -6,6 +6,7 @@ import typer
 
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, UsageError
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 
@@ -46,8 +47,7 @@ def list_tasks(
 def _print_tasks(host: Host, watching: bool, reconnect_seconds: float) -> None:
     if watching:
         watch_resource(host, views.TASK, "tasks", reconnect_seconds)
-    with host.connect() as client:
-        reply = client.call("tasks")
+    reply = host.call(rpc.tasks())
     if reply["silent"]:
         host.console.info(f"no response from {', '.join(map(str, reply['silent']))}")
     host.show_list(views.TASK, reply, "no tasks")
@@ -57,8 +57,7 @@ def _print_tasks(host: Host, watching: bool, reconnect_seconds: float) -> None:
 def show(ctx: typer.Context, task: TaskArgument, output: OutputOption = None, endpoint: EndpointOption = None) -> None:
     """Show the details of a task."""
     host = Host.of(ctx)
-    with host.connect() as client:
-        host.show_item(views.TASK, client.call("task", task_id=task.removeprefix("task/")))
+    host.show_item(views.TASK, host.call(rpc.task(task_id=task.removeprefix("task/"))))
 
 
 @app.command()
@@ -67,8 +66,7 @@ def cancel(
 ) -> None:
     """Cancel a task and notify its client."""
     host = Host.of(ctx)
-    with host.connect() as client:
-        reply = client.call("cancel_task", task_id=task.removeprefix("task/"))
+    reply = host.call(rpc.cancel_task(task_id=task.removeprefix("task/")))
     host.console.info(f"cancelled {sanitize(str(reply['item']['task_id']))}")
     if not host.allows_summary:
         host.show_item(views.TASK, reply)

@@ -11,6 +11,7 @@ from dataclasses import replace
 import typer
 
 from exo_cli.api import Client, Endpoint, EndpointOption, ExoError, Host, UnavailableError
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import should_use_color
 from exo_cli.ui.replay import format_planner_reasons
@@ -23,12 +24,12 @@ LOG_LINES = 200
 
 def fetch_snapshot(client: Client) -> TopSnapshot:
     """Fetch the cluster's current status, nodes, runners and tasks."""
-    runners = client.call("runners")
+    runners = client.call(rpc.runners())
     return TopSnapshot(
-        cluster=client.call("status")["item"],
-        nodes=client.call("nodes")["items"],
+        cluster=client.call(rpc.status())["item"],
+        nodes=client.call(rpc.nodes())["items"],
         runners=runners["items"],
-        tasks=client.call("tasks")["items"],
+        tasks=client.call(rpc.tasks())["items"],
         revision=runners["revision"],
     )
 
@@ -36,9 +37,11 @@ def fetch_snapshot(client: Client) -> TopSnapshot:
 def fetch_detail_page(client: Client, page_name: str, subject: TopEntry) -> Sequence[str]:
     """Fetch the lines of the `logs` or `why` page for a node or runner."""
     if page_name == "why":
-        return format_planner_reasons(client.call("why", id=subject.name)["items"])
-    method, key = ("node_logs", "node_id") if subject.kind == "node" else ("runner_logs", "runner_id")
-    stream = client.stream(method, deadline_seconds=10, **{key: subject.name}, lines=LOG_LINES)
+        return format_planner_reasons(client.call(rpc.why(id=subject.name))["items"])
+    if subject.kind == "node":
+        stream = client.stream(rpc.node_logs(node_id=subject.name, lines=LOG_LINES), deadline_seconds=10)
+    else:
+        stream = client.stream(rpc.runner_logs(runner_id=subject.name, lines=LOG_LINES), deadline_seconds=10)
     return [str(event.get("text")) for event in stream if event.get("type") == "line"]
 
 
@@ -210,9 +213,9 @@ class Dashboard:
         kind, name, item = target
         try:
             if kind == "task":
-                self._client.call("cancel_task", task_id=name)
+                self._client.call(rpc.cancel_task(task_id=name))
             else:
-                self._client.call("delete", instance_id=item.get("instance_id"), **self._host.command_metadata())
+                self._client.call(rpc.delete(instance_id=item.get("instance_id"), **self._host.command_metadata()))
             self._status_line = f"stopping {name}"
         except ExoError as error:
             self._status_line = error.message.partition("\n")[0]
@@ -223,7 +226,7 @@ class Dashboard:
             self._status_line = "the event log is remote; run exo replay on that node's machine"
             return
         try:
-            log = self._client.call("node")["item"].get("log_dir")
+            log = self._client.call(rpc.node())["item"].get("log_dir")
         except ExoError as error:
             self._status_line = error.message.partition("\n")[0]
             return

@@ -7,6 +7,7 @@ import typer
 
 from exo_cli import __version__
 from exo_cli.api import Host, OutputOption
+from exo_cli.schemas import documents
 from exo_cli.ui import views
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -20,7 +21,7 @@ def version(ctx: typer.Context, output: OutputOption = None) -> None:
     if host.allows_summary:
         host.console.data(f"exo {__version__}")
         return
-    item = {
+    item: documents.Version = {
         "version": __version__,
         "python": platform.python_version(),
         "platform": f"{sys.platform}-{platform.machine()}",

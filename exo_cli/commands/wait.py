@@ -7,6 +7,7 @@ import typer
 from exo_cli.api import EndpointOption, Format, HeadersOption, Host, OutputOption, normalize_model_name
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption
 from exo_cli.engine.client.watch_client import ReconnectingClient
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role
@@ -68,16 +69,18 @@ def wait(
     goal = goal if "=" in goal else goal.lower()
     _check_paths([goal.partition("=")[0].removeprefix(".")] if "=" in goal else [], targets)
     _check_paths([host.path] if host.path else [], targets)
-    params = {
+    params: rpc.WaitParams = {
         "targets": list(dict.fromkeys(map(normalize_model_name, targets))),
         "for": goal,
         "any": not every,
         "must_exist": must_exist,
-        **({"per_node": True} if host.console.shows_bars else {}),
-        **({"idle_seconds": IDLE_TIMEOUT_SECONDS} if timeout is None else {"timeout_seconds": timeout}),
+        "timeout_seconds": timeout,
+        "idle_seconds": IDLE_TIMEOUT_SECONDS if timeout is None else None,
     }
+    if host.console.shows_bars:
+        params["per_node"] = True
     with host.connect() as client:
-        reply = host.follow(ReconnectingClient(client, host.console.info, reconnect_timeout).stream("wait", **params))
+        reply = host.follow(ReconnectingClient(client, host.console.info, reconnect_timeout).stream(rpc.wait(**params)))
     if host.format is Format.NAME:
         for item in reply["items"]:
             host.console.data(sanitize(str(item["target"])))

@@ -3,9 +3,10 @@
 import json
 import os
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import PROSE_CONTROLS, Console, sanitize, should_use_color
 
@@ -35,9 +36,9 @@ class AnswerWriter:
         self.console = console
         self.form = form
         self.text = self.reasoning = ""
-        self.calls = list[Message]()
-        self.logprobs = list[object]()
-        self.metadata: Message = {}
+        self.calls = list[JsonObject]()
+        self.logprobs = list[rpc.Logprob]()
+        self.metadata = cast("rpc.GenerationEvent", {})
         self._in_reasoning = self._has_partial_line = False
         self._renders_markdown = (
             markdown
@@ -52,7 +53,7 @@ class AnswerWriter:
         """Whether any text, reasoning or tool call has been received."""
         return bool(self.text or self.reasoning or self.calls)
 
-    def write_text(self, piece: str, logprobs: list[object] | None = None) -> None:
+    def write_text(self, piece: str, logprobs: list[rpc.Logprob] | None = None) -> None:
         """Write a text delta, with the logprobs (if requested) of the tokens that end in it."""
         self._end_reasoning()
         self.text += piece
@@ -66,7 +67,7 @@ class AnswerWriter:
         elif self.form is AnswerFormat.JSONL:
             self._write_chunk({"role": "assistant", "content": piece}, {"finish_reason": None}, logprobs)
 
-    def write_reasoning(self, piece: str, logprobs: list[object] | None = None) -> None:
+    def write_reasoning(self, piece: str, logprobs: list[rpc.Logprob] | None = None) -> None:
         """Write a reasoning delta, with the logprobs (if requested) of the tokens that end in it."""
         self.reasoning += piece
         self.logprobs += logprobs or ()
@@ -78,7 +79,7 @@ class AnswerWriter:
         elif self.form is AnswerFormat.JSONL:
             self._write_chunk({"role": "assistant", "reasoning_content": piece}, {"finish_reason": None}, logprobs)
 
-    def write_tool_call(self, event: Message) -> None:
+    def write_tool_call(self, event: rpc.GenerationEvent) -> None:
         """Write a tool call. The text format prints it as one line of JSON."""
         self._end_reasoning()
         arguments = event["arguments"]
@@ -89,7 +90,7 @@ class AnswerWriter:
             function = {"name": event["name"], "arguments": arguments}
             call = {"index": len(self.calls), "id": event["id"], "type": "function", "function": function}
             self._write_chunk({"role": "assistant", "tool_calls": [call]}, {"finish_reason": None})
-        self.calls.append({name: event[name] for name in ("id", "name", "arguments")})
+        self.calls.append({"id": event["id"], "name": event["name"], "arguments": arguments})
 
     def pause(self) -> None:
         """Start a new line on a terminal, so that a progress line does not overwrite the response."""
@@ -105,7 +106,7 @@ class AnswerWriter:
         if self.form is AnswerFormat.TEXT:
             self._end_line()
 
-    def finish(self, item: Message) -> None:
+    def finish(self, item: rpc.Completion) -> None:
         """Write the JSON document, or the final chunk with token usage, of a successful response."""
         if self.form is AnswerFormat.JSON:
             logprobs = {"content": self.logprobs} if self.logprobs else None
@@ -148,10 +149,10 @@ class AnswerWriter:
         err.write(f"\x1b[2m{text}\x1b[0m" if text and should_use_color(err, self.console.color, os.environ) else text)
         err.flush()
 
-    def _write_chunk(self, delta: Message, item: Message, logprobs: list[object] | None = None) -> None:
-        choice: Message = {"index": 0, "delta": delta, "finish_reason": item.get("finish_reason")}
+    def _write_chunk(self, delta: JsonObject, item: views.Item, logprobs: list[rpc.Logprob] | None = None) -> None:
+        choice: JsonObject = {"index": 0, "delta": delta, "finish_reason": item.get("finish_reason")}
         if logprobs:
             choice["logprobs"] = {"content": logprobs}
-        identity: Message = {"id": self.metadata.get("task_id"), "model": self.metadata.get("model")}
-        stats: Message = {key: item[key] for key in ("usage", "seed") if key in item}
+        identity: JsonObject = {"id": self.metadata.get("task_id"), "model": self.metadata.get("model")}
+        stats: JsonObject = {key: item[key] for key in ("usage", "seed") if key in item}
         self.console.json_line({"object": "chat.completion.chunk", **identity, "choices": [choice], **stats})

@@ -14,9 +14,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, TextIO
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.display_names import DisplayNames
 from exo_cli.ui.progress import ProgressRow
 from exo_cli.ui.table import Table, align_rows, truncate
@@ -324,7 +325,7 @@ class Console:
             return 80
 
 
-def error_to_dict(error: ExoError) -> dict[str, Any]:
+def error_to_dict(error: ExoError) -> rpc.Failure:
     """Convert an error to its JSON representation."""
     return {
         "code": error.code,

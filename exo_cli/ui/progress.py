@@ -2,8 +2,9 @@
 
 from typing import NamedTuple
 
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.display_names import DisplayNames, shorten_model_name
-from exo_cli.ui.views import PROGRESS_LABELS, Item, format_cell
+from exo_cli.ui.views import PROGRESS_LABELS, format_cell
 
 
 class ProgressRow(NamedTuple):
@@ -17,9 +18,9 @@ class ProgressRow(NamedTuple):
     is_done: bool = False
 
 
-def build_progress_rows(event: Item, names: DisplayNames) -> list[ProgressRow]:
+def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[ProgressRow]:
     """Return one row per node, or a single row if the event has no `nodes`, as in 0.1.0."""
-    item: Item = event.get("item") or {}
+    item = event.get("item") or {}
     model = item.get("model")
     subject = shorten_model_name(str(model)) if model else format_cell(item.get("instance_id") or item.get("target"))
     if nodes := event.get("nodes"):
@@ -36,7 +37,7 @@ def build_progress_rows(event: Item, names: DisplayNames) -> list[ProgressRow]:
     return [ProgressRow(names.substitute(f"{subject}: {status}"), is_done=status == "ready")]
 
 
-def _build_row(label: str, phase: str, counts: Item) -> ProgressRow:
+def _build_row(label: str, phase: str, counts: rpc.ProgressCounts) -> ProgressRow:
     match counts:
         case {"completed": int(completed), "total": int(total), "unit": str(unit)}:
             return ProgressRow(label, phase, completed, total, unit)

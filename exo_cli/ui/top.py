@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role
 from exo_cli.ui.views import (
@@ -19,14 +20,14 @@ from exo_cli.ui.views import (
 )
 
 
-def _format_used_memory(item: Item) -> str:
+def _format_used_memory(item: rpc.Node) -> str:
     total, available = item.get("memory_bytes"), item.get("memory_available_bytes")
     used = total - available if isinstance(total, int) and isinstance(available, int) else None
     return f"{format_bytes(used)} of {format_bytes(total)}"
 
 
-def _format_resident_memory(item: Item) -> str:
-    return format_bytes((item.get("memory") or {}).get("resident_bytes"))
+def _format_resident_memory(item: rpc.Runner) -> str:
+    return format_bytes(memory["resident_bytes"] if (memory := item.get("memory")) else None)
 
 
 NODE = Kind(
@@ -74,10 +75,10 @@ class TopSnapshot:
     `page` is a detail page, such as logs, shown instead of the tables. `error` is why the last refresh failed.
     """
 
-    cluster: Item = field(default_factory=dict[str, object])
-    nodes: Sequence[Item] = ()
-    runners: Sequence[Item] = ()
-    tasks: Sequence[Item] = ()
+    cluster: rpc.Status = field(default_factory=lambda: cast("rpc.Status", {}))
+    nodes: Sequence[rpc.Node] = ()
+    runners: Sequence[rpc.Runner] = ()
+    tasks: Sequence[rpc.Task] = ()
     revision: int | None = None
     page: Sequence[str] = ()
     error: str = ""
@@ -89,7 +90,7 @@ class TopSnapshot:
             zip(KINDS, ([self._add_node_activity(node) for node in self.nodes], self.runners, self.tasks), strict=True)
         )
 
-    def _add_node_activity(self, node: Item) -> Item:
+    def _add_node_activity(self, node: rpc.Node) -> Item:
         node_tasks = [item for item in self.tasks if item.get("node_id") == node.get("node_id")]
         runners = sum(item.get("node_id") == node.get("node_id") for item in self.runners)
         return {
@@ -105,7 +106,7 @@ class TopSnapshot:
         return [TopEntry(kind.name, str(item.get(kind.key)), item) for kind, items in self.sections for item in items]
 
 
-def _total_tokens_per_second(tasks: Sequence[Item]) -> float:
+def _total_tokens_per_second(tasks: Sequence[rpc.Task]) -> float:
     return round(sum(task.get("tokens_per_second") or 0 for task in tasks), 1)
 
 

@@ -5,9 +5,11 @@ All functions are pure. Items come from nodes, so any field may be missing; `con
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases, kind_fields
 from exo_cli.ui.table import Role, Table
 
@@ -44,7 +46,7 @@ class Column:
     """
 
     header: str
-    cell: Callable[[Item], str]
+    cell: Callable[[Any], str]
     wide: bool = False
     elastic: bool = False
     label: str = ""
@@ -81,7 +83,7 @@ def field_formatter(key: str) -> Callable[[Item], str]:
     return lambda item: format_cell(item.get(key))
 
 
-def _format_free_memory(item: Item) -> str:
+def _format_free_memory(item: rpc.Node) -> str:
     return f"{format_bytes(item.get('memory_available_bytes'))} of {format_bytes(item.get('memory_bytes'))}"
 
 
@@ -90,16 +92,16 @@ def size_formatter(key: str) -> Callable[[Item], str]:
     return lambda item: format_bytes(item.get(key))
 
 
-def _format_node_state(item: Item) -> str:
+def _format_node_state(item: rpc.Node) -> str:
     return format_cell([state for state in (item.get("state"), item.get("cordon")) if state])
 
 
-def _format_prediction(item: Item) -> str:
+def _format_prediction(item: rpc.PlanOption) -> str:
     rate = item.get("tokens_per_second")
     return (f"{rate:g}" if rate else format_cell(None)) + (" (auto)" if item.get("is_auto") else "")
 
 
-def _format_links(item: Item) -> str:
+def _format_links(item: rpc.PlanOption | rpc.Instance) -> str:
     """Summarize a ring by its interfaces, lowest bandwidth and longest round trip: `en0,en5 940 Mbit/s 0.4 ms`."""
     links: Sequence[Item] = item.get("links") or ()
     names, rates, rtts = (
@@ -111,7 +113,7 @@ def _format_links(item: Item) -> str:
     return format_cell(" ".join(parts) or None)
 
 
-def _format_layers(item: Item) -> str:
+def _format_layers(item: rpc.Runner | rpc.NodeFit) -> str:
     return _format_range(item.get("layers"))
 
 
@@ -123,21 +125,21 @@ def _format_range(layers: object) -> str:
             return "-"
 
 
-def format_layer_ranges(item: Item) -> str:
+def format_layer_ranges(item: rpc.PlanOption | rpc.Model) -> str:
     """Format an item's layers as comma-separated half-open ranges."""
     return ",".join(map(_format_range, item.get("layers") or ())) or "-"
 
 
-def _format_engine(item: Item) -> str:
+def _format_engine(item: rpc.Runner) -> str:
     """Return the engine name without its argument, which may be a long path."""
     return format_cell(item.get("engine")).partition(":")[0]
 
 
-def _format_rank(item: Item) -> str:
+def _format_rank(item: rpc.Runner) -> str:
     return f"{format_cell(item.get('rank'))}/{format_cell(item.get('world_size'))}"
 
 
-def format_runner_status(item: Item) -> str:
+def format_runner_status(item: rpc.Runner) -> str:
     """Format a runner's status, or a placeholder if it has no process that reports one."""
     if item.get("status") is None:
         if item.get("pending_reason"):
@@ -263,10 +265,9 @@ def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_pip
     )
 
 
-def label_drop_reasons(item: Item, key: str) -> dict[str, Any]:
-    """Return a copy of an item in which the counters under `key` have their terminal labels."""
-    counts: Item = item.get(key) or {}
-    return {**item, key: {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()} or None}
+def label_drop_reasons(counts: Mapping[str, int]) -> dict[str, int]:
+    """Return counts of dropped messages with the terminal labels of their reasons."""
+    return {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()}
 
 
 def format_field(key: str, value: object) -> str:
@@ -285,25 +286,25 @@ def format_resource_name(kind: Kind, item: Item) -> str:
     return f"{kind.name}/{format_cell(item.get(kind.key))}"
 
 
-def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> dict[str, Any]:
+def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> JsonObject:
     """Wrap a list of items in the JSON output envelope."""
     aliased = [add_aliases(kind.document, item) for item in items]
     return {**kind_fields(kind.document, "List"), "schema": 1, "revision": revision, "items": aliased}
 
 
-def item_document(kind: str, revision: object, item: Item) -> dict[str, Any]:
+def item_document(kind: str, revision: object, item: Item) -> JsonObject:
     """Wrap one item in the JSON output envelope."""
     return {**kind_fields(kind), "schema": 1, "revision": revision, "item": add_aliases(kind, dict(item))}
 
 
-def format_instance_progress(item: Item) -> str:
+def format_instance_progress(item: rpc.ProgressItem) -> str:
     """Format an instance's progress: `smollm2: loading, 12 of 30 layers`."""
     status, progress = format_cell(item.get("status")), item.get("progress")
     parts = [status, *([str(progress)] if progress and status != "ready" else [])]
     return f"{format_cell(item.get('model') or item.get('instance_id') or item.get('target'))}: {', '.join(parts)}"
 
 
-def format_placement(item: Item) -> str:
+def format_placement(item: rpc.Instance) -> str:
     """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
     if item.get("pending_reason"):
         return f"{format_cell(item.get('model'))}: pending ({format_cell(item.get('progress'))})"
@@ -313,24 +314,24 @@ def format_placement(item: Item) -> str:
     )
 
 
-def format_dry_run(item: Item, revision: object) -> str:
+def format_dry_run(item: rpc.Instance, revision: object) -> str:
     """Summarize a placement dry run in one line."""
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
     summary = f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory"
     if item.get("tokens_per_second"):
         strategy = f" ({format_cell(item.get('strategy'))})" if len(item.get("nodes") or ()) > 1 else ""
-        summary += f", about {_format_prediction(item)} tokens/s{strategy}"
+        summary += f", about {item['tokens_per_second']:g} tokens/s{strategy}"
     if item.get("links"):
         summary += f", over {_format_links(item)}"
     return f"{summary}; {status} (revision {revision})"
 
 
-def format_model_warning(item: Item) -> str:
+def format_model_warning(item: rpc.Instance | rpc.Model | rpc.GenerationEvent) -> str:
     """Format the warning about a model that may be corrupt."""
     return f"warning: {item.get('model')} {item.get('warning')}"
 
 
-def format_force_warning(item: Item) -> str:
+def format_force_warning(item: rpc.Instance) -> str:
     """Format the warning for a `--force` placement that overcommits memory."""
     missing = format_bytes(item.get("missing_bytes"))
     return (
@@ -338,9 +339,9 @@ def format_force_warning(item: Item) -> str:
     )
 
 
-def format_chat_stats(item: Item) -> str:
+def format_chat_stats(item: rpc.Completion) -> str:
     """Format response statistics: `16 tokens, 41.0 tokens/s, first token after 0.21 s, prompt 35 tokens, seed 7`."""
-    usage = item.get("usage") or {}
+    usage = item.get("usage") or cast("rpc.Usage", {})
     tokens, ttft_seconds, seconds = usage.get("tokens", 0), usage.get("first_token_seconds"), usage.get("seconds", 0)
     parts = [f"{tokens} tokens"]
     if ttft_seconds is not None and tokens > 1 and seconds > ttft_seconds:

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import Field, JsonValue
 
-from exo_cli.api import ExoError
+from exo_cli.api import ExoError, JsonObject, rpc
 from exo_serve.apis.chat_types import (
     Arguments,
     SchemaText,
@@ -20,7 +20,7 @@ from exo_serve.apis.chat_types import (
     to_json_schema,
 )
 from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, convert_content, flatten_content
-from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
     SSE_CONTENT_TYPE,
     encode_sse,
@@ -38,6 +38,7 @@ from exo_serve.validation import (
     Stops,
     Temperature,
     build_sampling_params,
+    chat_params,
     drop_none,
     normalize_stops,
     warn_ignored,
@@ -153,7 +154,7 @@ class ToolChoice(RequestModel):
         """Build the tool parameters of the node's `chat` RPC."""
         mode = "required" if self.type in {"any", "tool"} else self.type
         params = build_tool_params(tools, mode, [self.name or ""] if self.type == "tool" else None)
-        return params | {"several_calls": not self.disable_parallel_tool_use}
+        return params | chat_params(several_calls=not self.disable_parallel_tool_use)
 
 
 class OutputConfig(RequestModel):
@@ -195,14 +196,12 @@ class MessagesRequest(GenerationRequest):
         sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
             top_k=self.top_k, max_tokens=self.max_tokens or None
         )
-        chat = {
-            "model": model,
-            "messages": messages,
-            "sampling": sampling,
-            "stop": normalize_stops(self.stop_sequences),
-        }
         output = self.output_config or OutputConfig()
-        params = drop_none(
+        params = chat_params(
+            model=model,
+            messages=messages,
+            sampling=sampling,
+            stop=normalize_stops(self.stop_sequences),
             think=None if self.thinking is None else self.thinking.type != "disabled",
             reasoning_effort=str(output.effort) if output.effort else None,
             json_schema=to_json_schema(output.format or self.output_format),
@@ -210,7 +209,7 @@ class MessagesRequest(GenerationRequest):
             report_prompt=self.stream or None,
         )
         params |= build_template_params(None, self.chat_template_kwargs)
-        return NodeRequest("chat", [chat | params | self._build_tool_params()])
+        return NodeRequest(rpc.chat, [params | self._build_tool_params()])
 
     def _build_tool_params(self) -> JsonObject:
         tools = list[JsonObject]()
@@ -260,18 +259,18 @@ class MessageSerializer:
         """Encode the prompt's token count or a content delta. Some engines report the count only in the result."""
         if piece.event["type"] == "prompt":
             return self._start_message(piece.event)
-        return self._start_message({}) + self._encode_content(piece.event)
+        return self._start_message(piece.event) + self._encode_content(piece.event)
 
-    def _start_message(self, counts: JsonObject) -> bytes:
+    def _start_message(self, counts: rpc.Usage | rpc.GenerationEvent) -> bytes:
         """Encode the `message_start` event, unless it was already sent."""
         if self._has_started:
             return b""
         self._has_started = True
-        usage = _format_usage({"prompt_tokens": 0, "cached_tokens": 0, **counts, "tokens": 0})
+        usage = _format_usage(counts.get("prompt_tokens", 0), counts.get("cached_tokens", 0), 0)
         fields: JsonObject = {"content": [], "stop_reason": None, "stop_sequence": None, "usage": usage}
         return _encode_event("message_start", message=self._common_fields | fields)
 
-    def _encode_content(self, output: JsonObject) -> bytes:
+    def _encode_content(self, output: rpc.GenerationEvent) -> bytes:
         """Encode a content delta, starting a new block for a tool call or when the content type changes."""
         if output["type"] == "reasoning" and not self._includes_thinking:
             return b""
@@ -299,7 +298,7 @@ class MessageSerializer:
             self._start_message(end.item["usage"])
             + start_events
             + self._close_block()
-            + _encode_event("message_delta", delta=delta, usage=_format_usage(end.item["usage"]))
+            + _encode_event("message_delta", delta=delta, usage=_format_final_usage(end.item["usage"]))
         )
 
     def serialize_done(self) -> bytes:
@@ -318,12 +317,19 @@ class MessageSerializer:
         ]
         blocks = [_format_block(block) for block in outputs or [{"type": "chunk", "text": ""}]]
         stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
-        return {**self._common_fields, "content": blocks, **stop_fields, "usage": _format_usage(end.item["usage"])}
+        return {
+            **self._common_fields,
+            "content": blocks,
+            **stop_fields,
+            "usage": _format_final_usage(end.item["usage"]),
+        }
 
-    def _start_block(self, output: JsonObject) -> bytes:
+    def _start_block(self, output: rpc.GenerationEvent) -> bytes:
         self._block_index += 1
         self._open_block_type = output["type"]
-        empty = {"arguments": "{}"} if output["type"] == "call" else {"text": ""}
+        empty: rpc.GenerationEvent = (
+            {"type": "call", "arguments": "{}"} if output["type"] == "call" else {"type": output["type"], "text": ""}
+        )
         return _encode_event(
             "content_block_start", index=self._block_index, content_block=_format_block(output | empty)
         )
@@ -341,7 +347,7 @@ class TokenCountSerializer(MessageSerializer):
         return {"input_tokens": ends[0].item["usage"]["prompt_tokens"]}
 
 
-def _format_block(output: JsonObject) -> JsonObject:
+def _format_block(output: rpc.GenerationEvent) -> JsonObject:
     match output["type"]:
         case "call":
             return {
@@ -368,12 +374,15 @@ def _encode_event(name: str, **fields: object) -> bytes:
     return encode_sse({"type": name, **fields}, name)
 
 
-def _format_usage(counts: JsonObject) -> JsonObject:
+def _format_final_usage(usage: rpc.Usage) -> JsonObject:
+    return _format_usage(usage["prompt_tokens"], usage["cached_tokens"], usage["tokens"])
+
+
+def _format_usage(prompt_tokens: int, cached_tokens: int, tokens: int) -> JsonObject:
     """Convert token usage to Anthropic's format, where `input_tokens` excludes cached tokens."""
-    cached_tokens = counts["cached_tokens"]
-    uncached_tokens = counts["prompt_tokens"] - cached_tokens
+    uncached_tokens = prompt_tokens - cached_tokens
     return {
         "input_tokens": uncached_tokens,
         "cache_read_input_tokens": cached_tokens,
-        "output_tokens": counts["tokens"],
+        "output_tokens": tokens,
     }

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal, get_args
 
 from pydantic import Field
 
+from exo_cli.api import JsonObject, rpc
 from exo_serve.apis.content import (
     Content,
     Fallback,
@@ -18,7 +19,7 @@ from exo_serve.apis.content import (
     convert_content,
     convert_image,
 )
-from exo_serve.generation import ChoiceDelta, JsonObject, NodeRequest
+from exo_serve.generation import ChoiceDelta, NodeRequest
 from exo_serve.validation import (
     MAX_CHOICES,
     SEED_LIMIT,
@@ -33,6 +34,7 @@ from exo_serve.validation import (
     Stops,
     Temperature,
     build_sampling_params,
+    chat_params,
     drop_none,
     field_error,
     normalize_stops,
@@ -141,10 +143,10 @@ class SamplingRequest(GenerationRequest):
             max_tokens=max_tokens or None,
         )
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()] or None
-        constraints = drop_none(logit_bias=biases, json_schema=to_json_schema(self.response_format))
-        chat = {"model": model, "stop": normalize_stops(self.stop), **constraints, **extra_params}
+        constraints = chat_params(logit_bias=biases, json_schema=to_json_schema(self.response_format))
+        chat = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
         seeds = [None if self.seed is None else (self.seed + choice) % SEED_LIMIT for choice in range(self.n)]
-        return NodeRequest("chat", [{**chat, "sampling": sampling | drop_none(seed=seed)} for seed in seeds])
+        return NodeRequest(rpc.chat, [chat | chat_params(sampling=sampling | drop_none(seed=seed)) for seed in seeds])
 
 
 Schema = dict[str, Any]
@@ -240,8 +242,8 @@ def build_tool_params(tools: list[JsonObject], mode: str | None, allowed: Sequen
     if mode == "required" and not enabled:
         raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
     if mode == "required" and allowed and len(allowed) == 1 and allowed[0] not in get_args(ToolChoiceMode):
-        return {"tools": tools, "tool_choice": allowed[0]}
-    return drop_none(tools=enabled or None, tool_choice=mode)
+        return chat_params(tools=tools, tool_choice=allowed[0])
+    return chat_params(tools=enabled or None, tool_choice=mode)
 
 
 def convert_tool_params(tools: Iterable[AnyTool], choice: ToolChoice | None) -> JsonObject:
@@ -385,7 +387,7 @@ def build_tool_result(call_id: str, content: str | Parts) -> JsonObject:
     return {"role": "tool", **build_content_fields(content), "call_id": _fit_name(call_id)}
 
 
-def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[JsonObject]:
+def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[rpc.GenerationEvent]:
     """Return the tool call events of one choice."""
     return [piece.event for piece in pieces if piece.choice == choice and piece.event["type"] == "call"]
 
@@ -401,4 +403,4 @@ def build_template_params(
     think = variables.pop("enable_thinking", variables.get("thinking", reasoning.enabled))
     if not isinstance(think, bool):
         think = effort not in {"none", "minimal"} if effort else None
-    return drop_none(think=think, reasoning_effort=effort or None, template_kwargs=variables or None)
+    return chat_params(think=think, reasoning_effort=effort or None, template_kwargs=variables or None)

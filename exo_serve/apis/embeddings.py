@@ -7,13 +7,13 @@ import math
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Unpack
 
 from pydantic import Field, field_validator
 
-from exo_cli.api import decode_vector, split_inputs
-from exo_serve.generation import ChoiceResult, JsonObject, NodeRequest
-from exo_serve.validation import RequestModel, drop_none
+from exo_cli.api import JsonObject, decode_vector, rpc, split_inputs
+from exo_serve.generation import ChoiceResult, NodeRequest
+from exo_serve.validation import RequestModel, embedding_params
 
 MAX_INPUTS = 2048
 """The limit of the OpenAI API."""
@@ -56,10 +56,10 @@ class EmbeddingBody(RequestModel):
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         """Build the response body."""
 
-    def _build_tasks(self, model: str | None, texts: str | Sequence[str], **options: object) -> NodeRequest:
-        params = drop_none(model=model, truncate=self.truncate, **options)
+    def _build_tasks(self, texts: str | Sequence[str], **options: Unpack[rpc.EmbeddingRequest]) -> NodeRequest:
+        params = embedding_params(**options) | embedding_params(truncate=self.truncate)
         groups = split_inputs([texts] if isinstance(texts, str) else texts)
-        return NodeRequest("embed", [{**params, "inputs": group} for group in groups])
+        return NodeRequest(rpc.embed, [params | embedding_params(inputs=group) for group in groups])
 
 
 class EmbeddingRequest(EmbeddingBody):
@@ -84,7 +84,7 @@ class EmbeddingRequest(EmbeddingBody):
                 return value
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(model, self.input, dimensions=self.dimensions, prompt_name=self.prompt_name)
+        return self._build_tasks(self.input, model=model, dimensions=self.dimensions, prompt_name=self.prompt_name)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         vectors = result.vectors if self.encoding_format == "base64" else map(decode_vector, result.vectors)
@@ -114,7 +114,7 @@ class OllamaEmbedRequest(_OllamaBody):
     dimensions: Count | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(model, self.input or [], dimensions=self.dimensions)
+        return self._build_tasks(self.input or [], model=model, dimensions=self.dimensions)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         return {
@@ -132,7 +132,7 @@ class OllamaEmbeddingsRequest(_OllamaBody):
     prompt: str = ""
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(model, self.prompt or [])
+        return self._build_tasks(self.prompt or [], model=model)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         return {"embedding": decode_vector(result.vectors[0]) if result.vectors else []}
@@ -158,7 +158,7 @@ class RerankRequest(EmbeddingBody):
         return [document if isinstance(document, str) else document.text for document in self.documents]
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(model, self.texts, query=self.query)
+        return self._build_tasks(self.texts, model=model, query=self.query)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         logits, texts = [decode_vector(vector)[0] for vector in result.vectors], self.texts

@@ -3,11 +3,11 @@
 import hashlib
 import json
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, Unpack
 
 from pydantic import Field, ValidationInfo, field_validator
 
-from exo_cli.api import ExoError
+from exo_cli.api import ExoError, JsonObject, rpc
 from exo_serve.apis.chat_types import (
     ANY_OBJECT_SCHEMA,
     AnyTool,
@@ -18,7 +18,7 @@ from exo_serve.apis.chat_types import (
     convert_messages,
     convert_tool_params,
 )
-from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import format_error_message, join_delta_text, now_rfc3339
 from exo_serve.validation import (
     RESEND_HISTORY,
@@ -32,6 +32,7 @@ from exo_serve.validation import (
     Stops,
     Temperature,
     build_sampling_params,
+    chat_params,
     drop_none,
     field_error,
     normalize_stops,
@@ -90,9 +91,7 @@ class _BaseRequest(GenerationRequest):
     def _strip_latest_tag(cls, model: str) -> str:
         return model.removesuffix(":latest")
 
-    def _build_chat_request(
-        self, model: str | None, messages: Sequence[JsonObject], **extra_params: object
-    ) -> NodeRequest:
+    def _build_chat_request(self, turns: Sequence[JsonObject], **extra_params: Unpack[rpc.ChatRequest]) -> NodeRequest:
         options = self.options or Options()
         for name in ("format", "grammar", "json_schema"):
             if (options.model_extra or {}).get(name) and not self.format:
@@ -112,9 +111,9 @@ class _BaseRequest(GenerationRequest):
         schema = ANY_OBJECT_SCHEMA if self.format == "json" else schema
         system = [{"role": "system", "content": self.system}] if self.system else []
         stops = normalize_stops(options.stop) + normalize_stops(self.stop)
-        chat = {"model": model, "messages": [*system, *messages], "sampling": sampling, "stop": stops}
+        chat = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops, json_schema=schema)
         reasoning = build_template_params(self.think, self.chat_template_kwargs)
-        return NodeRequest("chat", [chat | drop_none(json_schema=schema, **reasoning, **extra_params)])
+        return NodeRequest(rpc.chat, [chat | reasoning | chat_params(**extra_params)])
 
 
 class ChatRequest(_BaseRequest):
@@ -132,7 +131,7 @@ class ChatRequest(_BaseRequest):
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to a `chat` RPC request."""
         tool_params = convert_tool_params(self.tools or (), self.tool_choice)
-        return self._build_chat_request(model, convert_messages(self.messages), **tool_params)
+        return self._build_chat_request(convert_messages(self.messages), model=model, **tool_params)
 
 
 class GenerateRequest(_BaseRequest):
@@ -168,7 +167,7 @@ class GenerateRequest(_BaseRequest):
             raise field_error("suffix", "cannot be combined with system")
         messages = convert_messages([Message(role="user", content=self.prompt, images=self.images)])
         return self._build_chat_request(
-            model, messages, raw=bool(self.raw or self.suffix) or None, suffix=self.suffix or None
+            messages, model=model, raw=bool(self.raw or self.suffix) or None, suffix=self.suffix or None
         )
 
 
@@ -245,7 +244,7 @@ def create_generate_serializer(_generation_id: str, body: GenerateRequest) -> Ol
     return OllamaSerializer(body, lambda content: {"response": content.pop("content"), **content})
 
 
-def _format_stats(item: JsonObject) -> JsonObject:
+def _format_stats(item: rpc.Generation) -> JsonObject:
     """Return the finish reason, token counts and durations (in nanoseconds) in Ollama's format."""
     usage = item["usage"]
     prefill_ns, total_ns = (
@@ -296,7 +295,7 @@ class ShowRequest(RequestModel):
         return (self.model or self.name).removesuffix(":latest")
 
 
-def format_tag(name: str, info: JsonObject) -> JsonObject:
+def format_tag(name: str, info: rpc.ModelInfo) -> JsonObject:
     """Describe a placed model for `GET /api/tags`. `info` is the node's `model_info`, or empty if unavailable."""
     digest = hashlib.sha256(name.encode()).hexdigest()  # clients display a prefix of the digest
     return {
@@ -310,12 +309,12 @@ def format_tag(name: str, info: JsonObject) -> JsonObject:
     }
 
 
-def format_running_model(name: str, instance: JsonObject, info: JsonObject) -> JsonObject:
+def format_running_model(name: str, instance: rpc.Instance, info: rpc.ModelInfo) -> JsonObject:
     """Describe a ready model for `GET /api/ps`."""
     return {**format_tag(name, info), "context_length": instance["context_tokens"], "expires_at": _NEVER_EXPIRES}
 
 
-def format_model_details(instance: JsonObject, info: JsonObject) -> JsonObject:
+def format_model_details(instance: rpc.Instance, info: rpc.ModelInfo) -> JsonObject:
     """Describe a placed model for `POST /api/show`. Clients read `<architecture>.context_length`."""
     model_info = {"general.architecture": "exo", "exo.context_length": instance["context_tokens"]}
     if info:
@@ -328,7 +327,7 @@ def format_model_details(instance: JsonObject, info: JsonObject) -> JsonObject:
     }
 
 
-def _format_details(info: JsonObject) -> JsonObject:
+def _format_details(info: rpc.ModelInfo) -> JsonObject:
     if not info:
         return {}
     count, bits = info["parameters"], info["bits"] or 16

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar, Literal, cast
 
 from pydantic import BeforeValidator, Field, JsonValue, ValidationInfo, WithJsonSchema, field_validator
 
-from exo_cli.api import ExoError
+from exo_cli.api import ExoError, JsonObject, rpc
 from exo_serve.apis.chat_types import (
     AnyTool,
     CustomTool,
@@ -23,7 +23,7 @@ from exo_serve.apis.chat_types import (
     convert_tool_params,
     extract_custom_input,
 )
-from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
     SSE_CONTENT_TYPE,
     SSE_KEEP_ALIVE,
@@ -37,8 +37,10 @@ from exo_serve.validation import (
     GenerationRequest,
     Limit,
     Seed,
+    chat_params,
     drop_none,
     field_error,
+    image_params,
 )
 
 Flag = Annotated[bool, WithJsonSchema({"type": "boolean", "enum": [False, True]})]
@@ -89,7 +91,7 @@ class ChatRequest(SamplingRequest):
         max_tokens = self.max_tokens if self.max_completion_tokens is None else self.max_completion_tokens
         if max_tokens == 0:
             raise field_error("max_tokens", "should be greater than or equal to 1")
-        params = drop_none(
+        params = chat_params(
             messages=convert_messages(self.messages),
             top_logprobs=(self.top_logprobs or 0) if self.logprobs else None,
             several_calls=self.parallel_tool_calls,
@@ -193,7 +195,7 @@ class ChatSerializer:
         return {**self._common_fields, "object": "chat.completion", "choices": choices, "usage": counts}
 
     def _encode_chunk(
-        self, choice: int, delta: JsonObject, reason: str | None, logprobs: list[JsonObject] | None = None
+        self, choice: int, delta: JsonObject, reason: str | None, logprobs: list[rpc.Logprob] | None = None
     ) -> bytes:
         choices = [
             {"index": choice, "delta": delta, "logprobs": _format_chat_logprobs(logprobs), "finish_reason": reason}
@@ -201,11 +203,11 @@ class ChatSerializer:
         return encode_sse({**self._common_fields, "object": "chat.completion.chunk", "choices": choices})
 
 
-def _format_chat_logprobs(logprobs: list[JsonObject] | None) -> JsonObject | None:
+def _format_chat_logprobs(logprobs: list[rpc.Logprob] | None) -> JsonObject | None:
     return {"content": logprobs, "refusal": None} if logprobs else None
 
 
-def collect_logprobs(pieces: Sequence[ChoiceDelta], choice: int) -> list[JsonObject]:
+def collect_logprobs(pieces: Sequence[ChoiceDelta], choice: int) -> list[rpc.Logprob]:
     """Return the token logprobs of one choice."""
     return [entry for piece in pieces if piece.choice == choice for entry in piece.event.get("logprobs", ())]
 
@@ -220,7 +222,7 @@ def _format_message(pieces: Sequence[ChoiceDelta], choice: int, custom_tools: se
     return message | drop_none(reasoning_content=reasoning or None, tool_calls=calls or None)
 
 
-def _format_tool_call(event: JsonObject, custom_tools: set[str]) -> JsonObject:
+def _format_tool_call(event: rpc.GenerationEvent, custom_tools: set[str]) -> JsonObject:
     if event["name"] in custom_tools:
         custom = {"name": event["name"], "input": extract_custom_input(event["arguments"])}
         return {"id": event["id"], "type": "custom", "custom": custom}
@@ -239,7 +241,7 @@ def _finish_reason(end: ChoiceResult, n_calls: int) -> str:
 
 def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) -> JsonObject:
     """Sum token usage over all choices. Each prompt counts once, with its lowest cached token count."""
-    by_prompt = dict[int, list[JsonObject]]()
+    by_prompt = dict[int, list[rpc.Usage]]()
     for result in results:
         by_prompt.setdefault(result.choice // choices_per_prompt, []).append(result.item["usage"])
     prompt_tokens = sum(max(usage["prompt_tokens"] for usage in group) for group in by_prompt.values())
@@ -249,7 +251,7 @@ def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) ->
     return {**totals, "prompt_tokens_details": {"cached_tokens": cached_tokens}}
 
 
-def format_model_entry(name: str, instance: JsonObject) -> JsonObject:
+def format_model_entry(name: str, instance: rpc.Instance) -> JsonObject:
     """Describe a placed model for `GET /v1/models`, with the fields of both the OpenAI and Anthropic APIs."""
     openai_fields: JsonObject = {"id": name, "object": "model", "created": 0, "owned_by": "exo"}
     # In the Anthropic API, `capabilities` is an object with another meaning.
@@ -286,7 +288,7 @@ class CompletionRequest(SamplingRequest):
         choices = list[Mapping[str, object]]()
         for prompt in self.prompts:
             text, token_ids = (prompt, None) if isinstance(prompt, str) else ("", prompt)
-            params = drop_none(
+            params = chat_params(
                 messages=[{"role": "user", "content": text}],
                 raw=True,
                 prompt_token_ids=token_ids,
@@ -295,7 +297,7 @@ class CompletionRequest(SamplingRequest):
                 count_only=max_tokens == 0 or None,
             )
             choices += self.build_chat_requests(model, max_tokens, params).choices
-        return NodeRequest("chat", choices)
+        return NodeRequest(rpc.chat, choices)
 
     def _check_supported(self) -> None:
         if len(self.prompts) * self.n > MAX_COMPLETIONS:
@@ -394,7 +396,7 @@ def _format_completion_choice(choice: int, text: str, logprobs: JsonObject | Non
     return {"index": choice, "text": text, "logprobs": logprobs, "finish_reason": reason}
 
 
-def _format_completion_logprobs(logprobs: Sequence[JsonObject], offset: int = 0) -> JsonObject | None:
+def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offset: int = 0) -> JsonObject | None:
     """Convert logprobs to the completions API's parallel lists. `offset` is the first token's character offset."""
     if not logprobs:
         return None
@@ -410,7 +412,7 @@ def _format_completion_logprobs(logprobs: Sequence[JsonObject], offset: int = 0)
     }
 
 
-def _top_logprobs_by_token(sampled: Mapping[str, Sequence[JsonObject]]) -> JsonObject:
+def _top_logprobs_by_token(sampled: rpc.Logprob) -> JsonObject:
     return {candidate["token"]: candidate["logprob"] for candidate in sampled["top_logprobs"]}
 
 
@@ -437,10 +439,10 @@ class ImageRequest(GenerationRequest):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to an `image` RPC request."""
-        return NodeRequest("image", [self._build_params(model)])
+        return NodeRequest(rpc.image, [self._build_params(model)])
 
     def _build_params(self, model: str | None) -> JsonObject:
-        return drop_none(
+        return image_params(
             model=model,
             prompt=self.prompt,
             n=self.n,
@@ -475,7 +477,7 @@ class ImageEditRequest(ImageRequest):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to an `image` RPC request that includes the source image."""
-        return NodeRequest("image", [{**self._build_params(model), "image": self.image}])
+        return NodeRequest(rpc.image, [self._build_params(model) | image_params(image=self.image)])
 
 
 class ImageSerializer:

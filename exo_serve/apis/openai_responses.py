@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, JsonValue
 
-from exo_cli.api import ExoError
+from exo_cli.api import ExoError, JsonObject, rpc
 from exo_serve.apis.chat_types import (
     Arguments,
     Custom,
@@ -28,7 +28,7 @@ from exo_serve.apis.chat_types import (
 )
 from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_content
 from exo_serve.apis.openai import format_openai_error
-from exo_serve.generation import ChoiceDelta, ChoiceResult, JsonObject, NodeRequest
+from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
     SSE_CONTENT_TYPE,
     SSE_KEEP_ALIVE,
@@ -49,6 +49,7 @@ from exo_serve.validation import (
     Stops,
     Temperature,
     build_sampling_params,
+    chat_params,
     drop_none,
     field_error,
     normalize_stops,
@@ -250,14 +251,17 @@ class ResponseRequest(GenerationRequest):
         )
         # This API has no prefill: a final assistant message is a finished turn.
         variables = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
-        params = drop_none(
+        params = chat_params(
+            model=model,
+            messages=messages,
+            sampling=sampling,
             stop=normalize_stops(self.stop),
             several_calls=self.parallel_tool_calls,
             json_schema=to_json_schema(self.text.format if self.text else None),
         )
         params |= self._build_tool_params()
         params |= build_template_params(self.reasoning, variables | (self.chat_template_kwargs or {}))
-        return NodeRequest("chat", [{"model": model, "messages": messages, "sampling": sampling, **params}])
+        return NodeRequest(rpc.chat, [params])
 
     def flatten_tools(self) -> dict[str, tuple[str | None, Tool | FreeformTool]]:
         """Map each qualified tool name to its namespace and definition, skipping hosted tools."""
@@ -281,7 +285,7 @@ class ResponseRequest(GenerationRequest):
         return build_tool_params(tools, mode, [_qualify(tool.namespace, tool.name) for tool in chosen])
 
 
-_EMPTY_TEXT: JsonObject = {"type": "chunk", "text": ""}
+_EMPTY_TEXT: rpc.GenerationEvent = {"type": "chunk", "text": ""}
 # Maps the node's event types to content part types.
 _PART_TYPES = {"chunk": "output_text", "reasoning": "reasoning_text"}
 
@@ -317,7 +321,7 @@ class ResponsesApiSerializer:
         }
         self._tools = body.flatten_tools()
         self._output = list[JsonObject]()
-        self._open_block: JsonObject | None = None
+        self._open_block: rpc.GenerationEvent | None = None
         self._text_deltas = list[str]()
         self._n_events = 0
 
@@ -372,7 +376,7 @@ class ResponsesApiSerializer:
 
     # -- items --------------------------------------------------------------------------------------------------------
 
-    def _start_text_item(self, block: JsonObject) -> bytes:
+    def _start_text_item(self, block: rpc.GenerationEvent) -> bytes:
         """Open a message or reasoning item and encode its `added` events."""
         self._open_block, self._text_deltas = block, []
         item = {**self._format_item(len(self._output), block, "in_progress"), "content": []}
@@ -395,7 +399,7 @@ class ResponsesApiSerializer:
         self._open_block = None
         return done + self._finish_item(item)
 
-    def _encode_tool_call(self, block: JsonObject) -> bytes:
+    def _encode_tool_call(self, block: rpc.GenerationEvent) -> bytes:
         """Encode all events of a function call item at once, because the node sends only complete calls."""
         item = self._format_item(len(self._output), block, "completed")
         location = {"item_id": item["id"], "output_index": len(self._output)}
@@ -423,7 +427,7 @@ class ResponsesApiSerializer:
             "content_index": 0,
         }
 
-    def _format_item(self, index: int, block: JsonObject, status: str) -> JsonObject:
+    def _format_item(self, index: int, block: rpc.GenerationEvent, status: str) -> JsonObject:
         """Convert a text, reasoning or tool call block to the output item at `index`."""
         id_suffix = str(self._response["id"]).removeprefix("resp_") + (f"_{index}" if index else "")
         match block["type"]:
@@ -442,7 +446,7 @@ class ResponsesApiSerializer:
                 message = {"id": f"msg_{id_suffix}", "type": "message", "role": "assistant", "status": status}
                 return message | {"content": [_format_content_part("chunk", block["text"])]}
 
-    def _format_response(self, item: JsonObject, output: Sequence[JsonObject]) -> JsonObject:
+    def _format_response(self, item: rpc.Generation, output: Sequence[JsonObject]) -> JsonObject:
         status = _response_status(item)
         counts = item["usage"]
         return {
@@ -472,7 +476,7 @@ class ResponsesApiSerializer:
         return encode_sse({"type": name, "sequence_number": self._n_events - 1, **fields}, name)
 
 
-def _response_status(item: JsonObject) -> str:
+def _response_status(item: rpc.Generation) -> str:
     return "incomplete" if item["finish_reason"] == "length" else "completed"
 
 

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from exo_cli.api import BadStateError
+from exo_cli.engine.core.protocol import rpc
 from exo_serve.generation import MAX_BUFFERED_EVENTS, ChoiceDelta, ChoiceResult, Generation, NodeRequest
 from tests.support.fake_rpc_server import CHAT_RESULT, make_chunk_events, reply_with_events
 
@@ -15,7 +16,7 @@ def start_generation(context, nursery):
     """Return a function that starts a Generation with a given number of choices."""
 
     def start(choices=1):
-        generation = Generation("g", context.node, NodeRequest("chat", [{}] * choices))
+        generation = Generation("g", context.node, NodeRequest(rpc.chat, [{}] * choices))
         generation.start(nursery)
         return generation
 

@@ -46,5 +46,5 @@ def test_progress_is_labeled_only_on_a_terminal(on_terminal, expected, capsys, m
 
 
 def test_drop_reason_without_a_label_is_kept():
-    item = views.label_drop_reasons({"dropped": {"old code at the door": 2, "malformed": 1}}, "dropped")
-    assert item == {"dropped": {"expired join code": 2, "malformed": 1}}
+    item = views.label_drop_reasons({"old code at the door": 2, "malformed": 1})
+    assert item == {"expired join code": 2, "malformed": 1}

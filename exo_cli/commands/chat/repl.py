@@ -17,7 +17,7 @@ from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG, SAM
 from exo_cli.commands.chat.session import Conversation, stream_response
 from exo_cli.commands.chat.transcript import encode_transcript, load_transcript, save_transcript
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.system.text import replace_invalid_utf8
 from exo_cli.ui.console import sanitize, should_use_color
@@ -200,7 +200,7 @@ def _regenerate(repl: Repl, _argument: str) -> None:
         conversation.messages, conversation.unanswered_prompt = saved_messages, None
 
 
-def _system_messages(conversation: Conversation) -> list[Message]:
+def _system_messages(conversation: Conversation) -> list[JsonObject]:
     return [message for message in conversation.messages if message["role"] == "system"]
 
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from exo_cli.api import AnswerFormat, BadDataError, Host, UsageError
 from exo_cli.config.input_files import decode_input, format_unknown_keys, load_json, read_input_bytes
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, parse_logit_bias
 from exo_cli.engine.system.files import quote_path
 
@@ -80,7 +80,7 @@ _TOOL_FIELDS = ("name", "description", "parameters")
 _TOOL_KEY_ALIASES = {"input_schema": "parameters", "inputSchema": "parameters"}
 
 
-def load_tools(file: str, warn: Callable[[str], None]) -> list[Message]:
+def load_tools(file: str, warn: Callable[[str], None]) -> list[JsonObject]:
     """Load one tool definition or a list of them, in OpenAI, Anthropic or MCP format.
 
     Raises:
@@ -107,12 +107,12 @@ def load_tools(file: str, warn: Callable[[str], None]) -> list[Message]:
     ]
 
 
-def _unwrap_tool(entry: object) -> Message:
+def _unwrap_tool(entry: object) -> JsonObject:
     match entry:
         case {"function": dict() as function}:
-            return cast("Message", function)
+            return cast("JsonObject", function)
         case dict():
-            return cast("Message", entry)
+            return cast("JsonObject", entry)
         case _:
             return {}
 
@@ -123,18 +123,18 @@ SAMPLING_OPTIONS = (
 )  # fmt: skip
 
 
-def build_sampling_params(options: Mapping[str, Any]) -> Message:
+def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
     """Return the sampling parameters that are set in the command's options."""
     return {name: options[name] for name in SAMPLING_OPTIONS if options[name] is not None}
 
 
-def build_request_options(options: Mapping[str, Any], warn: Callable[[str], None]) -> Message:
+def build_request_options(options: Mapping[str, Any], warn: Callable[[str], None]) -> JsonObject:
     """Build the remaining per-request parameters: reasoning, tools, logit bias, JSON schema and logprobs.
 
     Raises:
         ExoError: an option is invalid or its file cannot be read.
     """
-    params: Message = {}
+    params: JsonObject = {}
     if "" in (options["stop"] or ()):
         raise UsageError("--stop: stop sequence must not be empty", 'exo chat --stop "###"')
     if options["think"] is not None:

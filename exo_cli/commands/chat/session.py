@@ -4,6 +4,7 @@ import shlex
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -19,9 +20,10 @@ from exo_cli.api import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Message, ResponseStream
+from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.paths import ensure_dir
 from exo_cli.ui import views
 
@@ -36,19 +38,19 @@ class Conversation:
     """
 
     model: str | None
-    sampling: Message
+    sampling: JsonObject
     stop: list[str]
     timeout_seconds: float | None
     format: AnswerFormat
     stats: bool
     auto_place: bool
-    messages: list[Message] = field(default_factory=list[Message])
-    unanswered_prompt: Message | None = None
+    messages: list[JsonObject] = field(default_factory=list[JsonObject])
+    unanswered_prompt: JsonObject | None = None
     requested_model: str | None = None
-    request_options: Message = field(default_factory=dict[str, object])
+    request_options: JsonObject = field(default_factory=dict[str, object])
     served_model: str | None = None
     raw: bool = False
-    pending_images: list[Message] = field(default_factory=list[Message])
+    pending_images: list[JsonObject] = field(default_factory=list[JsonObject])
     _deadline: float | None = None
 
     @property
@@ -81,7 +83,7 @@ def preload_model(host: Host, client: Client, conversation: Conversation) -> Non
     """On a temporary (solo) node, place the model and wait for it before the first request."""
     if not client.hello.get("solo") or not conversation.auto_place:
         return
-    instances: list[Message] = client.call("instances").get("items") or []
+    instances = client.call(rpc.instances()).get("items") or []
     instances = [item for item in instances if "completion" in item.get("capabilities", ["completion"])]
     if conversation.model is None and instances:
         _wait_ready(host, client, conversation, instances[0])
@@ -116,20 +118,14 @@ def _place_and_wait(host: Host, client: Client, conversation: Conversation, mode
     _wait_ready(host, client, conversation, instance)
 
 
-def _request_placement(host: Host, client: Client, conversation: Conversation, model: str) -> Message:
+def _request_placement(host: Host, client: Client, conversation: Conversation, model: str) -> rpc.Instance:
     """Place the model and return its instance, retrying while busy models hold the memory it needs."""
     while True:
         try:
-            params = {
-                "model": model,
-                "evict": True,
-                "again": True,
-                "capability": "completion",
-                **host.command_metadata(),
-            }
-            if conversation.has_images:
-                params["capability"] = "vision"
-            item: Message = call_place(client, host.console.info, **params)["item"]
+            capability = "vision" if conversation.has_images else "completion"
+            params: JsonObject = {"evict": True, **host.command_metadata()}
+            request = rpc.place(model=model, again=True, capability=capability, **params)
+            item = call_place(client, request, host.console.info)["item"]
         except InfeasibleError as rejection:
             in_use = rejection.details.get("in_use")
             if not isinstance(in_use, list):
@@ -151,7 +147,7 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
             return item
 
 
-def _wait_ready(host: Host, client: Client, conversation: Conversation, item: Message) -> None:
+def _wait_ready(host: Host, client: Client, conversation: Conversation, item: rpc.Instance) -> None:
     if item.get("status") != "ready":
         host.wait_until_ready(client, item, conversation.remaining_seconds)
 
@@ -197,20 +193,21 @@ def stream_response(host: Host, client: Client, conversation: Conversation) -> s
 def _stream_response_once(host: Host, client: Client, conversation: Conversation) -> str:
     remaining_seconds = conversation.remaining_seconds
     stream = client.stream(
-        "chat",
-        model=conversation.model,
-        messages=conversation.messages,
-        sampling=conversation.sampling,
-        stop=conversation.stop,
+        rpc.chat(
+            model=conversation.model,
+            messages=conversation.messages,
+            sampling=conversation.sampling,
+            stop=conversation.stop,
+            timeout_seconds=remaining_seconds,
+            client=PRODUCT,
+            **conversation.request_options,
+        ),
         deadline_seconds=remaining_seconds,
-        timeout_seconds=remaining_seconds,
-        client=PRODUCT,
-        **conversation.request_options,
     )
     is_markdown = not conversation.raw and "json_schema" not in conversation.request_options
     writer = AnswerWriter(host.console, conversation.format, markdown=is_markdown)
     try:
-        result = _consume_stream(host, stream, writer, conversation)
+        result = consume_stream(stream, partial(_handle_event, host, writer, conversation))
     except ExoError as error:
         error = _to_option_error(error, conversation)
         if isinstance(error, WaitTimeoutError) and conversation.timeout_seconds is not None:
@@ -221,10 +218,9 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
         error.details["begun"] = writer.has_output
         raise error from None
     finally:
-        stream.close()
         host.console.end_progress()
         writer.end()
-    item: Message = result.get("item") or {}
+    item = result["item"]
     writer.finish(item)
     try:
         if item.get("finish_reason") == "length":
@@ -244,9 +240,9 @@ def _to_option_error(error: ExoError, conversation: Conversation) -> ExoError:
     return UsageError(f"--{name.replace('_', '-')}: {reason}", "exo chat --help", code=error.code)
 
 
-def _report_truncation(host: Host, item: Message, writer: AnswerWriter, conversation: Conversation) -> None:
+def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, conversation: Conversation) -> None:
     """Say which limit ended the response. Raise BadStateError if it left no answer, or JSON that may be incomplete."""
-    usage, options = item.get("usage") or {}, conversation.request_options
+    usage, options = item["usage"], conversation.request_options
     tokens = usage.get("tokens", 0)
     limit, cause, hint = "max_tokens", "--max-tokens", f"exo chat --max-tokens {max(4 * tokens, 1024)}"
     if tokens != conversation.sampling.get("max_tokens"):
@@ -270,34 +266,28 @@ def _report_truncation(host: Host, item: Message, writer: AnswerWriter, conversa
     raise BadStateError(f"{problem}: {notice}", *hints, code="truncated", details=details)
 
 
-def _consume_stream(host: Host, stream: ResponseStream, writer: AnswerWriter, conversation: Conversation) -> Message:
-    while True:
-        try:
-            event = next(stream)
-        except StopIteration as end:
-            result: Message = end.value
-            return result
-        match event.get("type"):
-            case "waiting":
-                writer.pause()
-                host.console.progress(str(event.get("text", "")))
-            case "started" if writer.has_output:  # The request migrated. Its chunks keep their ID.
-                host.console.end_progress()
-            case "started":
-                host.console.end_progress()
-                if event.get("warning"):
-                    host.console.info(views.format_model_warning(event))
-                writer.metadata, conversation.served_model = event, event.get("model")
-                requested = conversation.requested_model
-                # An instance ID would not outlive its instance.
-                save_last_model(
-                    host, requested if requested and not requested.startswith("i-") else str(event.get("model"))
-                )
-            case "chunk":
-                writer.write_text(str(event.get("text", "")), event.get("logprobs"))
-            case "reasoning":
-                writer.write_reasoning(str(event.get("text", "")), event.get("logprobs"))
-            case "call":
-                writer.write_tool_call(event)
-            case _:
-                pass
+def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, event: rpc.GenerationEvent) -> None:
+    match event.get("type"):
+        case "waiting":
+            writer.pause()
+            host.console.progress(str(event.get("text", "")))
+        case "started" if writer.has_output:  # The request migrated. Its chunks keep their ID.
+            host.console.end_progress()
+        case "started":
+            host.console.end_progress()
+            if event.get("warning"):
+                host.console.info(views.format_model_warning(event))
+            writer.metadata, conversation.served_model = event, event.get("model")
+            requested = conversation.requested_model
+            # An instance ID would not outlive its instance.
+            save_last_model(
+                host, requested if requested and not requested.startswith("i-") else str(event.get("model"))
+            )
+        case "chunk":
+            writer.write_text(str(event.get("text", "")), event.get("logprobs"))
+        case "reasoning":
+            writer.write_reasoning(str(event.get("text", "")), event.get("logprobs"))
+        case "call":
+            writer.write_tool_call(event)
+        case _:
+            pass

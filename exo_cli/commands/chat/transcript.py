@@ -6,7 +6,7 @@ from pathlib import Path
 
 from exo_cli.api import BadDataError
 from exo_cli.config.input_files import format_unknown_keys, parse_json, read_text
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.system.files import open_atomic, quote_path
 
@@ -14,18 +14,18 @@ _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant"
 _MESSAGE_KEYS = ("role", "content", "images")
 
 
-def encode_transcript(messages: Sequence[Message]) -> bytes:
+def encode_transcript(messages: Sequence[JsonObject]) -> bytes:
     """Return the content of a saved conversation."""
     return f"{json.dumps(messages, ensure_ascii=False, indent=1)}\n".encode()
 
 
-def save_transcript(path: Path, messages: Sequence[Message]) -> None:
+def save_transcript(path: Path, messages: Sequence[JsonObject]) -> None:
     """Atomically write an owner-only file. Raises ExoError."""
     with open_atomic(path, replace=True) as file:
         file.write(encode_transcript(messages))
 
 
-def load_transcript(path: Path, warn: Callable[[str], None]) -> list[Message]:
+def load_transcript(path: Path, warn: Callable[[str], None]) -> list[JsonObject]:
     """Load a list of messages, or a request body that has one. Raises NotFoundError or BadDataError."""
     file, hint = str(path.absolute()), f"head -c 500 {quote_path(path)}"
     match parse_json(read_text(file, "/load", MAX_REQUEST_BYTES), file, hint, option="/load"):
@@ -47,14 +47,14 @@ def load_transcript(path: Path, warn: Callable[[str], None]) -> list[Message]:
     return messages
 
 
-def _parse_message(entry: object) -> Message:
+def _parse_message(entry: object) -> JsonObject:
     """Validate a message now, since an invalid one would make the node reject every later request."""
     match entry:
         case {"role": "tool"} | {"tool_calls": [_, *_]}:
             raise ValueError("interactive sessions do not support tool calls")
         case {"role": str(role), "content": content, **other_fields} if role in _ROLES:
             # JSON allows lone surrogates, which UTF-8 cannot encode.
-            message: Message = {
+            message: JsonObject = {
                 "role": _ROLES[role],
                 "content": _extract_text(content).encode(errors="replace").decode(),
             }

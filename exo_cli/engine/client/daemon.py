@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Endpoint, Message, is_suspended, kill_hint, local_endpoint, process_state
+from exo_cli.engine.client.endpoint import Endpoint, is_suspended, kill_hint, local_endpoint, process_state
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.paths import ensure_dir, path_error
 
 START_TIMEOUT_SECONDS = 20.0
@@ -133,7 +134,7 @@ def check_no_node_running() -> None:
             raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
 
 
-def start_detached_node(log: Path, *arguments: str, **environment: str) -> Message:
+def start_detached_node(log: Path, *arguments: str, **environment: str) -> rpc.Node:
     """Start the local node in the background and return its status, with the log path under `output`.
 
     Raises:
@@ -150,12 +151,12 @@ def start_detached_node(log: Path, *arguments: str, **environment: str) -> Messa
     return {**status, "output": str(log)}
 
 
-def _wait_for_peers(client: Client) -> Message:
+def _wait_for_peers(client: Client) -> rpc.Node:
     """Wait briefly for the node to contact its peers, then return its status."""
     deadline = time.monotonic() + PEER_WAIT_SECONDS
     while True:
-        status: Message = client.call("node")["item"]
-        is_settled = status["phase"] in {"following", "leaving"} or not status["unmet"]
+        status = client.call(rpc.node())["item"]
+        is_settled = status["phase"] in {"following", "leaving"} or not status["uncontacted_seeds"]
         if is_settled or time.monotonic() > deadline:
             return status
         time.sleep(0.05)
@@ -216,7 +217,7 @@ def _try_connect(endpoint: Endpoint) -> Client | None:
 
 def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], None]) -> None:
     """Stop the node and wait for it to exit. `report` receives a progress line. Raises WaitTimeoutError."""
-    pid = client.call("stop").get("pid")
+    pid = client.call(rpc.stop()).get("pid")
     report(f"stopping node {client.hello.get('node_id')}, pid {pid}")
     deadline = time.monotonic() + timeout_seconds
     while not _has_node_stopped(client, pid):

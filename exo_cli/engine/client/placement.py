@@ -1,19 +1,22 @@
 """The `place` call that `exo place`, `exo apply` and `exo chat` share."""
 
 from collections.abc import Callable, Mapping
+from typing import Never
 
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
+from exo_cli.engine.core.protocol import rpc
 
 
-def call_place(client: Client, on_progress: Callable[[str], None] | None = None, /, **params: object) -> Message:
+def call_place(
+    client: Client, request: rpc.Request[rpc.Placement, Never], on_progress: Callable[[str], None] | None = None
+) -> rpc.Placement:
     """Call `place`, repeating the call while a node hashes a large local model."""
-    require_option_support(client, params)
+    require_option_support(client, request.params)
     while True:
         try:
-            return client.call("place", deadline_seconds=60, retry_hashing=True, **params)
+            return client.call(rpc.place(**request.params, retry_hashing=True), deadline_seconds=60)
         except UnavailableError as error:
             if error.code != "hashing":
                 raise
@@ -35,7 +38,7 @@ def require_option_support(client: Client, params: Mapping[str, object]) -> None
 
 def _node_protocol(client: Client) -> int:
     if protocol := client.hello.get("protocol"):
-        return int(protocol)
+        return protocol
     # Remote and older nodes do not greet with it, but the state has it.
-    nodes = client.call("state")["item"]["nodes"]
+    nodes = client.call(rpc.state())["item"]["nodes"]
     return int(nodes.get(client.hello["node_id"], {}).get("facts", {}).get("protocol") or 1)

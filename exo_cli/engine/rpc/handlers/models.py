@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 import trio
 
@@ -20,7 +20,9 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
@@ -349,7 +351,7 @@ class StandaloneHost:
     node_id: str = _STANDALONE_NODE_ID
 
 
-def call_without_node(method: str, params: Params, on_event: Callable[[Item], None]) -> Item:
+def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[Any], None]) -> ResultT:
     """Run one of `model_methods` in this process, passing events to `on_event`. Ctrl-C aborts it immediately.
 
     Raises:
@@ -360,10 +362,11 @@ def call_without_node(method: str, params: Params, on_event: Callable[[Item], No
         on_event(event)
 
     paths = find_paths()
-    state = _standalone_state(paths.cache) if method == "fit_models" else State()
+    state = _standalone_state(paths.cache) if request.method is rpc.fit_models else State()
     host = StandaloneHost(ModelStore(paths.models, conversions=paths.converted), state)
     try:
-        return {**trio.run(model_methods(host)[method], params, emit), "revision": None}
+        result = trio.run(model_methods(host)[request.method.name], request.params, emit)
+        return cast("ResultT", request.method.add_aliases(result) | {"revision": None})
     except BaseExceptionGroup as group:
         if group.subgroup(KeyboardInterrupt):
             raise KeyboardInterrupt from None

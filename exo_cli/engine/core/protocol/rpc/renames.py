@@ -58,10 +58,11 @@ def standard_kind(kind: str) -> str:
     return kind
 
 
-def add_aliases(kind: str, item: Any) -> Any:
-    """Return a copy of an item in which every renamed key is present under both names, whichever it had."""
+def add_aliases(kind: str, item: Any, within: tuple[str, ...] = ()) -> Any:
+    """Return a copy of an item, or of the items `within` these keys, that has every renamed key under both names."""
     for path, released in RELEASED_KEYS.get(kind, {}).items():
-        item = _rewrite(item, path, released, keep=True)
+        for full_path in [f"{key}.{path}" for key in within] or [path]:
+            item = _rewrite(item, full_path, released, keep=True)
     return item
 
 

@@ -1,7 +1,7 @@
 """The generic types that tie an RPC method to its parameters, result and events."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast, get_args
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
@@ -13,6 +13,8 @@ Keywords = ParamSpec("Keywords")
 ParamsT = TypeVar("ParamsT")
 ResultT = TypeVar("ResultT")
 EventT = TypeVar("EventT")
+_ResultT_co = TypeVar("_ResultT_co", covariant=True)
+_EventT_co = TypeVar("_EventT_co", covariant=True)
 Emit = Callable[[EventT], Awaitable[None]]
 
 
@@ -32,18 +34,15 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
 
     def add_aliases(self, result: Any) -> Any:
         """Return a result whose resources have both their standard and their released keys."""
-        for resource in getattr(self._result, "__args__", ()):
-            if "item" in result:
-                result = {**result, "item": add_aliases(resource.__name__, result["item"])}
-            if "items" in result:
-                result = {**result, "items": [add_aliases(resource.__name__, item) for item in result["items"]]}
-        return result
+        # The resource type is the argument of a generic result, or else the type of its `item`.
+        resources = get_args(self._result) or [getattr(self._result, "__annotations__", {}).get("item")]
+        return add_aliases(getattr(resources[0], "__name__", ""), result, within=("item", "items"))
 
 
-class Request(Generic[ResultT, EventT]):
+class Request(Generic[_ResultT_co, _EventT_co]):
     """A method with its arguments."""
 
-    def __init__(self, method: Method[..., Any, ResultT, EventT], params: JsonObject) -> None:
+    def __init__(self, method: Method[..., Any, Any, Any], params: JsonObject) -> None:
         """`params` is sent as it is."""
         self.method, self.params = method, params
 
