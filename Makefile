@@ -6,7 +6,7 @@
 #   SUITE=replay                 which tests/accept/*.py "make accept" runs; "sweeps" runs the cases that CI only samples
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
-#   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b or all (default)
+#   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b, 3b or all (default)
 #   SAMPLE=1                     limit "make test-models" to the cases that CI runs
 #   MODEL_CACHE=DIR              where "make test-models" keeps its downloads and GGUF files (default: build/test-models)
 #   EXO=/path/to/exo             the executable that "make test-models" tests (default: .venv/bin/exo)

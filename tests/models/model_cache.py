@@ -12,7 +12,11 @@ from huggingface_hub import snapshot_download
 
 from tests.models.gguf_writer import write_f16_gguf
 
-REPOS = {"135m": "HuggingFaceTB/SmolLM2-135M-Instruct", "1.7b": "HuggingFaceTB/SmolLM2-1.7B-Instruct"}
+REPOS = {
+    "135m": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "1.7b": "HuggingFaceTB/SmolLM2-1.7B-Instruct",
+    "3b": "HuggingFaceTB/SmolLM3-3B",
+}
 
 
 class ModelCache:
@@ -25,7 +29,7 @@ class ModelCache:
     def checkpoint(self, size):
         """Return the folder of the model as published."""
         if size not in self._checkpoints:
-            patterns = ["*.json", "*.txt", "model.safetensors"]
+            patterns = ["*.json", "*.txt", "*.jinja", "model*.safetensors"]
             self._checkpoints[size] = Path(snapshot_download(REPOS[size], cache_dir=self.hub, allow_patterns=patterns))
         return self._checkpoints[size]
 

@@ -1,0 +1,54 @@
+"""SmolLM3-3B, a reasoning model, converted to 4 bits, on one node and split over two."""
+
+import json
+
+import pytest
+
+from tests.models.model_cache import REPOS
+from tests.models.test_smollm2 import convert_model
+from tests.models.test_tool_calling import MESSAGES, TOOLS
+
+pytestmark = pytest.mark.timeout(3600)
+
+
+@pytest.fixture(scope="module", params=[1, 2], ids="{}node".format)
+def chat(request, pytestconfig, model_cache, get_cluster):
+    """A function that runs `exo chat` with greedy decoding and returns its item."""
+    if pytestconfig.getoption("models") not in ("all", "3b"):
+        pytest.skip("needs --models=3b")
+    model_cache.checkpoint("3b")
+    first, *others = nodes = get_cluster("3b", "mlx", request.param)
+    model, path = convert_model(first, REPOS["3b"])
+    for node in others:
+        node.exo("models", "import", path, model)
+    names = ",".join(node.name for node in nodes)
+    instance = first.exo(
+        "place", model, "--context", 1024, "--min-nodes", len(nodes), "--nodes", names, "--timeout", "30m"
+    )
+    try:
+        assert set(instance["nodes"]) == {node.id for node in nodes}
+        yield lambda *args: first.exo("chat", "--no-start", "--no-place", "--temperature", 0, *args)
+    finally:
+        first.exo("delete", instance["instance_id"])
+
+
+def test_answers_without_reasoning(chat):
+    answer = chat("--no-think", "What is the capital of France? Answer in one word.")
+    assert "Paris" in answer["text"]
+    assert (answer["finish_reason"], answer.get("reasoning")) == ("stop", None)
+
+
+def test_reasoning_is_separate_from_the_answer(chat, record_property):
+    answer = chat("--system", "Think in one sentence, then give only the number.", "What is 2 + 3?")
+    record_property("reasoning", f"{answer['usage']['tokens']} tokens")
+    assert "5" in answer["text"]
+    assert answer["finish_reason"] == "stop"
+    assert answer["reasoning"].strip()
+    assert "think>" not in answer["reasoning"] + answer["text"]
+
+
+def test_chooses_a_valid_tool_call(chat, tmp_path):
+    (tmp_path / "tools.json").write_text(json.dumps(TOOLS))
+    answer = chat("--no-think", "--tools", tmp_path / "tools.json", MESSAGES[0]["content"])
+    calls = [(call["name"], json.loads(call["arguments"])) for call in answer.get("calls", ())]
+    assert calls == [("get_weather", {"city": "Oslo"})], answer
