@@ -46,7 +46,7 @@ class OptionsModel(BaseModel):
                 setattr(cls, key, Field(option.default, ge=option.minimum, le=option.maximum, exclude_if=exclude_if))
 
 
-class ResolvedOptions(OptionsModel, FrozenModel, InstanceOptions):
+class ResolvedOptions(InstanceOptions, OptionsModel, FrozenModel):
     """The options of a command or instance, in which each model's name has become its card."""
 
     draft: Draft | None = None  # type: ignore[assignment]  # narrows a name to what it resolves to
@@ -105,12 +105,8 @@ class Placement(FrozenModel):
     original_shards: tuple[Shard, ...] | None = None
 
 
-class Instance(ResolvedOptions):
-    """A placed model: its card, its sharding strategy and its shards in rank order.
-
-    `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
-    delete once this one is ready. `placement` is null in format 1 logs.
-    """
+class _InstanceFields(FrozenModel):
+    """The keys that precede the options in a log line. Recordings compare those lines byte by byte."""
 
     instance_id: Identifier
     model_card: ModelCard
@@ -121,6 +117,14 @@ class Instance(ResolvedOptions):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     replaces: Identifier | None = None
     placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
+
+
+class Instance(ResolvedOptions, _InstanceFields):
+    """A placed model: its card, its sharding strategy and its shards in rank order.
+
+    `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
+    delete once this one is ready. `placement` is null in format 1 logs.
+    """
 
     @property
     def prefers_tls(self) -> bool:
