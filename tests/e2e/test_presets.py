@@ -46,3 +46,17 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
     with bob.fast_forward():
         listing = bob.exo("models", "list", "--cluster").ok()
     assert listing.err == "no response from ann\n"
+
+
+def test_preset_limits_a_chat_that_sets_no_limit(new_home, script, tmp_path):
+    home = new_home()
+    write_model(home.path / "models/org--tiny")
+    home.start(engine=script("repeat forever token x"))
+    preset = '{"item": {"model": "short", "from": "org/tiny", "sampling": {"max_tokens": 3}}}'
+    (tmp_path / "preset.json").write_text(preset)
+    (tmp_path / "schema.json").write_text("{}")
+    home.exo("models", "add", "-f", tmp_path / "preset.json").ok()
+    result = home.exo("chat", "-m", "short", "hello").ok()
+    assert (result.out, result.err.splitlines()[-1]) == ("xxx\n", "stopped at 3 tokens (the preset's max_tokens)")
+    result = home.exo("chat", "-m", "short", "hello", "--json-schema", tmp_path / "schema.json")
+    assert (result.code, result.out) == (7, "xxx\n")
