@@ -4,6 +4,7 @@ import ast
 import copy
 import ctypes
 import inspect
+import json
 import os
 import re
 import subprocess
@@ -26,7 +27,8 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.mlx.model_check import STORED_DTYPES
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.net import nng_patches
 from exo_cli.engine.runner import blas
@@ -75,11 +77,25 @@ def test_only_registered_modules_patch_dependencies():
 # -- MLX, mlx-lm, mlx-vlm and transformers ----------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("name", STORED_DTYPES)
+def test_stand_in_weights(tmp_path, name):
+    header = json.dumps({"w": {"dtype": name, "shape": [1], "data_offsets": [0, STORED_DTYPES[name].size]}}).encode()
+    (file := tmp_path / "w.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + bytes(8))
+    assert mx.load(str(file))["w"].dtype == STORED_DTYPES[name]
+
+
+def test_fp8_decoding():
+    """mlx-lm calls `sanitize` on the instance, and `mx.from_fp8` reads E4M3."""
+    assert "weights = model.sanitize(weights)" in inspect.getsource(import_mlx_lm_full("utils").load_model)
+    assert mx.from_fp8(mx.array([0x38, 0xFE, 0x01], mx.uint8), mx.float32).tolist() == [1, -448, 2**-9]
+
+
 def test_cpu_ops():
     """A model that was imported before the patch calls every replacement."""
     run_python("""
 import mlx.core as mx
-from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.mlx.model_check import STORED_DTYPES
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 llama = import_model_module("llama")
 from exo_cli.engine.inference.mlx.cpu import ops
 ops.has_cpu_kernels, called = lambda: False, set()
@@ -181,7 +197,8 @@ def test_deferred_init():
     """Models import without transformers, and the package still works for other code."""
     run_python("""
 import sys
-from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.mlx.model_check import STORED_DTYPES
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 import_model_module("llama")
 assert "transformers" not in sys.modules
 from mlx_lm import load

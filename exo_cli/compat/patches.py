@@ -64,6 +64,16 @@ PATCHES = {
         ".inference.mlx.kv_cache",
         "Replaces `make_cache`, because mlx-lm quantizes a cache only inside its own generation loop.",
     ),
+    "stand_in_weights": Patch(
+        "mlx",
+        ".inference.mlx.model_check",
+        "Replaces `load`, which rejects a file without its data, to check a model before it is downloaded.",
+    ),
+    "fp8_decoding": Patch(
+        "mlx mlx-lm",
+        ".inference.mlx.foreign_weights",
+        "Wraps `sanitize`, because mlx-lm leaves FP8 weights as bytes in most architectures.",
+    ),
     "vision_stub": Patch(
         "mlx-vlm",
         ".inference.mlx.vision.encoder",

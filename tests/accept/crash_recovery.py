@@ -13,7 +13,7 @@ import pytest
 from exo_cli.engine.core.errors import BadDataError, BadStateError
 from exo_cli.engine.replay import replay
 from tests.e2e.cluster import PROGRAM, UNLIMITED_TOKENS, filter_alive, wait_until
-from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 
 REPETITIONS = 20
 IDLE_SECONDS = 120.0
@@ -98,7 +98,7 @@ def test_repeated_load_failures_have_bounded_log_growth(new_home, scripts, recor
 def test_repeated_download_failures_have_bounded_log_growth(new_home, record_metric):
     with serve_hub(FakeHub(error_statuses=[503] * 1000)) as hub:
         home = new_home()
-        home.environment |= {"HF_ENDPOINT": hub.url}
+        home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
         home.start()
         before = (len(home.records()), home.log_bytes())
         item = home.call("place", model="org/tiny", engine="mlx")["item"]

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from tests.e2e.cluster import wait_until
-from tests.support.fake_hub import COMMIT, REQUIRED_FILES, WEIGHTS_FILE, FakeHub, serve_hub
+from tests.support.fake_hub import COMMIT, REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, serve_hub
 
 pytestmark = pytest.mark.long
 
@@ -16,6 +16,7 @@ def test_interrupted_pull_resumes(home, program, start_program, monkeypatch):
     partial = folder / f".{WEIGHTS_FILE}.partial"
     with serve_hub(FakeHub(stall_at=300_000)) as hub:
         monkeypatch.setenv("HF_ENDPOINT", hub.url)
+        monkeypatch.setenv("EXO_SKIP_MODEL_CHECK", "1")
         process = start_program("models", "pull", "org/tiny")
         wait_until(lambda: partial.exists() and partial.stat().st_size == 300_000, "300 kB", 20)
         process.send_signal(signal.SIGINT)
@@ -31,8 +32,16 @@ def test_interrupted_pull_resumes(home, program, start_program, monkeypatch):
 
 def test_pinned_revision_gets_its_own_directory(home, program):
     with serve_hub(FakeHub()) as hub:
-        outcome = program("models", "pull", "org/tiny", "--revision", COMMIT, HF_ENDPOINT=hub.url)
+        outcome = program("models", "pull", "org/tiny", "--revision", COMMIT, HF_ENDPOINT=hub.url, **SKIP_MODEL_CHECK)
     assert (outcome.code, outcome.out) == (0, f"{home / 'models'}/org--tiny@{COMMIT}\n")
+
+
+def test_model_that_cannot_be_loaded_is_not_downloaded(home, program):
+    with serve_hub(FakeHub()) as hub:
+        outcome = program("models", "pull", "org/tiny", HF_ENDPOINT=hub.url, timeout=100)
+    assert (outcome.code, outcome.out) == (12, "")
+    assert "error: org/tiny cannot be loaded: " in outcome.err
+    assert not (home / "models/org--tiny").exists()
 
 
 @pytest.mark.parametrize(("status", "code"), [(401, 4), (403, 4), (404, 3)])

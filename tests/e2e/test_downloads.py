@@ -9,7 +9,7 @@ import pytest
 from exo_cli.engine.core.errors import UsageError
 from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.engine.inference.tiny_models import write_model
-from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS_FILE, FakeHub, serve_hub
+from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, serve_hub
 
 
 def extract_download_progress(records):
@@ -21,7 +21,7 @@ def extract_download_progress(records):
 def test_download_resumes_after_cancellation_and_node_crash(new_home):
     with serve_hub(FakeHub(chunk_delay_seconds=0.25)) as hub:
         home = new_home()
-        home.environment |= {"HF_ENDPOINT": hub.url, "HF_TOKEN": "hf_secret"}
+        home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url, "HF_TOKEN": "hf_secret"}
         home.start()
         model_dir = home.paths.models / "org--tiny"
         partial = model_dir / f".{WEIGHTS_FILE}.partial"
@@ -71,7 +71,7 @@ def test_download_resumes_after_cancellation_and_node_crash(new_home):
 def test_active_download_is_listed_with_progress(new_home):
     with serve_hub(FakeHub(chunk_delay_seconds=0.25)) as hub:
         home = new_home()
-        home.environment |= {"HF_ENDPOINT": hub.url}
+        home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
         home.start()
         home.call("place", model="org/tiny", engine="mlx")
 
@@ -89,7 +89,7 @@ def test_active_download_is_listed_with_progress(new_home):
 def test_invalid_or_unavailable_model_is_rejected_without_side_effects(new_home):
     with serve_hub(FakeHub()) as hub:
         home = new_home()
-        home.environment |= {"HF_ENDPOINT": hub.url, "HF_TOKEN": "hf_secret"}
+        home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url, "HF_TOKEN": "hf_secret"}
         home.start()
 
         def assert_rejected(name, *codes, argv=("place",)):
@@ -132,7 +132,7 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
     with serve_hub(FakeHub(files=files, chunk_delay_seconds=0.6)) as hub:
         first, second = new_home(), new_home()
         for home, options in ((first, {}), (second, {"peer": first})):
-            home.environment["HF_ENDPOINT"] = hub.url
+            home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
             home.start(**options)
         wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
 
@@ -164,7 +164,7 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
 def test_interrupted_pull_stops_download_and_next_pull_resumes(new_home):
     with serve_hub(FakeHub(chunk_delay_seconds=0.1)) as hub:
         home = new_home()
-        home.environment["HF_ENDPOINT"] = hub.url
+        home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
         home.start()
         partial = home.paths.models / "org--tiny" / f".{WEIGHTS_FILE}.partial"
         pull = home.spawn("models", "pull", "org/tiny")

@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
-from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def home(new_home, script):
     """A node whose hub returns 404 for downloads."""
     with serve_hub(FakeHub(error_statuses=[404] * 1000)) as hub:
         home = new_home()
-        home.environment |= {"HF_ENDPOINT": hub.url}
+        home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
         # The default engine script fails during load.
         home.start(engine=script("on load layers 2", "on load raise tensor 7 is missing"))
         yield home

@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from tests.e2e.cluster import filter_by_argument, wait_until
-from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
+from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
 
 pytestmark = pytest.mark.long
 WEIGHTS = make_safetensors(12 << 20)
@@ -28,7 +28,7 @@ def start_nodes(new_home, hub):
     def start(count, *options, **environment):
         for _ in range(count):
             home = new_home()
-            home.environment |= {"HF_ENDPOINT": hub.url} | environment
+            home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url} | environment
             home.start(*options, **({"peer": started[0]} if started else {}))
             started.append(home)
         wait_until(lambda: all(len(home.nodes()) == len(started) for home in started), "all nodes")

@@ -46,7 +46,9 @@ def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, file
         assert (list_weight_file_numbers(first), list_weight_file_numbers(second)) == ([1, 2, 4], [1, 2, 3, 4])
         assert second.exo(*CHAT_ARGS, seconds=60).ok().out == sharded_output
         assert second.exo("models", "verify", "org/tiny", "-o", "json").ok().item["missing"] == []
-        request_counts = Counter(item.file for item in hub.requests if item.file.endswith(".safetensors"))
+        request_counts = Counter(
+            item.file for item in hub.requests if item.file.endswith(".safetensors") and not item.byte_range
+        )
         assert set(request_counts.values()) == {1}, "other copies came from the peer"
 
         second.clear()

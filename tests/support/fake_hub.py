@@ -22,6 +22,8 @@ CONFIG = {
 TOKENIZER = b'{"model": {"type": "BPE", "vocab": {"a": 0}, "merges": []}}'
 COMMIT = "c" * 40
 WEIGHTS_FILE = "model.safetensors"
+SKIP_MODEL_CHECK = {"EXO_SKIP_MODEL_CHECK": "1"}
+"""For nodes that download the random bytes below, or whose requests for weights are counted."""
 
 
 def make_safetensors(size: int, seed: int = 0) -> bytes:
@@ -209,7 +211,7 @@ class FakeHub:
             content = bytes(len(content) - 1) + b"x"
         content += self.extra_bytes
         start = (
-            int(recorded.byte_range.removeprefix("bytes=").rstrip("-"))
+            int(recorded.byte_range.removeprefix("bytes=").partition("-")[0])
             if recorded.byte_range and self.ranges != "ignored"
             else 0
         )

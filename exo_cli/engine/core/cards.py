@@ -21,6 +21,7 @@ from exo_cli.engine.core.models.capabilities import (
 from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, nemotron_pattern
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.model_config import normalize_config
+from exo_cli.engine.core.models.quantization import read_foreign_quantization
 from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
 from exo_cli.engine.core.models.weight_files import get_text_config
 
@@ -70,6 +71,8 @@ class ModelCard(FrozenModel):
         default=None, max_length=16, exclude_if=lambda value: value is None
     )
     """The kinds of request that the model serves. Absent for a plain language model."""
+    loaded_bytes: int | None = Field(default=None, ge=0, lt=1 << 62, exclude_if=lambda value: value is None)
+    """The size after the MLX engine has converted another library's quantization. The embeddings then have 16 bits."""
 
     @model_validator(mode="after")
     def _check_layout(self) -> Self:
@@ -89,6 +92,11 @@ class ModelCard(FrozenModel):
     def unpinned(self) -> "ModelCard":
         """Return the card without its digest, so that it matches files by path or name alone."""
         return self.model_copy(update={"digest": None})
+
+    @property
+    def weight_bytes(self) -> int:
+        """The size of the weights in the MLX engine's memory."""
+        return self.loaded_bytes or self.storage_bytes
 
     @property
     def layer_bytes(self) -> int:
@@ -130,6 +138,9 @@ def card_from_config(
     vocab = _require_positive_int(fields, "vocab_size")
     bits = bits if isinstance(bits, int) else None
     n_embeddings = 1 if fields.get("tie_word_embeddings", True) else 2
+    foreign = read_foreign_quantization(config)
+    embedding_bits, bits = (None, foreign.bits or bits) if foreign else (bits, bits)
+    embedding_bytes = min(storage_bytes, n_embeddings * vocab * hidden * (embedding_bits or 16) // 8)
     card = ModelCard(
         model_id=model_id,
         n_layers=len(nemotron_pattern(fields)) or _require_positive_int(fields, "num_hidden_layers"),
@@ -139,7 +150,10 @@ def card_from_config(
         head_dim=_require_positive_int(fields, "head_dim", max(1, hidden // heads)),
         vocab_size=vocab,
         storage_bytes=storage_bytes,
-        embedding_bytes=min(storage_bytes, n_embeddings * vocab * hidden * (bits or 16) // 8),
+        embedding_bytes=embedding_bytes,
+        loaded_bytes=embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
+        if foreign
+        else None,
         context_length=_require_positive_int(fields, "max_position_embeddings", 2048),
         family=str(config.get("model_type") or fields.get("model_type", "unknown"))[:64],
         bits=bits,
@@ -159,6 +173,7 @@ def card_from_config(
         limit = parse_optional_size(fields.get("max_seq_length")) or positions
         return card.model_copy(update={"context_length": min(positions, limit, MAX_EMBEDDING_CONTEXT)})
     dimensions = CardDimensions(*(getattr(card, name) for name in CardDimensions._fields))
+    dimensions = dimensions._replace(storage_bytes=card.weight_bytes, bits=embedding_bits)
     return card.model_copy(update={"layout": layout_from_config(dimensions, fields)})
 
 

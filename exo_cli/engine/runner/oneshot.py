@@ -15,6 +15,9 @@ from pathlib import Path
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.model_files import load_optional_model_json
+from exo_cli.engine.runner.protocol import PERMANENT_EXIT_CODES
+from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG
 
 
 def run_probe() -> int:
@@ -48,26 +51,48 @@ def run_inspect(model: str) -> int:
 
 
 def run_check_tokenizer(model: str, *flags: str) -> int:
-    """Load and exercise a model's tokenizer, which needs no weights, and return the exit code. Errors go to stderr."""
-    from exo_cli.engine.inference.mlx.device import detect_backends
-    from exo_cli.engine.inference.model_files import load_optional_model_json
-    from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+    """Check a model's tokenizer, which needs no weights, and return the exit code. Errors go to stderr."""
+    return _run_check(lambda: _check_tokenizer(Path(model), trusts_code=TRUST_REMOTE_CODE_FLAG in flags))
+
+
+def run_check_model(model: str, n_layers: str, *flags: str) -> int:
+    """Check all parts of a model that need no remote code, and return the exit code. Errors go to stderr."""
 
     def check() -> None:
-        config = load_optional_model_json(Path(model), "config.json")
-        try:
-            tokenizer = load_tokenizer(Path(model), config, trusts_code=TRUST_REMOTE_CODE_FLAG in flags)
-            text = tokenizer.decode(tokenizer.encode("hello"))
-        except Exception as error:  # Remote code may raise anything.
-            raise EngineError(f"tokenizer: {' '.join(str(error).split())}", "bad_model") from error
-        if not text:
-            raise EngineError("the tokenizer has no vocabulary", "bad_model")
+        from exo_cli.engine.inference.mlx.model_check import check_weights
 
+        check_weights(Path(model), int(n_layers), headers_only=HEADERS_ONLY_FLAG in flags)
+        if "auto_map" not in load_optional_model_json(Path(model), "tokenizer_config.json"):
+            _check_tokenizer(Path(model), trusts_code=False)
+
+    return _run_check(check)
+
+
+def _check_tokenizer(folder: Path, *, trusts_code: bool) -> None:
+    from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+
+    config = load_optional_model_json(folder, "config.json")
     try:
-        detect_backends()
-    except EngineError:  # mlx-lm cannot be imported without a backend
-        return ExitCode.UNAVAILABLE
-    return _run_model_job(check)
+        tokenizer = load_tokenizer(folder, config, trusts_code=trusts_code)
+        text = tokenizer.decode(tokenizer.encode("hello"))
+    except Exception as error:  # Remote code may raise anything.
+        raise EngineError(f"tokenizer: {error}", "bad_model") from error
+    if not text:
+        raise EngineError("the tokenizer has no vocabulary", "bad_model")
+
+
+def _run_check(check: Callable[[], None]) -> int:
+    """Return the exit code that a runner would have for the error that `check` raises, or 0."""
+    from exo_cli.engine.inference.mlx.device import detect_backends
+
+    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
+    try:
+        detect_backends()  # mlx-lm cannot be imported without a backend.
+        check()
+    except EngineError as error:
+        sys.stderr.write(f"\n{' '.join(str(error).split())}\n")
+        return int(PERMANENT_EXIT_CODES.get(error.code, 1))
+    return 0
 
 
 def run_convert(source: str, target: str) -> int:
@@ -117,6 +142,7 @@ JOBS: Mapping[str, Callable[..., int]] = {
     "--measure-speed": run_measure_speed,
     "--inspect": run_inspect,
     "--check-tokenizer": run_check_tokenizer,
+    "--check-model": run_check_model,
     "--convert": run_convert,
     "--pack": run_quantize,
 }

@@ -95,8 +95,8 @@ def diagnose_file(file: Path) -> ExoError | None:
         return permission_error(file)
     except OSError as error:
         if os.path.islink(file):  # noqa: PTH114 - Path.is_symlink raises for some errors
-            hints = (f"cp -RL ORIGINAL {quote_path(file.parent)}  # copies the files behind the links",)
-            return _bad_data(f"{file} is a broken symlink to {file.readlink()}", *hints, _download_hint(file))
+            copy = f"cp -RL ORIGINAL {quote_path(file.parent)}  # copies the files behind the links"
+            return _bad_data(f"{file} is a broken symlink to {file.readlink()}", copy, _download_hint(file))
         if os.path.lexists(file):
             return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file))
     except ValueError as error:

@@ -58,11 +58,13 @@ from exo_cli.engine.store.manifest import (
     runnable_layers,
     total_weight_bytes,
 )
+from exo_cli.engine.store.model_check import ModelChecker
 from exo_cli.engine.store.pinned import PinnedModels, stored_name
 from exo_cli.engine.store.presets import PresetStore
 from exo_cli.engine.system.files import quote_path
 
 OFFLINE_VARIABLES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
+SKIP_CHECK_VARIABLE = "EXO_SKIP_MODEL_CHECK"
 HASH_WAIT_SECONDS = 10.0
 _LOG = logging.getLogger(__name__)
 _MAX_PATH_LENGTH = 4096
@@ -94,6 +96,8 @@ class ModelStore:
         self.conversions = ConversionCache(conversions)
         self.checksums = ChecksumCache(models / ".checksums")
         self.pinned = PinnedModels(self._locations, self.checksums)
+        self._checker = ModelChecker(models / ".checked", self._environment)
+        self._hub_commits = set[str | None]()
         self._last_hub_lookup: tuple[ModelCard, list[Header]] | None = None
 
     # Store interface
@@ -146,7 +150,20 @@ class ModelStore:
         self._require_online(name)
         metadata = await client.call_hub("config", reference, self._environment, "--gguf")
         self._last_hub_lookup = await trio.to_thread.run_sync(inventory.card_from_hub_metadata, metadata, name)
+        self._hub_commits.add(self._last_hub_lookup[0].commit)
         return self._last_hub_lookup
+
+    async def check_model(self, card: ModelCard) -> None:
+        """Check that the mlx engine can load a safetensors language model. Raises as `ModelChecker.check`.
+
+        A model that this node neither has nor found on the hub, such as one from a peer, is left to the loader.
+        """
+        is_skipped = _is_truthy(self._environment.get(SKIP_CHECK_VARIABLE))
+        if is_skipped or card.source not in {"hub", "folder"} or not card.supports("completion"):
+            return
+        folder = await trio.to_thread.run_sync(self.find, card)
+        if folder or card.commit in self._hub_commits:
+            await self._checker.check(card, folder)
 
     async def gguf_headers(self, card: ModelCard) -> list[Header]:
         """Return the headers of a GGUF model's parts, downloaded or not, or an empty list for any other model."""

@@ -4,6 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.store.files import CONFIG, is_gguf_file, missing_files
+from exo_cli.engine.store.locations import find_snapshot
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.paths import find_paths
 
@@ -21,7 +22,7 @@ def is_model_path(argument: str) -> bool:
         elif "/" in argument:
             is_path = path.exists() or path.is_symlink()
         elif path.is_dir():
-            is_path = CONFIG not in missing_files(path) or any(path.glob("*.gguf"))
+            is_path = CONFIG not in missing_files(path) or any(path.glob("*.gguf")) or bool(find_snapshot(path))
         else:
             is_path = is_gguf_file(path)
         return is_path and argument.removeprefix("model/") not in ModelStore(find_paths().models).names()

@@ -12,7 +12,7 @@ from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store import locations as store_places
 from tests.engine.inference import smollm
 from tests.support.builders import INVALID_MODEL_NAMES
-from tests.support.fake_hub import COMMIT, REQUIRED_FILES, WEIGHTS, WEIGHTS_FILE, git_blob_id, sha256
+from tests.support.fake_hub import COMMIT, REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS, WEIGHTS_FILE, git_blob_id, sha256
 
 OTHER_COMMIT = "d" * 40
 
@@ -47,7 +47,9 @@ def home(tmp_path):
 def make_store(home, **environment):
     return ModelStore(
         home / "models",
-        {"HOME": str(home), "OLLAMA_MODELS": f"{home}/.ollama/models", "EXO_OFFLINE": "1"} | environment,
+        {"HOME": str(home), "OLLAMA_MODELS": f"{home}/.ollama/models", "EXO_OFFLINE": "1"}
+        | SKIP_MODEL_CHECK
+        | environment,
     )
 
 

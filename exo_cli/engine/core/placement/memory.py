@@ -135,7 +135,7 @@ def _estimate_from_layout(
     card: ModelCard, runtime: RuntimeMemory, tp_size: int, *, on_cpu: bool, precision: Precision | None
 ) -> MemoryCost:
     profile, specs, pattern = engine_profile("mlx"), runtime.layout.specs, runtime.layout.pattern
-    embedding = max(0, card.storage_bytes - sum(specs[index].weight_bytes for index in pattern))
+    embedding = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
     weights = [-(-(spec.weight_bytes + (tp_size - 1) * spec.replicated_bytes) // tp_size) for spec in specs]
     # Loading reads a whole layer before slicing or converting it. That memory is free again by the first step.
     load_bytes = max(spec.weight_bytes for spec in specs) if tp_size > 1 else 0
@@ -163,7 +163,7 @@ def weight_bytes_per_token(card: ModelCard, precision: Precision | None, *, on_c
     On a CPU, a quantized weight takes as long to process as reading a 16-bit one.
     """
     element_bytes = 4 if precision == "float32" else max(bits_per_weight(card) / 8, 2 * on_cpu)
-    n_weights = (card.storage_bytes - card.embedding_bytes) * 8 / bits_per_weight(card)
+    n_weights = (card.weight_bytes - card.embedding_bytes) * 8 / bits_per_weight(card)
     return element_bytes * card.vocab_size * card.hidden_size, element_bytes * n_weights / card.n_layers
 
 
@@ -182,7 +182,7 @@ def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
 
 def estimate_parameter_count(card: ModelCard) -> int:
     """Estimate the number of weights from their stored size."""
-    return _embedding_elements(card) + int((card.storage_bytes - card.embedding_bytes) * 8 / bits_per_weight(card))
+    return _embedding_elements(card) + int((card.weight_bytes - card.embedding_bytes) * 8 / bits_per_weight(card))
 
 
 def _is_quantized(card: ModelCard) -> bool:
@@ -201,7 +201,8 @@ def _embedding_elements(card: ModelCard) -> int:
     take 9 or more.
     """
     size = card.vocab_size * card.hidden_size
-    min_untied_bits = 9 if card.source == "gguf" and _is_quantized(card) else 2 * (card.bits or 16)
+    embedding_bits = 16 if card.loaded_bytes else card.bits or 16
+    min_untied_bits = 9 if card.source == "gguf" and _is_quantized(card) else 2 * embedding_bits
     return 2 * size if card.embedding_bytes * 8 >= min_untied_bits * size else size
 
 

@@ -13,11 +13,13 @@ import mlx.nn
 from mlx.utils import tree_flatten, tree_map, tree_unflatten
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.quantization import read_foreign_quantization
 from exo_cli.engine.core.models.weight_files import has_native_weights, is_known_architecture
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import Cancelled, EngineError, OperationCancelledError, Progress, model_files
 from exo_cli.engine.inference.mlx.checkpoint import open_checkpoint
 from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu
+from exo_cli.engine.inference.mlx.foreign_weights import check_decoded, explain_foreign_failure, prepare_foreign_weights
 from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
 from exo_cli.engine.inference.mlx.model_runner import StageSpec, prune_to_stage
 from exo_cli.engine.inference.mlx_lm_imports import (
@@ -201,13 +203,7 @@ def load_model(
         EngineError: A file or weight is missing or does not match the config.
         OperationCancelledError: Loading was cancelled.
     """
-    if folder.is_native and _can_load_directly(folder):
-        model, unread = _load_directly(folder, stage_spec)
-    else:
-        model, _ = load_with_mlx_lm(folder)
-        if folder.is_native:
-            prune_to_stage(model, stage_spec)
-        unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
+    model, unread = open_model(folder, stage_spec)
     shard_weights(model)
     total = len(stage_spec.layers)
     for loaded, (index, layer) in enumerate(_local_layers(model).items(), 1):
@@ -221,6 +217,20 @@ def load_model(
     _materialize(model, precision)
     on_progress(total, total)
     return model
+
+
+def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict[int, list[mx.array]]]:
+    """Return a stage with lazy weights, and the arrays to read for each layer. Raises EngineError as `load_model`."""
+    if folder.is_native and _can_load_directly(folder):
+        model, unread = _load_directly(folder, stage_spec)
+    else:
+        model, _ = load_with_mlx_lm(folder)
+        if folder.is_native:
+            prune_to_stage(model, stage_spec)
+        unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
+    if "model_file" not in folder.config:
+        check_decoded(model)
+    return model, unread
 
 
 def model_bytes(model: Any) -> int:
@@ -270,14 +280,19 @@ def _build_model(folder: ModelDirectory) -> Any:
 def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
     """Return the whole model with lazy weights, and its stored config. mlx-lm reads third-party quantizations."""
     options: dict[str, Any] = {"trust_remote_code": True}  # Already checked by open_model_directory.
+    foreign = read_foreign_quantization(folder.config)
     if "model_file" in folder.config:
         sys.dont_write_bytecode = True  # Do not write __pycache__ into the model directory.
     else:
         model = _build_model(folder)
+        if foreign:
+            prepare_foreign_weights(model, foreign)
         options = {"get_model_classes": lambda config: (lambda _: model, SimpleNamespace(from_dict=dict))}
     try:
         model, config = import_mlx_lm_full("utils").load_model(folder.path, lazy=True, **options)
-    except (FileNotFoundError, ValueError, KeyError, TypeError) as error:
+    except (FileNotFoundError, ValueError, KeyError, TypeError, RuntimeError) as error:
+        if foreign and foreign.method != "fp8" and isinstance(error, ValueError | KeyError):
+            raise explain_foreign_failure(foreign, folder.config.get("model_type"), error) from error
         # The message may list hundreds of weights; the log has the full text.
         raise EngineError(f"{folder.path.name} cannot be loaded: {str(error)[:300]}", "bad_model") from error
     return model, config

@@ -277,7 +277,7 @@ class InstanceHandlers:
             reschedule: false lets a new instance end with the loss of a node.
             again: default to the keep-alive of the model's last instance, unless a user deleted it.
             retry_hashing: the client repeats the call after a `hashing` error. Clients written for 0.1.0 do not, so
-                for them a local model that is slow to hash is placed without a digest.
+                for them a local model that is slow to hash is placed without a digest, and a slow check is skipped.
             capability: fail unless the instance would serve this kind of request.
             dry_run: return the plan instead of applying it; with `all`, list every alternative.
         """
@@ -305,6 +305,7 @@ class InstanceHandlers:
             has_secret=has_secret,
             capability=str_param(params, "capability"),
         )
+        await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
         unmeasured = await self._measure_nodes(requested, params)
         warning = warning | unmeasured
         command = select_context(state := self._node.state, requested)
@@ -340,6 +341,21 @@ class InstanceHandlers:
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return self._item_response(item | warning)
+
+    async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> None:
+        """Refuse models that the mlx engine cannot load, unless the command would not create an instance anyway."""
+        if command.engine != "mlx":
+            return
+        sized = select_context(state := self._node.state, command)
+        if find_existing_instance(state, sized) or isinstance(plan_with_evictions(state, sized)[1], Rejection):
+            return
+        try:
+            for card in (command.model_card, command.draft):
+                if isinstance(card, ModelCard):
+                    await self._node.store.check_model(card)
+        except UnavailableError:
+            if client_retries:
+                raise
 
     async def _measure_nodes(self, command: PlaceInstance, params: Params) -> Item:
         """Measure the nodes whose speed matters. Return an `unmeasured_nodes` field if any remain unmeasured."""

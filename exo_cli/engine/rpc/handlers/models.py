@@ -38,6 +38,7 @@ from exo_cli.engine.store.inventory import not_stored_error, read_capabilities
 from exo_cli.engine.store.models import ModelStore, file_selection, is_hub_model
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.concurrency import run_with_background
+from exo_cli.engine.system.engine_plugins import discover_engine_plugins
 from exo_cli.engine.system.files import clean_up_partial
 from exo_cli.engine.system.hardware import probe_node
 from exo_cli.engine.system.paths import find_paths
@@ -93,10 +94,13 @@ class LocalModelHandlers:
         return await self.complete_model_response(name)
 
     async def _resolve_card(self, name: str, emit: Emit) -> "ModelCard":
-        """Resolve a name, waiting while a peer hashes its local model."""
+        """Resolve a name and check its model, waiting while that check runs or a peer hashes its local model."""
         while True:
             try:
-                return await self._node.store.resolve(name)
+                card = await self._node.store.resolve(name)
+                if not discover_engine_plugins():  # A plugin may load what the mlx engine cannot.
+                    await self._node.store.check_model(card)
+                return card
             except UnavailableError as error:
                 if error.code != "hashing":
                     raise
@@ -293,9 +297,10 @@ class ModelImportHandlers:
         source_name = await resolve_model_source(self._node, source_name)
         # Validate before starting a large download.
         card = await self._node.store.resolve(source_name)
-        if card.bits is not None and card.bits < 16:
+        if card.loaded_bytes or (card.bits or 16) < 16:
             raise UsageError(
-                f"{source_name} is already quantized to {card.bits} bits", "exo models search  # find a 16-bit model"
+                f"{source_name} is already quantized{f' to {card.bits} bits' if card.bits else ''}",
+                "exo models search  # find a 16-bit model",
             )
         if not card.supports("completion"):
             raise UsageError(f"cannot quantize {source_name}: it does not generate text", "exo models search")

@@ -1,12 +1,15 @@
 """The hub subprocess, which runs one operation:
 
     python -m exo_cli.engine.store.hub config ORG/NAME[:TAG][@REVISION] [--gguf]
+    python -m exo_cli.engine.store.hub skeleton ORG/NAME@COMMIT DIR
     python -m exo_cli.engine.store.hub files ORG/NAME[:TAG][@REVISION] SELECTION DIR [COPY...]
     python -m exo_cli.engine.store.hub search QUERY
 
-`config` returns the metadata for a model card. `files` downloads the selected files into DIR, reusing those in the
-COPY directories. `search` lists models. The output is JSON lines: any number of `{"progress": [downloaded, total]}`
-and `{"note": ...}`, then `{"answer": ...}` or `{"error": ...}`. The process exits when stdin closes.
+`config` returns the metadata for a model card. `skeleton` writes a model without its tensor data into DIR. `files`
+downloads the selected files into DIR, reusing those in the COPY directories. `search` lists models.
+
+The output is JSON lines: any number of `{"progress": [downloaded, total]}` and `{"note": ...}`, then `{"answer": ...}`
+or `{"error": ...}`. The process exits when stdin closes.
 
 `--gguf` allows GGUF metadata in the answer, which a running 0.1.0 node would not understand.
 """
@@ -28,6 +31,7 @@ from exo_cli.engine.store.hub.download import download_model, no_space_error
 from exo_cli.engine.store.hub.endpoint import default_hub
 from exo_cli.engine.store.hub.metadata import fetch_card_metadata, search_models
 from exo_cli.engine.store.hub.retry import RetryPolicy
+from exo_cli.engine.store.hub.skeleton import download_skeleton
 
 # Short enough to report an unresponsive hub within the CLI's one-minute request timeout.
 INTERACTIVE_RETRY_POLICY = RetryPolicy(
@@ -127,6 +131,9 @@ if __name__ == "__main__":
                     ),
                 )
             )
+        case ["skeleton", name, folder]:
+            policy = INTERACTIVE_RETRY_POLICY
+            os._exit(main(name, lambda: download_skeleton(default_hub(policy, _emit_log), name, Path(folder))))
         case ["search", query]:
             os._exit(main(query, lambda: search_models(default_hub(INTERACTIVE_RETRY_POLICY, _emit_log), query)))
         case _:

@@ -22,7 +22,7 @@ _TRANSIENT: dict[str, object] = {"permanent": False}
 
 
 async def call_hub(
-    operation: Literal["config", "files", "search"],
+    operation: Literal["config", "skeleton", "files", "search"],
     repository: str,
     environment: Mapping[str, str],
     *arguments: str | Path,

@@ -224,13 +224,14 @@ def download_model(
             FileDownload(hub, full_manifest, file, urls[file], folder, progress).run(next(local_copies, None))
 
         weights = sorted((file for file in missing if file.endswith(_WEIGHT_SUFFIXES)), key=manifest.files.__getitem__)
-        _download_concurrently(download_file, [file for file in missing if file not in weights])
+        download_concurrently(download_file, [file for file in missing if file not in weights])
         if weights and not manifest.gguf_file:
             check_config_and_tokenizer(manifest.repository, folder, trusts_code=selection.code)
-        _download_concurrently(download_file, weights)
+        download_concurrently(download_file, weights)
 
 
-def _download_concurrently(download_file: Callable[[str], None], files: list[str]) -> None:
+def download_concurrently(download_file: Callable[[str], None], files: list[str]) -> None:
+    """Call `download_file` for each file in a thread pool, and raise the first error."""
     pool = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS)
     try:
         for future in as_completed([pool.submit(download_file, file) for file in files]):

@@ -1,16 +1,22 @@
-"""Checks on a model's config and tokenizer, which run before its weights are downloaded."""
+"""Checks that run the loaders of a runner on a model before its weights are downloaded.
+
+`store.model_check` checks a whole model once. Each node that downloads it checks the tokenizer again, because remote
+code runs only then and may need packages that only some nodes have.
+"""
 
 import subprocess
 import sys
 from pathlib import Path
 
-from exo_cli.engine.core.errors import BadDataError
+from exo_cli.engine.core.errors import BadDataError, ExitCode
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
 from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_diffusion_folder, read_diffusion_config
 from exo_cli.engine.system.files import read_json
 
-_CHECK_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--check-tokenizer")
+HEADERS_ONLY_FLAG = "--headers-only"
+_RUNNER_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
+_REFUSALS: dict[int, str] = {ExitCode.BAD_DATA: "bad_model", ExitCode.INFEASIBLE: "unsupported_model"}
 _CHECK_TIMEOUT_SECONDS = 120.0
 
 
@@ -24,10 +30,10 @@ def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) ->
             read_json(folder / CONFIG)
         has_code = (folder / TOKENIZER).is_file() and "auto_map" in read_json(folder / TOKENIZER)
         if has_code or not (folder / "tokenizer.json").is_file():
-            _load_in_runner(folder, trusts_code=trusts_code)
+            run_check("--check-tokenizer", folder, *[TRUST_REMOTE_CODE_FLAG] * trusts_code)
         else:
             _load_tokenizer_json(folder / "tokenizer.json")
-    except ValueError as error:
+    except (ValueError, BadDataError) as error:
         reason = " ".join(str(error).split())[:300]
         message = f"{name} cannot be loaded, so its weights were not downloaded: {reason}"
         raise BadDataError(message, "exo models search  # find another upload", details={"permanent": True}) from None
@@ -42,14 +48,22 @@ def _load_tokenizer_json(file: Path) -> None:
         raise ValueError(f"{file.name}: {error}") from None
 
 
-def _load_in_runner(folder: Path, *, trusts_code: bool) -> None:
-    """Load a tokenizer that needs transformers or remote code. An inconclusive check does not block the download."""
-    command = [*_CHECK_COMMAND, str(folder), *[TRUST_REMOTE_CODE_FLAG] * trusts_code]
+def run_check(*arguments: str | Path) -> bool:
+    """Run a check job of the runner program. Return True if it passed, or False if it was inconclusive.
+
+    Raises:
+        BadDataError: with code `bad_model` or `unsupported_model`.
+    """
     try:
         result = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_CHECK_TIMEOUT_SECONDS, check=False
+            [*_RUNNER_COMMAND, *map(str, arguments)],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=_CHECK_TIMEOUT_SECONDS,
+            check=False,
         )
     except subprocess.TimeoutExpired:
-        return
-    if result.returncode == 1:
-        raise ValueError(result.stderr.decode(errors="replace").strip().rpartition("\n")[2])
+        return False
+    if code := _REFUSALS.get(result.returncode):
+        raise BadDataError(result.stderr.decode(errors="replace").strip().rpartition("\n")[2][:600], code=code)
+    return result.returncode == 0

@@ -49,7 +49,12 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         return None
 
     store = SimpleNamespace(
-        names=set, presets={}, resolve=resolve, corruption_warning=no_warning, gguf_headers=no_warning
+        names=set,
+        presets={},
+        resolve=resolve,
+        corruption_warning=no_warning,
+        gguf_headers=no_warning,
+        check_model=no_warning,
     )
     options = SimpleNamespace(keep_alive_seconds=None)
     handlers = instances.InstanceHandlers(
@@ -62,7 +67,8 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     assert (item["context_tokens"], item["changed"]) == (contexts[-1], "created" if params else "unchanged")
 
 
-async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path):
+@pytest.mark.parametrize("slow_step", ["pin", "check_model"])
+async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path, slow_step):
     state = make_state(nodes={name: make_node_facts(name, memory_available_bytes=1 << 40) for name in "ab"})
 
     async def submit(command, _params):
@@ -72,12 +78,13 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path):
 
     class HashingStore(ModelStore):
         async def resolve(self, _name):
-            return make_card()
+            return make_card().model_copy(update={"commit": None if slow_step == "pin" else "c" * 40})
 
-        async def pin(self, _card):
-            raise hashing_error("hashing")
+    async def be_slow(_card):
+        raise hashing_error("hashing")
 
     store = HashingStore(tmp_path, {"HOME": str(tmp_path)})
+    monkeypatch.setattr(store, slow_step, be_slow)
     options = SimpleNamespace(keep_alive_seconds=None)
     node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
     handlers, params = instances.InstanceHandlers(node), {"model": "tiny", "engine": "mlx"}

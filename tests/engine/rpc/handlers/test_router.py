@@ -107,7 +107,12 @@ class FakeNode:
             is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
         )
         self.store = SimpleNamespace(
-            names=set, presets={}, resolve=self.resolve, corruption_warning=return_none, gguf_headers=return_none
+            names=set,
+            presets={},
+            resolve=self.resolve,
+            corruption_warning=return_none,
+            gguf_headers=return_none,
+            check_model=return_none,
         )
         self.events, self.clients = events, []
 

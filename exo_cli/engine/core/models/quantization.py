@@ -1,0 +1,61 @@
+"""Checkpoints that were quantized by other libraries than MLX, and their size once they are loaded."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import cast
+
+from exo_cli.engine.core.models.weight_files import get_text_config
+
+
+@dataclass(frozen=True, slots=True)
+class ForeignQuantization:
+    """The settings in a `quantization_config`. Such checkpoints keep their embeddings in 16 bits.
+
+    `bits` is the width of a loaded weight, or None for 16. Loading multiplies the layers' size by `growth`.
+    """
+
+    method: str
+    settings: Mapping[str, object]
+    bits: int | None = None
+    growth: float = 1.0
+
+
+def _as_mapping(value: object) -> Mapping[str, object]:
+    return cast("Mapping[str, object]", value) if isinstance(value, dict) else {}
+
+
+def _read_int(settings: Mapping[str, object], key: str, default: int) -> int:
+    return value if type(value := settings.get(key)) is int and 0 < value <= 1_000_000 else default
+
+
+def weight_schemes(settings: Mapping[str, object]) -> list[Mapping[str, object]]:
+    """Return the weight settings of each group of modules in a compressed-tensors config."""
+    return [
+        _as_mapping(_as_mapping(group).get("weights")) for group in _as_mapping(settings.get("config_groups")).values()
+    ]
+
+
+def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantization | None:
+    """Describe a model's quantization, or return None if it has none or MLX's own."""
+    settings = _as_mapping(config.get("quantization_config") or get_text_config(config).get("quantization_config"))
+    if isinstance(config.get("quantization"), dict) or "quant_method" not in settings:
+        return None
+    match method := str(settings["quant_method"]):
+        case "fp8" if settings.get("scale_fmt") == "ue8m0" and settings.get("weight_block_size") == [32, 32]:
+            return ForeignQuantization(method, settings, 8, 33 / 32)  # Becomes mxfp8, with a scale per 32 weights.
+        case "fp8":
+            return ForeignQuantization(method, settings, None, 2.0)
+        case "awq" | "gptq":
+            # Each group's packed zero point becomes a 16-bit bias.
+            bits = _read_int(settings, "bits", 4)
+            group_bits = bits * _read_int(settings, "group_size", 128)
+            return ForeignQuantization(method, settings, bits, (group_bits + 32) / (group_bits + 16))
+        case "compressed-tensors" if settings.get("format") == "pack-quantized":
+            # Each group gains a 16-bit bias.
+            group_bits = 4 * min(
+                (_read_int(scheme, "group_size", 32) for scheme in weight_schemes(settings)), default=32
+            )
+            return ForeignQuantization(method, settings, 4, (group_bits + 32) / (group_bits + 16))
+        case _:
+            is_fp4 = "fp4" in f"{method} {settings.get('format')} {settings.get('quant_algo')}".lower()
+            return ForeignQuantization(method, settings, 4 if is_fp4 else 8 if method == "mxfp8" else None)

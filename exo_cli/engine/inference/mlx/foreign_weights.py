@@ -1,0 +1,61 @@
+"""Correct and guard how mlx-lm reads checkpoints that other libraries quantized.
+
+mlx-lm decodes FP8 for a few architectures only, and for Ministral 3 it scales the undecoded bytes.
+"""
+
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.core.models.quantization import ForeignQuantization, weight_schemes
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.checkpoint import Weights
+
+_SCALE_SUFFIX = "_scale_inv"
+
+
+def prepare_foreign_weights(model: Any, quantization: ForeignQuantization) -> None:
+    """Make a model's `sanitize` decode FP8 first. Raises EngineError for a scheme that mlx-lm would misread."""
+    if quantization.settings.get("format") == "pack-quantized":
+        for scheme in weight_schemes(quantization.settings):
+            if (bits := scheme.get("num_bits") or 4) != 4:
+                raise EngineError(f"{bits!a}-bit compressed-tensors quantization is not supported", "unsupported_model")
+    if quantization.method == "fp8" and quantization.bits is None:
+        sanitize, block = getattr(model, "sanitize", dict), quantization.settings.get("weight_block_size")
+        model.sanitize = lambda weights: sanitize(_decode_fp8(weights, block or (128, 128)))
+
+
+def _decode_fp8(weights: Weights, block: Any) -> Weights:
+    """Lazily expand E4M3 weights to bfloat16. A scale covers a `block` of (rows, columns), unless it broadcasts."""
+    decoded = {name: value for name, value in weights.items() if not name.endswith("activation_scale")}
+    for name, scale in weights.items():
+        if name.endswith(_SCALE_SUFFIX):
+            target = name.removesuffix(_SCALE_SUFFIX)
+            weight = mx.from_fp8(weights[target], mx.bfloat16)
+            # Scales that are stored as bytes are E8M0 exponents.
+            factors = 2.0 ** (scale.astype(mx.float32) - 127) if scale.dtype == mx.uint8 else scale
+            for axis, size in zip((-2, -1), block, strict=True):
+                if scale.ndim > 1 and 1 < scale.shape[axis] < weight.shape[axis]:
+                    if scale.shape[axis] * size < weight.shape[axis]:
+                        raise ValueError(f"{name} does not match weight_block_size")
+                    factors = mx.take(factors, mx.arange(weight.shape[axis]) // size, axis)
+            decoded[target] = (weight * factors).astype(mx.bfloat16)
+            del decoded[name]
+    return decoded
+
+
+def explain_foreign_failure(quantization: ForeignQuantization, model_type: object, error: Exception) -> EngineError:
+    """Build the error for a checkpoint whose quantized tensors mlx-lm cannot map to its parameters."""
+    message = f"{quantization.method!a} quantization is not supported"
+    if quantization.method != "gptq":  # mlx-lm reads every GPTQ checkpoint as AWQ, so its message misleads.
+        message += f" for architecture {model_type!a}, or with these settings ({str(error)[:200]})"
+    return EngineError(message, "unsupported_model")
+
+
+def check_decoded(model: Any) -> None:
+    """Raise EngineError if bytes, such as FP8 values without scales, would be multiplied as integers."""
+    for path, module in model.named_modules():
+        weight = module.get("weight")
+        is_bytes = isinstance(weight, mx.array) and weight.dtype in (mx.uint8, mx.int8)
+        if is_bytes and not any("scale" in name for name in module):
+            raise EngineError(f"{path}.weight has 8-bit values in an unsupported format", "unsupported_model")

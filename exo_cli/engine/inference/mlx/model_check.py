@@ -1,0 +1,48 @@
+"""Run the loader on a whole model without reading its weights, to find the errors that loading would raise."""
+
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.loader import open_model, open_model_directory
+from exo_cli.engine.inference.mlx.model_runner import StageSpec
+from exo_cli.engine.store.files import read_safetensors_header
+
+STORED_DTYPES = {
+    "F32": mx.float32,
+    "F16": mx.float16,
+    "BF16": mx.bfloat16,
+    "C64": mx.complex64,
+    "BOOL": mx.bool_,
+    "I8": mx.int8,
+    "I16": mx.int16,
+    "I32": mx.int32,
+    "I64": mx.int64,
+    "U8": mx.uint8,
+    "U16": mx.uint16,
+    "U32": mx.uint32,
+    "U64": mx.uint64,
+    "F8_E4M3": mx.uint8,
+    "F8_E8M0": mx.uint8,
+}
+"""How `mx.load` reads each safetensors type."""
+
+
+def check_weights(path: Path, n_layers: int, *, headers_only: bool) -> None:
+    """Raise EngineError if the model cannot be built from its config, or its weights do not fit it.
+
+    With `headers_only`, the weight files end after their headers. Remote code never runs.
+    """
+    with patches.replace_temporarily(mx, "load", _load_stand_ins if headers_only else mx.load):
+        open_model(open_model_directory(path, path), StageSpec(range(n_layers), is_first_rank=True))
+
+
+def _load_stand_ins(file: str) -> dict[str, mx.array]:
+    """Return a lazy array for each tensor in a safetensors header. Ones pass the few checks that read values."""
+    header: dict[str, Any] = read_safetensors_header(Path(file))[1]
+    header.pop("__metadata__", None)
+    if unknown := {entry["dtype"] for entry in header.values()} - STORED_DTYPES.keys():
+        raise ValueError(f"unsupported dtype {min(unknown)}")
+    return {name: mx.ones(entry["shape"], STORED_DTYPES[entry["dtype"]]) for name, entry in header.items()}

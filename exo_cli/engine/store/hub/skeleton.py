@@ -1,0 +1,60 @@
+"""Download a model's skeleton: its small files, and of each weight file only the safetensors header."""
+
+from pathlib import Path
+
+from exo_cli.engine.core.errors import BadDataError
+from exo_cli.engine.store.files import MAX_HEADER_BYTES, is_auxiliary_file, safetensors_data_bytes
+from exo_cli.engine.store.hub.download import FileDownload, ProgressTracker, download_concurrently
+from exo_cli.engine.store.hub.endpoint import HubEndpoint
+from exo_cli.engine.store.hub.metadata import list_files
+from exo_cli.engine.store.hub.retry import TransientError
+from exo_cli.engine.system.files import parse_json_object
+
+_FIRST_READ_BYTES = 1 << 18
+"""Enough for the headers of 2,000 tensors, so that a weight file nearly always takes one request."""
+
+
+def download_skeleton(hub: HubEndpoint, name: str, folder: Path) -> dict[str, object]:
+    """Write the skeleton of `org/name@commit` into the empty directory `folder`.
+
+    Raises:
+        ExoError: a request failed. The code is `bad_model` if a weight file is damaged on the hub.
+    """
+    listing = list_files(hub, name)
+    manifest, progress = listing.manifest, ProgressTracker(listing.manifest.total_bytes, {}, lambda *_: None)
+
+    def download(file: str) -> None:
+        if is_auxiliary_file(file):
+            FileDownload(hub, manifest, file, listing.urls[file], folder, progress).run(None)
+        elif file.endswith(".safetensors"):
+            try:
+                (folder / file).write_bytes(_fetch_header(hub, name, listing.urls[file], manifest.files[file]))
+            except ValueError as error:
+                raise BadDataError(f"{file} is damaged on the hub: {error}", code="bad_model") from None
+
+    download_concurrently(download, [file for file in manifest.files if "/" not in file])
+    return {"folder": str(folder)}
+
+
+def _fetch_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes:
+    """Return a safetensors file of `size` bytes up to its data. Raises ValueError if it is invalid."""
+
+    def read_start(n_bytes: int) -> bytes:
+        head = bytearray()
+        with hub.get(name, url, f"0-{n_bytes - 1}") as response:
+            for chunk in response.iter_bytes():
+                head += chunk
+                if len(head) > n_bytes:  # Some mirrors ignore the range.
+                    break
+        if len(head) < n_bytes:
+            raise TransientError("the connection was closed")
+        return bytes(head[:n_bytes])
+
+    head = hub.with_retries(name, lambda: read_start(min(size, _FIRST_READ_BYTES))) if size else b""
+    end = 8 + int.from_bytes(head[:8], "little")
+    if end > min(size, MAX_HEADER_BYTES):
+        raise ValueError("it has no safetensors header")
+    head = head[:end] if end <= len(head) else hub.with_retries(name, lambda: read_start(end))
+    if (expected := end + safetensors_data_bytes(parse_json_object(head[8:], "header"))) > size:
+        raise ValueError(f"it has {size} of {expected} bytes")
+    return head

@@ -1,0 +1,123 @@
+"""Decide whether the mlx engine can load a model, before its weights are downloaded, transferred or read.
+
+A runner process builds the model lazily, from local files or from a skeleton of the hub repository. Only a definite
+failure refuses a model: without MLX, the hub or enough time, loading decides. Passes are remembered on disk.
+"""
+
+import hashlib
+import logging
+import re
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from exo_cli import __version__
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import BadDataError, ExoError, InfeasibleError, UnavailableError
+from exo_cli.engine.store.diagnosis import diagnose_folder
+from exo_cli.engine.store.hub import client
+from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, run_check
+from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.hardware import install_fingerprint
+
+WAIT_SECONDS = 8.0
+"""Clients written for 0.1.0 may wait only 15 seconds for a response."""
+_LOG = logging.getLogger(__name__)
+_MAX_SKELETON_SECONDS = 120.0
+_QUANTIZATION_SUFFIX = re.compile(r"(?i)[-_.](fp[48]|awq|gptq|int[48]|w\d+a\d+|[mn][xv]fp\d|bnb|quantized|\d+bit)\b.*")
+
+
+@dataclass(slots=True)
+class _Check:
+    done: trio.Event = field(default_factory=trio.Event)
+    error: ExoError | None = None
+
+
+class ModelChecker:
+    """Runs one check at a time per model. A check outlives the request that started it."""
+
+    def __init__(self, cache: Path, environment: Mapping[str, str]) -> None:
+        """Record passes in the directory `cache`. The hub subprocess gets `environment`."""
+        self._cache, self._environment = cache, environment
+        self._running = dict[Path, _Check]()
+
+    async def check(self, card: ModelCard, folder: Path | None) -> None:
+        """Check the model in `folder`, or on the hub if that is None.
+
+        Raises:
+            BadDataError, InfeasibleError: the files are damaged, or the engine does not support the model.
+            UnavailableError: with code `hashing` after `WAIT_SECONDS`. The check continues, so call again.
+        """
+        marker = await trio.to_thread.run_sync(self._marker, card, folder)
+        if await trio.Path(marker).exists():
+            return
+        if (check := self._running.get(marker)) is None:
+            check = self._running[marker] = _Check()
+            trio.lowlevel.spawn_system_task(self._run, card, folder, marker)
+        with trio.move_on_after(WAIT_SECONDS):
+            await check.done.wait()
+        if not check.done.is_set():
+            # Released clients repeat their request only for this code.
+            raise UnavailableError(f"checking {card.model_id}", "run the command again", code="hashing")
+        if check.error:
+            raise check.error
+
+    def _marker(self, card: ModelCard, folder: Path | None) -> Path:
+        """Return the file that records a pass for this content and these library versions."""
+        content: list[object] = [card.model_id, card.revision]
+        for file in sorted(folder.glob("[!.]*")) if folder and not card.revision else ():
+            with suppress(OSError):
+                status = file.stat()
+                content.append((str(file), status.st_size, status.st_mtime_ns))
+        return self._cache / hashlib.sha256(ascii([__version__, install_fingerprint(), content]).encode()).hexdigest()
+
+    async def _run(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
+        try:
+            if await (self._build(card, folder) if folder else self._build_from_hub(card)):
+                await trio.Path(self._cache).mkdir(parents=True, exist_ok=True)
+                await trio.Path(marker).touch()
+        except Exception as error:  # An exception in a system task would stop the node.
+            if isinstance(error, ExoError) and error.code in {"bad_model", "unsupported_model"}:
+                cause = await trio.to_thread.run_sync(diagnose_folder, folder) if folder else None
+                self._running[marker].error = cause or _refusal(card, folder, error)
+            else:
+                _LOG.info("cannot check %s: %s", card.model_id, error)
+        finally:
+            self._running.pop(marker).done.set()
+
+    async def _build_from_hub(self, card: ModelCard) -> bool:
+        with tempfile.TemporaryDirectory(prefix="exo-") as parent:
+            (folder := Path(parent, _short_name(card))).mkdir()
+            with trio.fail_after(_MAX_SKELETON_SECONDS):
+                reference = f"{card.model_id.partition('@')[0]}@{card.commit}"
+                await client.call_hub("skeleton", reference, self._environment, folder)
+            try:
+                return await self._build(card, folder, HEADERS_ONLY_FLAG)
+            except BadDataError as error:
+                raise BadDataError(error.message.replace(f"{parent}/", ""), code=error.code) from None
+
+    async def _build(self, card: ModelCard, folder: Path, *flags: str) -> bool:
+        job = partial(run_check, "--check-model", folder, str(card.n_layers), *flags)
+        return await trio.to_thread.run_sync(job, abandon_on_cancel=True)
+
+
+def _short_name(card: ModelCard) -> str:
+    """Return a model's name without its organization and revision."""
+    return card.model_id.partition("@")[0].rpartition("/")[2]
+
+
+def _refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
+    search = f"exo models search {quote_path(_QUANTIZATION_SUFFIX.sub('', _short_name(card)))}"
+    details: dict[str, object] = {"permanent": True}
+    if error.code == "unsupported_model":
+        message = f"the mlx engine cannot run {card.model_id}: {error.message}"
+        hints = [f"{search}  # conversions for MLX", "exo place ORG/NAME-GGUF --engine llamacpp  # runs on one node"]
+        return InfeasibleError(message, *hints, code=error.code, details=details)
+    hints = [*([f"ls -l {quote_path(folder)}"] if folder else []), f"{search}  # other uploads"]
+    reason = error.message.rpartition(" cannot be loaded: ")[2]
+    return BadDataError(f"{card.model_id} cannot be loaded: {reason}", *hints, code=error.code, details=details)
