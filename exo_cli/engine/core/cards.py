@@ -26,6 +26,13 @@ from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable,
 from exo_cli.engine.core.models.weight_files import get_text_config
 
 
+class LoraInfo(FrozenModel):
+    """The model that an adapter was trained on, if it can be found, and the rank that runners pad the most."""
+
+    base_model: str | None = Field(default=None, max_length=8192)
+    rank: int = Field(ge=1, le=1 << 20)
+
+
 class ModelCard(FrozenModel):
     """A model's dimensions, sizes and origin. `source` is `hub`, or `folder` or `gguf` with a `path`.
 
@@ -73,6 +80,10 @@ class ModelCard(FrozenModel):
     """The kinds of request that the model serves. Absent for a plain language model."""
     loaded_bytes: int | None = Field(default=None, ge=0, lt=1 << 62, exclude_if=lambda value: value is None)
     """The size after the MLX engine has converted another library's quantization. The embeddings then have 16 bits."""
+    lora: LoraInfo | None = Field(default=None, exclude_if=lambda value: value is None)
+    """Present if this is a LoRA adapter, whose card has only its size and origin."""
+    has_unused_adapter: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Whether an adapter lies beside the weights, into which it may or may not have been merged."""
 
     @model_validator(mode="after")
     def _check_layout(self) -> Self:

@@ -50,6 +50,7 @@ class ResolvedOptions(InstanceOptions, OptionsModel, FrozenModel):
     """The options of a command or instance, in which each model's name has become its card."""
 
     draft: Draft | None = None  # type: ignore[assignment]  # narrows a name to what it resolves to
+    adapter: ModelCard | None = Field(default=None, exclude_if=lambda value: value is None)  # type: ignore[assignment]
 
 
 def display_value(value: object) -> object:
@@ -155,6 +156,19 @@ class Instance(ResolvedOptions, _InstanceFields):
         return self.placement.placement_id if self.placement else self.instance_id
 
     @property
+    def served_card(self) -> ModelCard:
+        """The card whose name or path requests use: the adapter's, because it answers differently, else the model's."""
+        return self.adapter or self.model_card
+
+    @property
+    def adapter_instance(self) -> "Instance | None":
+        """The adapter as an instance with a whole copy on each node, so that its files are handled like any model's."""
+        if self.adapter is None:
+            return None
+        whole = {"start_layer": 0, "end_layer": 1, "n_layers": 1}
+        return self._component(self.adapter, tuple(shard.model_copy(update=whole) for shard in self.shards))
+
+    @property
     def draft_instance(self) -> "Instance | None":
         """The draft model as an unsplit instance on rank 0, so that its files are handled like any model's."""
         if not isinstance(card := self.draft, ModelCard):
@@ -162,15 +176,19 @@ class Instance(ResolvedOptions, _InstanceFields):
         shard = self.shards[0].model_copy(
             update={"world_size": 1, "end_layer": card.n_layers, "n_layers": card.n_layers}
         )
+        return self._component(card, (shard,))
+
+    def _component(self, card: ModelCard, shards: tuple[Shard, ...]) -> "Instance":
         context_tokens = min(self.context_tokens, card.context_length)
-        return self.model_copy(
-            update={"model_card": card, "shards": (shard,), "context_tokens": context_tokens, "draft": None}
-        )
+        fields = {"model_card": card, "shards": shards, "context_tokens": context_tokens}
+        return self.model_copy(update=fields | {"draft": None, "adapter": None})
 
     @property
     def components(self) -> "tuple[Instance, ...]":
-        """This instance, followed by its `draft_instance` if it has one."""
-        return (self, draft) if self.draft and (draft := self.draft_instance) else (self,)
+        """This instance, followed by any `draft_instance` and `adapter_instance`."""
+        if self.draft is None and self.adapter is None:
+            return (self,)
+        return self, *filter(None, (self.draft_instance, self.adapter_instance))
 
     def cards_on_node(self, node_id: str) -> list[ModelCard]:
         """Return the models whose files a node needs for this instance."""

@@ -87,6 +87,15 @@ class EngineOptions:
             since_protocol=3,
         ),
     ]
+    adapter: Annotated[
+        str | None,
+        Option(
+            "--adapter",
+            "Apply a LoRA adapter (PEFT or mlx-lm) and serve the model under the adapter's name.",
+            metavar="MODEL",
+            since_protocol=4,
+        ),
+    ]
 
 
 class InstanceOptions(EngineOptions):

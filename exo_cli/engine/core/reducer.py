@@ -236,7 +236,7 @@ def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: d
 def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) -> None:
     state.endings[instance.instance_id] = Ending(
         reason=reason,
-        model_id=instance.model_card.model_id,
+        model_id=instance.served_card.model_id,
         keep_alive_seconds=instance.keep_alive_seconds,
         node_ids=instance.node_ids,
         placement_id=instance.placement_id if instance.placement else None,

@@ -191,11 +191,11 @@ class State:
         return next((node_id for rank, node_id in nodes if runner_id == make_runner_id(instance_id, rank)), None)
 
     def instance_components(self) -> list[Instance]:
-        """Return all instances and their draft instances: one entry for each use of a model's files."""
+        """Return the components of all instances: one entry for each use of a model's files."""
         return [component for instance in self.instances.values() for component in instance.components]
 
     def downloads_of(self, instance: Instance) -> list[DownloadProgress]:
-        """Return the reported downloads of an instance in rank order, then that of its draft model."""
+        """Return the reported downloads of an instance in rank order, then those of its draft model and adapter."""
         return [
             progress
             for component in instance.components

@@ -86,11 +86,13 @@ class EngineResources:
         ring_key: For `connect`: the key that encrypts the traffic between ranks.
         rdma_devices: For `connect`: the devices that connect the ranks by RDMA.
         draft_path: For `load` on rank 0: the files of the draft model.
+        adapter_path: For `load`: the files of the LoRA adapter.
     """
 
     ring_key: Secret | None = None
     rdma_devices: DeviceMatrix | None = None
     draft_path: Path | None = None
+    adapter_path: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)

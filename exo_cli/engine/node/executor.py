@@ -266,13 +266,17 @@ class ActionExecutor:
         instance, process = self._state().instances.get(instance_id), self._processes.get(runner_id)
         if instance is None or process is None:
             return
-        paths: list[str] = []
-        for component in instance.components if process.local.shard.rank == 0 else (instance,):
+        paths = dict[str, str]()
+        draft = instance.draft_instance if process.local.shard.rank == 0 else None
+        components = {"model_path": instance, "draft_path": draft, "adapter_path": instance.adapter_instance}
+        for key, component in components.items():
+            if component is None:
+                continue
             if (path := await self._downloads.ensure_downloaded(component, self._nursery)) is None:
                 await self._fail_load(process, component)
                 return
-            paths.append(str(path))
-        process.enqueue(Load(model_path=paths[0], draft_path=paths[1] if len(paths) > 1 else None))
+            paths[key] = str(path)
+        process.enqueue(Load.model_validate(paths))
 
     async def _fail_load(self, process: _RunnerProcess, instance: Instance) -> None:
         runner_id = process.local.runner_id
@@ -286,8 +290,8 @@ class ActionExecutor:
             # The deletion was committed after planning. The planner waits for a final report on every download.
             self._nursery.start_soon(self._downloads.report_pending, model_id)
             return
-        draft = instance.draft_instance
-        self._downloads.start(draft if draft and draft.model_card.model_id == model_id else instance, self._nursery)
+        components = (part for part in instance.components if part.model_card.model_id == model_id)
+        self._downloads.start(next(components, instance), self._nursery)
 
     def _forward_task(self, task: GenerationTask) -> None:
         params = self._requests.params.get(task.task_id)

@@ -78,9 +78,9 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     """
     name = normalize_hub_name(name)
     if name.startswith("/"):
-        paths = [Path(path) for each in desired_instances(node.state) if (path := each.model_card.path)]
+        paths = [Path(path) for each in desired_instances(node.state) if (path := each.served_card.path)]
         return await trio.to_thread.run_sync(_normalize_path, name, paths)
-    placed = {instance.model_card.model_id for instance in desired_instances(node.state)}
+    placed = {instance.served_card.model_id for instance in desired_instances(node.state)}
     if not name or name in placed or name in node.state.instances or resolve_short_name(name) != name:
         return name
     stored = set[str]()
@@ -107,13 +107,13 @@ async def resolve_model_name(node: ModelHost, name: str) -> str:
     is_host = any(member.facts.name == name for member in node.state.nodes.values())
     name = name if is_host else await expand_alias(node, name)
     preset = await find_preset(node, name)
-    return preset.model if preset else name
+    return preset.served_model if preset else name
 
 
 async def resolve_model_source(node: ModelHost, name: str) -> str:
     """Return the name, preset or path under which the store finds the model that a name or instance ID refers to."""
     name = await resolve_request_target(node, name)
-    card = next((each.model_card for each in desired_instances(node.state) if serves_model(each, name)), None)
+    card = next((each.served_card for each in desired_instances(node.state) if serves_model(each, name)), None)
     if card is None:
         return name
     name = card.model_id if placement_status(node.state, name).latest_instance else name
@@ -130,7 +130,7 @@ def serves_model(instance: Instance, model: str | None, context_tokens: int | No
 
     `model` is a name, a path, a placement ID or None for any.
     """
-    card = instance.model_card
+    card = instance.served_card
     matches = (
         model is None
         or model in {card.path, instance.placement_id}

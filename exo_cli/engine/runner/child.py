@@ -135,11 +135,12 @@ class RunnerLoop:
                 )
                 self._engine.connect(ring, self._assigned_setting.shard.rank)
                 self._report_status(RunnerConnected())
-            case Load(model_path=model_path, draft_path=draft_path):
+            case Load(model_path=model_path, draft_path=draft_path, adapter_path=adapter_path):
                 self._require_status(
                     entry, *(["RunnerIdle"] if self._assigned_setting.shard.world_size == 1 else []), "RunnerConnected"
                 )
                 self._assigned_setting.resources.draft_path = Path(draft_path) if draft_path else None
+                self._assigned_setting.resources.adapter_path = Path(adapter_path) if adapter_path else None
                 self._load_model(Path(model_path))
             case Warmup():
                 self._require_status(entry, "RunnerLoaded")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import AuthError, BadDataError, ExoError, NotFoundError
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.store.external_gguf import list_repository_ggufs
 from exo_cli.engine.store.files import (
     CONFIG,
@@ -20,6 +21,7 @@ from exo_cli.engine.store.files import (
     MANIFEST,
     TOKENIZER,
     VOCAB_FILES,
+    is_adapter_folder,
     is_diffusion_folder,
     missing_files,
     safetensors_size,
@@ -167,13 +169,18 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
     if MANIFEST in names and read_manifest(folder) is None:
         hint = f"rm {quote_path(folder / MANIFEST)}"
         yield _bad_data(f"the download manifest {folder / MANIFEST} is damaged", hint)
-    if not is_diffusion_folder(folder):
+    if is_adapter_folder(folder):
+        yield from map(diagnose_file, (folder / ADAPTER_CONFIG, *weight_files(folder)))
+        if missing_files(folder) and (pickled := folder / "adapter_model.bin").name in names:
+            resave = "load it with PEFT and call save_pretrained  # writes adapter_model.safetensors"
+            yield _bad_data(f"{pickled} has PyTorch weights; exo needs safetensors", resave)
+    elif not is_diffusion_folder(folder):
         yield from (diagnose_file(folder / name) for name in _JSON_FILES)
         if CONFIG not in names:
             yield _find_misnamed(folder, names, CONFIG) or _explain_no_config(folder, names)
     missing = missing_files(folder) if MANIFEST in names else [str(file) for file in weight_files(folder)]
     yield from (diagnose_file(folder / name) for name in missing)
-    if MANIFEST not in names and not is_diffusion_folder(folder):
+    if MANIFEST not in names and not is_diffusion_folder(folder) and not is_adapter_folder(folder):
         if not missing:
             yield _find_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
         yield _diagnose_tokenizer(folder, names)

@@ -11,6 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError, FailedError
+from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter, select_adapter_weights
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
 from exo_cli.engine.store import diffusers_layout
 from exo_cli.engine.system.files import create_once, parse_json_object, read_json
@@ -61,6 +62,21 @@ def is_diffusion_folder(folder: Path) -> bool:
     return diffusers_layout.is_diffusion_model(lambda name: (folder / name).is_file())
 
 
+def list_expected_names(folder: Path) -> set[str]:
+    """List a directory's entries, and the files that its download has yet to fetch. Raises OSError or ValueError."""
+    names = set(os.listdir(folder))  # noqa: PTH208 - needs names, not paths
+    listed = read_json(folder / MANIFEST).get("files") if MANIFEST in names else None
+    return names.union(listed) if isinstance(listed, dict) else names
+
+
+def is_adapter_folder(folder: Path) -> bool:
+    """Return whether a directory holds a LoRA adapter without a model, complete or not."""
+    try:
+        return (folder / ADAPTER_CONFIG).is_file() and is_adapter(list_expected_names(folder))
+    except (OSError, ValueError):
+        return False
+
+
 def read_diffusion_config(folder: Path) -> dict[str, object]:
     """Return the combined configs of a diffusion model. Raises OSError or ValueError."""
     return diffusers_layout.read_pipeline_config(list_file_names(folder), lambda name: read_json(folder / name))
@@ -80,6 +96,8 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
             return [*diffusers_layout.missing_components(list_file_names(folder)), *incomplete]
     except (OSError, ValueError, KeyError):
         return [MANIFEST]
+    if is_adapter_folder(folder):
+        return [file.name for file in weights if not _is_complete_safetensors(file)]
     missing = [] if (folder / CONFIG).is_file() else [CONFIG]
     if not any((folder / name).is_file() for name in VOCAB_FILES):
         missing.append(VOCAB_FILES[0])
@@ -112,14 +130,9 @@ def weight_files(folder: Path) -> list[Path]:
         weights = diffusers_layout.select_weights(list_file_names(folder), lambda name: read_json(folder / name))
         return [folder / name for name in weights]
     index = read_json(folder / INDEX) if (folder / INDEX).is_file() else None
-    names = set(os.listdir(folder))  # noqa: PTH208 - needs names, not paths
     # A partial download lacks files that its index rightly names.
-    if (
-        index is not None
-        and MANIFEST in names
-        and isinstance(listed := read_json(folder / MANIFEST).get("files"), dict)
-    ):
-        names.update(listed)
+    is_listed = index is not None or is_adapter_folder(folder)
+    names = list_expected_names(folder) if is_listed else [path.name for path in folder.iterdir()]
     return [folder / name for name in select_weight_files(names, index)]
 
 
@@ -127,11 +140,13 @@ def select_weight_files(names: Collection[str], index: Mapping[str, object] | No
     """Select the weight files from a model's file names. Downloads, checks and loading all use this rule.
 
     Use the index if there is one, else `model.safetensors`, else `model*.safetensors`. Like mlx-lm, ignore a stale
-    index that lists absent files next to a complete set of weights.
+    index that lists absent files next to a complete set of weights. An adapter has a single file.
 
     Raises:
         ValueError: the index is empty or lists an invalid path.
     """
+    if is_adapter(names):
+        return [select_adapter_weights(names)]
     if index is None:
         candidates = sorted(name for name in names if name.startswith("model") and name.endswith(".safetensors"))
         return ["model.safetensors"] if "model.safetensors" in candidates else candidates

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.core.models.weight_files import (
     has_native_weights,
     is_code_file,
@@ -24,6 +25,7 @@ from exo_cli.engine.store.files import (
     CONFIG,
     INDEX,
     gguf_parts,
+    is_adapter_folder,
     is_diffusion_folder,
     is_module_file,
     list_file_names,
@@ -90,6 +92,7 @@ def list_model_files(path: Path, *, code: bool = False) -> dict[str, Path]:
         names = [
             *(name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))),
             *filter(is_module_file, names),
+            *([ADAPTER_CONFIG] if is_adapter_folder(path) else []),
         ]
     metadata = (path / name for name in names if is_safe_path(name) and (path / name).is_file())
     return {relative_name(path, file): file for file in sorted([*metadata, *weight_files(path)])}

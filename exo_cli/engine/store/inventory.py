@@ -16,12 +16,14 @@ from pathlib import Path
 from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, NotFoundError
 from exo_cli.engine.core.ids import derive_id, validate_model_name
+from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, read_pooling_settings
 from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
 from exo_cli.engine.core.models.gguf_header import Header, card_from_headers, parse_header
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
+from exo_cli.engine.store.adapters import card_from_adapter_config
 from exo_cli.engine.store.diagnosis import diagnose_file, diagnose_folder, diagnose_path, permission_error
 from exo_cli.engine.store.files import (
     CONFIG,
@@ -29,6 +31,7 @@ from exo_cli.engine.store.files import (
     MANIFEST,
     folder_has_remote_code,
     gguf_parts,
+    is_adapter_folder,
     is_diffusion_folder,
     is_gguf_file,
     list_file_names,
@@ -93,15 +96,19 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
     try:
         if is_diffusion_folder(folder):
             card = card_from_pipeline_config(name, read_diffusion_config(folder), total_weight_bytes(folder))
-            origin = {"commit": read_commit(folder)} if source == "hub" else {"source": source, "path": str(folder)}
-            return card.model_copy(update=origin)
-        config = read_json(folder / CONFIG)
-        config |= read_pooling_settings(lambda file: (folder / file).is_file(), lambda file: read_json(folder / file))
-        remote_code = folder_has_remote_code(folder, config)
-        storage_bytes = total_weight_bytes(folder)
-        if source == "hub":
-            return card_from_config(name, config, storage_bytes, commit=read_commit(folder), own_code=remote_code)
-        return card_from_config(name, config, storage_bytes, source=source, path=str(folder), own_code=remote_code)
+        elif is_adapter_folder(folder):
+            config, own_folder = read_json(folder / ADAPTER_CONFIG), None if source == "hub" else folder
+            card = card_from_adapter_config(name, config, total_weight_bytes(folder), own_folder)
+        else:
+            config = read_json(folder / CONFIG)
+            config |= read_pooling_settings(
+                lambda file: (folder / file).is_file(), lambda file: read_json(folder / file)
+            )
+            remote_code = folder_has_remote_code(folder, config)
+            card = card_from_config(name, config, total_weight_bytes(folder), own_code=remote_code)
+            card = card.model_copy(update={"has_unused_adapter": (folder / ADAPTER_CONFIG).is_file()})
+        origin = {"commit": read_commit(folder)} if source == "hub" else {"source": source, "path": str(folder)}
+        return card.model_copy(update=origin)
     except (OSError, ValueError) as error:
         raise diagnose_folder(folder) or _unreadable_error(folder, error) from None
 
@@ -125,6 +132,11 @@ def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[M
                 return card_from_pipeline_config(name, config, size).model_copy(update={"commit": commit}), []
             except ValueError as error:
                 raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
+        case {"adapter": dict() as config, "weight_bytes": int(size), "commit": str(commit)}:
+            try:
+                return card_from_adapter_config(name, config, size).model_copy(update={"commit": commit}), []
+            except ValueError as error:
+                raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
         case {"gguf": list(parts), "commit": str(commit)}:
             try:
                 headers = [parse_header(base64.b64decode(head), size) for size, head in parts]
@@ -138,7 +150,8 @@ def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[M
             "own_code": bool(remote_code),
         }:
             try:
-                return card_from_config(name, config, size, commit=commit, own_code=remote_code), []
+                card = card_from_config(name, config, size, commit=commit, own_code=remote_code)
+                return card.model_copy(update={"has_unused_adapter": bool(metadata.get("has_unused_adapter"))}), []
             except ValueError as error:
                 raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
         case _:
@@ -229,6 +242,7 @@ def scan_models(locations: Sequence[ModelLocation]) -> Iterator[StoredModel]:
                 or (folder / CONFIG).exists()
                 or (folder / MANIFEST).exists()
                 or is_diffusion_folder(folder)
+                or is_adapter_folder(folder)
             ):
                 yield _inspect_model(name, folder, location)
 

@@ -36,6 +36,11 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
     logit_bias: tuple[Bias, ...] | None = Field(default=None, max_length=1024)
     system: str | None = Field(default=None, max_length=100_000)
 
+    @property
+    def served_model(self) -> str:
+        """The name or path under which an instance of this preset serves requests."""
+        return self.adapter or self.model
+
     def apply_defaults(self, chat: ChatParams) -> ChatParams:
         """Return the request with its unset parameters filled in from this preset."""
         messages = chat.messages

@@ -117,7 +117,8 @@ def explain_plan(plan: Plan, nearest: Nearest | None = None) -> Fit:
     """Build the memory report of a plan."""
     problem = plan.problem
     shards = {shard.node_id: (shard.layers, shard.memory_bytes) for shard in plan.shards}
-    summary = {"model": problem.card.model_id, "strategy": problem.strategy, "context_tokens": plan.context_tokens}
+    name = (problem.command.adapter or problem.card).model_id
+    summary = {"model": name, "strategy": problem.strategy, "context_tokens": plan.context_tokens}
     memory = _build_node_fits(problem.state, problem.memory, shards, problem.node_ids)
     return _build_fit(summary, memory, plan.missing_bytes, nearest)
 
@@ -126,7 +127,7 @@ def explain_instance(state: State, instance: Instance) -> Fit:
     """Build the memory report of a placed instance, counting its own memory as reserved."""
     shards = {shard.node_id: (shard.layers, shard_bytes(instance, shard)) for shard in instance.shards}
     summary = {
-        "model": instance.model_card.model_id,
+        "model": instance.served_card.model_id,
         "strategy": instance.strategy,
         "context_tokens": instance.context_tokens,
     }
@@ -298,7 +299,7 @@ def suggest_alternative(state: State, command: PlaceInstance) -> Nearest | None:
     for instance in others[:_MAX_DELETE_CANDIDATES]:
         remaining = {name: other for name, other in state.instances.items() if other is not instance}
         if _find_fitting_plan(replace(state, instances=remaining), command):
-            description = f"it fits once {instance.instance_id} ({instance.model_card.model_id}) is deleted"
+            description = f"it fits once {instance.instance_id} ({instance.served_card.model_id}) is deleted"
             return Nearest(what=description, command=f"exo delete {instance.instance_id}")
     return None
 

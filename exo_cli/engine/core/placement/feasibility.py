@@ -15,6 +15,7 @@ from exo_cli.engine.core.instance import Precision, StrategyName
 from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
+from exo_cli.engine.core.placement.adapter import estimate_adapter_bytes
 from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import (
@@ -377,6 +378,8 @@ class PlacementProblem:
             precision=precision,
             options=self.command,
         )
+        if adapter := self.command.adapter:
+            cost = replace(cost, runner_bytes=cost.runner_bytes + estimate_adapter_bytes(card, adapter, on_cpu=on_cpu))
         if not isinstance(draft := self.command.draft, ModelCard):
             return cost
         draft_bytes = estimate_draft_bytes(draft, engine, context_tokens, on_cpu=on_cpu, precision=precision)

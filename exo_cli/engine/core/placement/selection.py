@@ -263,6 +263,6 @@ def add_blocking_instances(
     if not blockers:
         return rejection
     names = [instance.instance_id for instance in blockers]
-    description = ", ".join(f"{instance.instance_id} ({instance.model_card.model_id})" for instance in blockers)
+    description = ", ".join(f"{instance.instance_id} ({instance.served_card.model_id})" for instance in blockers)
     reason = f"{rejection.reason}\nblocked by instances in use: {description}"
     return replace(rejection, reason=reason, details={**rejection.details, "in_use": names})

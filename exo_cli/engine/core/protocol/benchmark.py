@@ -85,7 +85,7 @@ def summarize_runs(
     times = _sum_rank_times(run, len(instance.shards))
     return Benchmark(
         instance_id=instance.instance_id,
-        model=instance.model_card.model_id,
+        model=instance.served_card.model_id,
         engine=instance.engine,
         strategy=instance.strategy,
         test=test,

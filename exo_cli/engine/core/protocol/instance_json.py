@@ -65,7 +65,7 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
         "runner_id": runner_id,
         "instance_id": instance.instance_id if instance else instance_id_from_runner_id(runner_id),
         "node_id": shard.node_id if shard else None,
-        "model": instance.model_card.model_id if instance else None,
+        "model": instance.served_card.model_id if instance else None,
         "engine": instance.engine if instance else None,
         "strategy": instance.strategy if instance else None,
         "rank": shard.rank if shard else None,
@@ -93,7 +93,8 @@ def instance_item(state: State, instance: Instance) -> Item:
     download_errors = map(_download_error, state.downloads_of(instance))
     return {
         "instance_id": instance.instance_id,
-        "model": instance.model_card.model_id,
+        "model": instance.served_card.model_id,
+        **({"base_model": instance.model_card.model_id} if instance.adapter else {}),
         "status": status,
         "strategy": instance.strategy,
         "engine": instance.engine,

@@ -68,6 +68,7 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
     return (
         instance.model_card.model_id == command.model_card.model_id
         and instance.engine == command.engine
+        and (command.adapter is not None or instance.adapter is None)
         and all(
             display_value(value) == display_value(instance.effective_options.get(key))
             for key, value in option_values(command, InstanceOptions).items()

@@ -30,12 +30,12 @@ def diff_placements(local: State, snapshot: State) -> MergePlacements | None:
     )
     # A strict cluster acknowledges nothing on the losing side.
     may_restore = not snapshot.is_strict and (oldest is None or oldest in local.ended_placements)
-    unmatched = Counter(instance.model_card.model_id for key, instance in theirs.items() if _is_unknown(local, key))
+    unmatched = Counter(instance.served_card.model_id for key, instance in theirs.items() if _is_unknown(local, key))
     restored, duplicates = list[Instance](), list[str]()
     for placement_id, instance in ours.items():
         if may_restore and instance.placement and instance.placement.reschedule and _is_unknown(snapshot, placement_id):
-            if unmatched[instance.model_card.model_id]:
-                unmatched[instance.model_card.model_id] -= 1
+            if unmatched[instance.served_card.model_id]:
+                unmatched[instance.served_card.model_id] -= 1
                 duplicates.append(placement_id)
             else:
                 restored.append(instance)

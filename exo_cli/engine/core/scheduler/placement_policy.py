@@ -13,6 +13,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, format_place_command
+from exo_cli.engine.core.placement.adapter import validate_adapter
 from exo_cli.engine.core.placement.capability_match import dedicated_engine
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import AUTO, has_gpu, install_hint, runs_on, runs_on_cpu
@@ -51,6 +52,11 @@ def resolve_command(
         UsageError: the instance would lack `capability`.
     """
     command = _resolve_draft(state, resolve_engine(state, command, model), draft)
+    if command.adapter and (reason := validate_adapter(command.model_card, command.adapter, command.engine)):
+        hint = (
+            f"exo place SAFETENSORS_MODEL --engine mlx --adapter {shlex.quote(format_model_argument(command.adapter))}"
+        )
+        raise _unsupported(f"--adapter: {reason}", hint)
     check_capabilities(state, command, capability)
     if command.kv_bits:
         hint = format_place_command(copy_with(command, {"kv_bits": None}))

@@ -154,13 +154,13 @@ class PlannerView:
         return self.missing_model(instance, node_id) is None
 
     def missing_model(self, instance: Instance, node_id: str) -> str | None:
-        """Return the ID of the next model that a node must download for an instance: its own, then its draft model."""
+        """Return the ID of the next model that a node must download for an instance: its own, then its components."""
         progress = self.state.downloads.get(node_id, {}).get(instance.model_card.model_id)
         shard = instance.shard_on_node(node_id)
         if progress is None or not progress.has_layers(shard.partial_layers if shard else None):
             return instance.model_card.model_id
-        draft = instance.draft_instance
-        return self.missing_model(draft, node_id) if draft and node_id in draft.node_ids else None
+        missing = (self.missing_model(part, node_id) for part in instance.components[1:] if node_id in part.node_ids)
+        return next(filter(None, missing), None)
 
 
 def plan_next_action(

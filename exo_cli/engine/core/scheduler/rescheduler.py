@@ -63,7 +63,7 @@ def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: s
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(pending.instance, plan, command_id))
     reason = describe_pending_reason(plan.reason, plan.missing_bytes)
-    message = f"cannot reschedule {pending.instance.model_card.model_id}: {reason}"
+    message = f"cannot reschedule {pending.instance.served_card.model_id}: {reason}"
     return Rejection("infeasible", message, "exo node list", ExitCode.INFEASIBLE)
 
 

@@ -116,12 +116,16 @@ class DiskPrefixCache:
     The directory is private to the user because the files reveal conversations. Unreadable files count as misses.
     """
 
-    def __init__(self, folder: Path, model: Path, compute_mode: str, limit_bytes: int) -> None:
-        """Key the cache by the model's files, the library versions and `compute_mode`.
+    def __init__(
+        self, folder: Path, model: Path, compute_mode: str, limit_bytes: int, adapter: Path | None = None
+    ) -> None:
+        """Key the cache by the files of the model and any adapter, the library versions and `compute_mode`.
 
         The fast kernels start from the exact kernels' cache, but never write to it.
         """
         self._folder, self._limit_bytes = folder, limit_bytes
+        if adapter is not None:
+            compute_mode += f", adapter {_fingerprint_model(adapter, str(adapter))}"
         self._model_cache_dir = folder / _fingerprint_model(model, compute_mode)
         self._exact_cache_dir = folder / _fingerprint_model(model, compute_mode.replace(FAST_KERNELS_MODE, ""))
 

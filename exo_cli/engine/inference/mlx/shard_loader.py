@@ -16,6 +16,7 @@ from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progr
 from exo_cli.engine.inference.mlx import device, loader
 from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
 from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
+from exo_cli.engine.inference.mlx.lora.adapter import Adapter
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, ModelRunner, Stage, StageSpec
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
 from exo_cli.engine.inference.mlx.prefix_cache import FAST_KERNELS_MODE, DiskPrefixCache
@@ -65,19 +66,22 @@ class ShardLoader:
             raise EngineError(
                 f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )
+        self._adapter = adapter = Adapter(files, folder) if (files := config.resources.adapter_path) else None
         if shard.rank == 0:  # Before the weights, so that a broken tokenizer fails quickly.
-            self._tokenizer = load_tokenizer(folder.path, folder.config, trusts_code=config.trusts_code)
+            tokenizer_path = adapter.tokenizer_path if adapter else folder.path
+            self._tokenizer = load_tokenizer(tokenizer_path, folder.config, trusts_code=config.trusts_code)
         self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
         self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
         self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
         self._model = loader.load_model(
-            folder, self._stage_spec, self.precision, on_progress, cancelled, self._shard_weights
+            folder, self._stage_spec, self.precision, on_progress, cancelled, self._prepare_weights
         )
         # Tensor-parallel ranks must sum arrays of one type, and a CPU rank computes GGUF models in float32.
         if path.is_file() and device.on_gpu() and not is_tensor_parallel:
             loader.compute_in_weight_dtype(self._model)
         self.model_bytes = loader.model_bytes(self._model)
-        self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model)
+        self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model, adapter)
+        self.model_bytes += adapter.size_bytes if adapter else 0
         if ring and is_tensor_parallel and self.precision.float32_activations:
             from exo_cli.engine.inference.mlx.parallel.tensor import connect_fused_decoder
 
@@ -115,7 +119,13 @@ class ShardLoader:
             runner = leader = self._strategy.Leader(Stage(self._model, self._stage_spec), self._ring)
             profiler = RankProfiler(leader)
         if config.prefixes_folder is not None and self._ring is None:  # A sharded KV cache is not saved.
-            disk_cache = DiskPrefixCache(config.prefixes_folder, folder.path, self._compute_mode, config.prefixes_bytes)
+            disk_cache = DiskPrefixCache(
+                config.prefixes_folder,
+                folder.path,
+                self._compute_mode,
+                config.prefixes_bytes,
+                config.resources.adapter_path,
+            )
         # Without a layout, no workspace was reserved for larger chunks.
         gpu_chunk_tokens = MAX_CHUNK_TOKENS if instance.model_card.layout else INTERLEAVED_CHUNK_TOKENS
         limits = SchedulerConfig(
@@ -148,21 +158,33 @@ class ShardLoader:
         self._install_cpu_kernels(model)
         return DraftModel(Stage(model, stage_spec), card, target, draft.context_tokens)
 
+    def _prepare_weights(self, model: object) -> None:
+        if self._adapter is not None:
+            self._adapter.bind(model, self._shard_weights, _tensor_parallel_size(self._config.instance))
+        self._shard_weights(model)
+
     def _shard_weights(self, model: object) -> None:
         if self._ring is not None:
             self._strategy.shard_model(model, self._ring)
 
-    def _install_cpu_kernels(self, model: object) -> tuple[bool, str]:
-        """Install CPU kernels if available. Return (whether decode is eager, compute mode for the disk cache key)."""
+    def _install_cpu_kernels(self, model: object, adapter: Adapter | None = None) -> tuple[bool, str]:
+        """Install CPU kernels if available, and the adapter, which wraps them and becomes part of the fused layers.
+
+        Return (whether decode is eager, compute mode for the disk cache key).
+        """
         precision = self.precision
         compute_mode = "float32" if precision.float32 else "stored"
         if not precision.float32_activations or not device.has_cpu_kernels():
+            if adapter is not None:
+                adapter.attach(model)
             return False, compute_mode
         from exo_cli.engine.inference.mlx.cpu.fused_decoder import fuse_layers
         from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
         device.set_blas_threads(1)
         eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
+        if adapter is not None:
+            adapter.attach(model)
         if precision.fast_kernels and hasattr(model, "model"):
             fuse_layers(model.model)
         return eager, f"{compute_mode}, by kernels{FAST_KERNELS_MODE if precision.fast_kernels else ''}"

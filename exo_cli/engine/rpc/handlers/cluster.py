@@ -113,7 +113,7 @@ def _blocker_item(blocker: DrainBlocker) -> Item:
     instance = blocker.instance
     return {
         "instance_id": instance.instance_id,
-        "model": instance.model_card.model_id,
+        "model": instance.served_card.model_id,
         "status": "moving" if not blocker.is_permanent else "stays",
         "progress": blocker.reason,
     }
@@ -130,7 +130,7 @@ def _drain_blocked_error(node_id: str, blockers: list[DrainBlocker]) -> Infeasib
 
 def _format_blockers(summary: str, blockers: list[DrainBlocker]) -> str:
     lines = (
-        f"{blocker.instance.instance_id} ({blocker.instance.model_card.model_id}) {blocker.reason}"
+        f"{blocker.instance.instance_id} ({blocker.instance.served_card.model_id}) {blocker.reason}"
         for blocker in blockers
     )
     return "\n  ".join([summary, *lines])

@@ -180,7 +180,7 @@ class _Generation:
         task_info: Item = {
             "task_id": task_id,
             "instance_id": instance.instance_id,
-            "model": instance.model_card.model_id,
+            "model": instance.served_card.model_id,
         }
         warning = await warning_field(self._node, instance.model_card)
         request, is_finished = self._omit_unreadable_images(response.start_attempt(instance.engine), instance), False

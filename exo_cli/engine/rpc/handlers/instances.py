@@ -2,6 +2,7 @@
 
 import shlex
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -65,6 +66,7 @@ from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_c
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.rpc.context import CommandSubmitter
+from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
 from exo_cli.engine.rpc.names import (
@@ -88,6 +90,7 @@ from exo_cli.engine.system.random_ids import random_id
 
 _OPTIONS = options_of(PlacementOptions)
 _PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
+_UNRESOLVED = {"draft": None, "adapter": None}
 
 
 def build_place_command(
@@ -95,7 +98,7 @@ def build_place_command(
 ) -> PlaceInstance:
     """Build a placement command from RPC params, resolving node names to IDs.
 
-    `keep_alive_seconds` is the default for params that omit it. The draft source is left for the caller to resolve.
+    `keep_alive_seconds` is the default for params that omit it. The caller resolves the draft and adapter.
 
     Raises:
         UsageError: an option is invalid; the message names its flag.
@@ -113,7 +116,7 @@ def build_place_command(
             "exo place --help",
         )
     try:
-        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine, "draft": None})
+        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine} | _UNRESOLVED)
     except ValidationError as error:
         problem = error.errors()[0]
         option = _PARAM_FLAGS.get(str(problem["loc"][0]), str(problem["loc"][0]))
@@ -125,7 +128,7 @@ def build_place_command(
 
 def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
     """Return the command's local models that have no digest yet, by field name."""
-    cards = {"model_card": command.model_card, "draft": command.draft}
+    cards = {"model_card": command.model_card, "draft": command.draft, "adapter": command.adapter}
     return {
         key: card for key, card in cards.items() if isinstance(card, ModelCard) and card.origin and not card.revision
     }
@@ -133,7 +136,7 @@ def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
 
 def check_same_files(card: ModelCard, existing: Instance) -> None:
     """Raise ConflictError if an instance runs another local path whose last component gave it the same name."""
-    placed = existing.model_card
+    placed = existing.served_card if card.lora else existing.model_card
     with suppress(OSError):
         if card.path and placed.path and card.origin == placed.origin and not Path(card.path).samefile(placed.path):
             raise ConflictError(
@@ -222,7 +225,7 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Ite
 def plan_alternative_items(state: State, command: PlaceInstance) -> list[Item]:
     """List each placement alternative and why it is infeasible, if so (`--dry-run --all`)."""
     return [
-        {"model": command.model_card.model_id, **kind.model_dump(mode="json")}
+        {"model": (command.adapter or command.model_card).model_id, **kind.model_dump(mode="json")}
         for kind in list_plan_options(state, command)
     ]
 
@@ -287,11 +290,16 @@ class InstanceHandlers:
             defaults = option_values(preset, PresetOptions)
             params = params | {key: value for key, value in defaults.items() if params.get(key) is None}
         engine = self._node.engine_name(str_param(params, "engine"))
-        card = await self._resolve_card(name, engine)
+        name, card, adapter = await resolve_adapter(
+            self._node, name, str_param(params, "adapter"), partial(self._resolve_card, engine=engine)
+        )
+        for other in desired_instances(self._node.state):
+            if adapter and other.served_card.model_id == adapter.model_id:
+                await trio.to_thread.run_sync(check_same_files, adapter, other)
         facts = await self._read_facts(card)
         warning = await warning_field(self._node, card)
         state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
-        last_deletion = state.latest_tombstone(card.model_id) if params.get("again") else None
+        last_deletion = state.latest_tombstone((adapter or card).model_id) if params.get("again") else None
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
             default_keep_alive = last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
@@ -299,7 +307,7 @@ class InstanceHandlers:
         has_secret = self._node.secret is not None
         requested = resolve_command(
             state,
-            command.model_copy(update={"draft": draft}),
+            command.model_copy(update={"draft": draft, "adapter": adapter}),
             facts,
             await self._read_facts(draft) if isinstance(draft, ModelCard) else ModelFacts(),
             has_secret=has_secret,
@@ -483,7 +491,7 @@ class InstanceHandlers:
             return str(
                 resolve_item(preset.name, own, ("instance_id", "preset"), "instance", "exo runners")["instance_id"]
             )
-        shared = [each.instance_id for each in instances if serves_model(each, preset.model)]
+        shared = [each.instance_id for each in instances if serves_model(each, preset.served_model)]
         raise NotFoundError(
             f"{preset.name} is a preset for {preset.model} and has no instance of its own",
             f"exo models rm {preset.name}  # deletes the preset",

@@ -14,6 +14,7 @@ from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, PresetOptions,
 from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.scheduler.placement_policy import check_kv_quantization
 from exo_cli.engine.rpc.context import ModelHost
+from exo_cli.engine.rpc.handlers.adapters import require_adapter
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
 from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
@@ -62,10 +63,13 @@ class PresetHandlers:
         preset = _merge_with_parent(requested, parent) if parent else requested
         if (context := preset.context_tokens or 1) > card.context_length:
             raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
-        if card.source != "gguf":  # A GGUF card gets its layout at placement.
+        if card.source != "gguf" and not card.lora:  # These get their layout at placement.
             check_kv_quantization(card, preset, _HELP)
         if preset.draft is not None and preset.draft not in DRAFT_KEYWORDS:
             await store.resolve(preset.draft)  # Compatibility depends on the engine, so placement checks it.
+        if preset.adapter is not None:
+            adapter = require_adapter(await store.resolve(preset.adapter))
+            preset = preset.model_copy(update={"adapter": adapter.path or adapter.model_id})
         await trio.to_thread.run_sync(store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
@@ -95,7 +99,7 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
     instance_ids = [
         instance.instance_id
         for instance in node.state.instances.values()
-        if instance.shard_on_node(node.node_id) and serves_model(instance, preset.model, preset.context_tokens)
+        if instance.shard_on_node(node.node_id) and serves_model(instance, preset.served_model, preset.context_tokens)
     ]
     absent: Item = {
         "status": "absent",
@@ -120,8 +124,10 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
 
 
 async def warning_field(node: ModelHost, card: ModelCard) -> Item:
-    """Return the `warning` key for a model that may be corrupt, or an empty item."""
+    """Return the `warning` key for a model that may be corrupt or has an unused adapter, or an empty item."""
     warning = await node.store.corruption_warning(card)
+    if card.has_unused_adapter:
+        warning = "has a LoRA adapter beside its weights, which is not applied; see --adapter in exo place --help"
     return {"warning": warning} if warning else {}
 
 

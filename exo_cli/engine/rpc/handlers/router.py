@@ -145,7 +145,9 @@ class RequestRouter:
             ExoError: no instance can become ready.
         """
         last_message, awaited_id = "", ""
-        requirements = (preset.model, context_tokens or preset.context_tokens) if preset else (model, context_tokens)
+        requirements = (
+            (preset.served_model, context_tokens or preset.context_tokens) if preset else (model, context_tokens)
+        )
         while True:
             state = self._node.state
             instances = [item for item in state.instances.values() if _can_serve(state, item, request, *requirements)]
@@ -215,7 +217,7 @@ class RequestRouter:
         replicas = [
             instance
             for instance in state.instances.values()
-            if instance.model_card.model_id == current.model_card.model_id
+            if instance.served_card.model_id == current.served_card.model_id
         ]
         context_sizes = [instance.context_tokens for instance in replicas if is_instance_ready(state, instance)]
         return min((size for size in context_sizes if size > current.context_tokens), default=None)
@@ -335,7 +337,7 @@ def _require_rescheduling(state: State, pending: Sequence[PendingPlacement]) -> 
     instance = pending[0].instance
     is_deferred = pending[0].reason is PendingReason.DOWNLOAD_DEFERRED
     raise UnavailableError(
-        f"{instance.model_card.model_id} is pending: {describe_pending(state, pending[0])}",
+        f"{instance.served_card.model_id} is pending: {describe_pending(state, pending[0])}",
         f"exo runners restart {instance.instance_id}  # to download now" if is_deferred else "exo status",
         f"exo delete {instance.instance_id}  # to place it differently",
         code="placement_pending",
@@ -368,7 +370,7 @@ def instance_deleted_error(instance_id: str) -> BadStateError:
 
 def _require_single_model(instances: list[Instance], capability: Capability) -> None:
     """Raise UsageError if the instances run several models, so that there is no default model."""
-    models = sorted({instance.model_card.model_id for instance in instances})
+    models = sorted({instance.served_card.model_id for instance in instances})
     if len(models) > 1:
         command = {"image": "image", "image_edit": "image", "embedding": "embed"}.get(capability, "chat")
         raise UsageError(

@@ -101,9 +101,9 @@ def _explain_pending(state: State, query: str) -> list[Item]:
     items: list[Item] = []
     for placement_id, pending in state.pending_placements.items():
         lost = pending.instance
-        names = (placement_id, lost.instance_id, lost.model_card.model_id, *lost.node_ids, *pending.node_names)
+        names = (placement_id, lost.instance_id, lost.served_card.model_id, *lost.node_ids, *pending.node_names)
         if any(name.startswith((query, resolve_short_name(query))) for name in names):
-            why = f"{lost.model_card.model_id} waits for rescheduling: {describe_pending(state, pending)}"
+            why = f"{lost.served_card.model_id} waits for rescheduling: {describe_pending(state, pending)}"
             rules = [{"rule": "reschedule", "acts": False, "why": why}]
             items.append(
                 {"runner_id": lost.instance_id, "node_id": "-", "status": "pending", "stuck": False, "rules": rules}
@@ -163,8 +163,12 @@ class StatusHandlers:
         presets, state = await trio.to_thread.run_sync(self._node.store.presets.all), self._node.state
         aliases = {
             instance.instance_id: [
-                *(preset.name for preset in presets if serves_model(instance, preset.model, preset.context_tokens)),
-                *short_names(instance.model_card.model_id),
+                *(
+                    preset.name
+                    for preset in presets
+                    if serves_model(instance, preset.served_model, preset.context_tokens)
+                ),
+                *short_names(instance.served_card.model_id),
             ]
             for instance in desired_instances(state)
         }
@@ -183,7 +187,7 @@ class StatusHandlers:
         """List each planner rule's verdict for the runner, instance or node `id` (default: all)."""
         query = await resolve_model_name(self._node, str_param(params, "id") or "")
         state, now = self._node.state, self._node.now().at
-        paths = {each.model_card.path: each.model_card.model_id for each in desired_instances(state)}
+        paths = {each.served_card.path: each.served_card.model_id for each in desired_instances(state)}
         hosts = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
         query = paths.get(query) or hosts.get(query.lower(), query)
         items = explain_matching_runners(self._node.state, query, now) or explain_matching_runners(
@@ -200,16 +204,16 @@ class StatusHandlers:
         stored = await trio.to_thread.run_sync(self._node.store.names) if kind == "model" else set[str]()
         lines: dict[str, Callable[[], list[str]]] = {
             "instance": lambda: [
-                f"{instance.instance_id}\t{instance.model_card.model_id} {instance_status(state, instance)[0]}"
+                f"{instance.instance_id}\t{instance.served_card.model_id} {instance_status(state, instance)[0]}"
                 for instance in desired_instances(state)
             ],
             "node": lambda: [f"{node_id}\t{node.facts.name}" for node_id, node in state.nodes.items()],
             "runner": lambda: [
                 f"{item['runner_id']}\t{item['model']} {item['status']}" for item in runner_items_with_logs(self._node)
             ],
-            "model": lambda: sorted({instance.model_card.model_id for instance in desired_instances(state)} | stored),
+            "model": lambda: sorted({instance.served_card.model_id for instance in desired_instances(state)} | stored),
         }
-        models = [shorten_model_name(instance.model_card.model_id) for instance in desired_instances(state)]
+        models = [shorten_model_name(instance.served_card.model_id) for instance in desired_instances(state)]
         names = {"instance": models, "runner": models, "node": [node.facts.name for node in state.nodes.values()]}
         # Tables show the models outside the catalog without their owner.
         short_names = sorted({*models, *map(shorten_model_name, stored)}) if kind in lines.keys() - {"node"} else []

@@ -77,7 +77,7 @@ class TaskHandlers:
             "task_id": task.task_id,
             "kind": task.type,
             "phase": "reading" if stream.first_token_at is None else "writing",
-            "model": instance.model_card.model_id if instance else None,
+            "model": instance.served_card.model_id if instance else None,
             "instance_id": task.instance_id,
             "tokens": stream.tokens,
             "tokens_per_second": round((stream.tokens - 1) / decode_seconds, 1) if decode_seconds > 0 else None,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, cast
 from huggingface_hub.errors import HFValidationError
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
+from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter
 from exo_cli.engine.core.models.capabilities import read_pooling_settings
 from exo_cli.engine.core.models.hub_names import gguf_variants, parse_hub_name
 from exo_cli.engine.core.models.weight_files import (
@@ -163,12 +164,22 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
             "config": {},
             "own_code": False,
         }
+    if is_adapter(manifest.files):
+        # An older node reads only `config` and `own_code`, as for a diffusion model.
+        adapter = {"adapter": fetch_json_file(ADAPTER_CONFIG), "config": {}, "own_code": False}
+        return adapter | {"weight_bytes": weight_bytes, "commit": manifest.commit}
     model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
     model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json_file)
     remote_code = requires_remote_code(
         model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
     )
-    return {"config": model_config, "weight_bytes": weight_bytes, "commit": manifest.commit, "own_code": remote_code}
+    return {
+        "config": model_config,
+        "weight_bytes": weight_bytes,
+        "commit": manifest.commit,
+        "own_code": remote_code,
+        "has_unused_adapter": ADAPTER_CONFIG in manifest.files,
+    }
 
 
 def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
@@ -207,7 +218,7 @@ def _require_weight_files(name: str, files: Mapping[str, object], index: Mapping
         raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
     if missing := [file for file in weights if file not in files]:
         raise BadDataError(f"{name} is missing {missing[0]}, which its index lists", details=_PERMANENT)
-    if not weights or CONFIG not in files:
+    if not weights or (CONFIG not in files and not is_adapter(files)):
         raise NotFoundError(
             f"{name} has no safetensors weights with a {CONFIG}",
             "look for a repository in mlx-lm format, e.g. in mlx-community",

@@ -11,7 +11,7 @@ from pathlib import Path
 from exo_cli.engine.core.errors import BadDataError, ExitCode
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
-from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_diffusion_folder, read_diffusion_config
+from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_adapter_folder, is_diffusion_folder, read_diffusion_config
 from exo_cli.engine.system.files import read_json
 
 HEADERS_ONLY_FLAG = "--headers-only"
@@ -22,6 +22,8 @@ _CHECK_TIMEOUT_SECONDS = 120.0
 
 def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) -> None:
     """Raise BadDataError if the config or the tokenizer in `folder` cannot be loaded."""
+    if is_adapter_folder(folder):  # Its card has checked its config, and it needs no tokenizer.
+        return
     try:
         if is_diffusion_folder(folder):
             read_diffusion_config(folder)

@@ -285,6 +285,7 @@ class Instance(Outcome, total=False):
 
     instance_id: Required[str]
     model: str
+    base_model: str
     status: str
     strategy: str
     engine: str

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 import mlx.core as mx
+import mlx.nn
 import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
@@ -19,9 +20,10 @@ from exo_cli.engine.inference.mlx.cpu.attention import compile_attention
 from exo_cli.engine.inference.mlx.cpu.decoder_kernels import AttentionShape, compile_add, compile_rope_and_store
 from exo_cli.engine.inference.mlx.cpu.jit import Array, aligned_zeros, buffer_address
 from exo_cli.engine.inference.mlx.cpu.kernels import compile_rms_norm, compile_swiglu
-from exo_cli.engine.inference.mlx.cpu.matmul import input_floats, padded_positions, plan_matmul
+from exo_cli.engine.inference.mlx.cpu.matmul import WeightMatrix, input_floats, padded_positions, plan_matmul
 from exo_cli.engine.inference.mlx.cpu.prefill_attention import compile_prefill_attention, query_tile_size
 from exo_cli.engine.inference.mlx.cpu.thread_pool import Program, build_tasks, pool
+from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 
 _MAX_DECODE_POSITIONS = 8
@@ -42,6 +44,17 @@ def _all_sum(x: mx.array, group: Any) -> mx.array:
     return total
 
 
+class _LoraMatrices:
+    """Views of the factors of a LoRA update, for the matmul kernels."""
+
+    def __init__(self, update: LowRankUpdate) -> None:
+        module: Any = mlx.nn.Module()  # type: ignore[attr-defined]
+        module.weight = update.a
+        self.a = WeightMatrix(module)
+        module.weight = update.b
+        self.b = WeightMatrix(module)
+
+
 class Workspace:
     """Activation buffers for up to `positions` positions, shared by all layers and programs."""
 
@@ -54,6 +67,9 @@ class Workspace:
         self.rotation = aligned_zeros(positions * shape.head_dim).reshape(positions, -1)
         self.matmul_input = aligned_zeros(input_floats(positions, max(width, mlp, shape.qkv_width)))
         self.matmul_output = aligned_zeros(positions * max(width, 2 * mlp, shape.qkv_width))
+        ranks = [module.lora.a.shape[-2] for layer in layers for module in layer.modules() if hasattr(module, "lora")]
+        self.lora_hidden = aligned_zeros(3 * positions * max(ranks, default=0))  # at most Q, K and V at once
+        self.lora_output = aligned_zeros(self.matmul_output.size if ranks else 0)
 
 
 class DecoderProgram:
@@ -134,6 +150,7 @@ class DecoderProgram:
         x, out = self._workspace.matmul_input, self._workspace.matmul_output
         matrices = [module.cpu_matmul.matrix for module in modules]
         steps: list[Any] = plan_matmul(matrices, len(self._positions), buffer_address(x), buffer_address(out))
+        steps += self._plan_lora(modules)
         if group is not None:
             steps += self._plan_all_reduce(group)
         rows = self._rows(out, sum(matrix.rows for matrix in matrices))
@@ -142,6 +159,23 @@ class DecoderProgram:
                 steps.append(build_tasks(compile_add(), rows, self._retain(module.bias), matrix.rows))
             rows += 4 * matrix.rows
         return steps
+
+    def _plan_lora(self, modules: Sequence[Any]) -> list[Array]:
+        """Plan three rounds that add the modules' LoRA updates to the matmul output: A, B and the sum."""
+        workspace, positions, rounds = self._workspace, len(self._positions), list[list[Array]]()
+        x, hidden, delta = map(buffer_address, (workspace.matmul_input, workspace.lora_hidden, workspace.lora_output))
+        out = self._rows(workspace.matmul_output, sum(module.cpu_matmul.matrix.rows for module in modules))
+        for module in modules:
+            if hasattr(module, "lora"):
+                if not hasattr(module, "lora_matrices"):
+                    module.lora_matrices = _LoraMatrices(module.lora)
+                a, b = module.lora_matrices.a, module.lora_matrices.b
+                add = build_tasks(compile_add(), out, delta + 4 * b.rows * self._positions, b.rows)
+                rounds += [[*plan_matmul([a], positions, x, hidden), *plan_matmul([b], positions, hidden, delta), add]]
+                hidden += 4 * a.rows * padded_positions(positions)
+                delta += 4 * b.rows * padded_positions(positions)
+            out += 4 * module.cpu_matmul.matrix.rows
+        return [np.concatenate(tasks) for tasks in zip(*rounds, strict=True)]
 
     def _plan_all_reduce(self, group: Any) -> list[Any]:
         all_reduce, out = self._all_reduce, self._workspace.matmul_output[: len(self._positions) * self._width]

@@ -1,0 +1,28 @@
+"""Compatibility of a LoRA adapter with a model and engine, and the memory that it adds."""
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.models.adapter_config import RANK_MULTIPLE
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS
+
+
+def validate_adapter(model: ModelCard, adapter: ModelCard, engine: str) -> str | None:
+    """Return why an engine cannot apply `adapter` to `model`, or None. Runners compare the tensors themselves."""
+    if model.source == "gguf":
+        return f"{model.model_id} is a GGUF model, and adapters need safetensors weights"
+    if engine != "mlx":
+        return f"the {engine!a} engine cannot apply adapters"
+    if model.family not in ARCHITECTURES:
+        return f"{model.model_id} has architecture {model.family!a}, which is not supported with adapters"
+    if adapter.model_id == model.model_id:
+        return f"the adapter and its model are both named {model.model_id}; rename the adapter's directory"
+    return None
+
+
+def estimate_adapter_bytes(model: ModelCard, adapter: ModelCard, *, on_cpu: bool) -> int:
+    """Bound what an adapter adds to each rank: all of its weights, and the float32 updates to one MLP's activations."""
+    rank = adapter.lora.rank if adapter.lora else RANK_MULTIPLE
+    # Weights of at least 16 bits become float32, and their rank is padded.
+    weight_bytes = 2 * adapter.storage_bytes * (rank + -rank % RANK_MULTIPLE) // rank
+    chunk_tokens = MIN_CHUNK_TOKENS if on_cpu else MAX_CHUNK_TOKENS
+    return weight_bytes + 8 * chunk_tokens * max(model.inner_size or 0, 4 * model.hidden_size)

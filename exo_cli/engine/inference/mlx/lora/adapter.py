@@ -1,0 +1,218 @@
+"""Apply an adapter to one rank's part of a model."""
+
+import copy
+import math
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, cast
+
+import mlx.core as mx
+import mlx.nn
+
+from exo_cli.engine.core.models.adapter_config import (
+    ADAPTER_CONFIG,
+    RANK_MULTIPLE,
+    parse_adapter_config,
+    select_adapter_weights,
+)
+from exo_cli.engine.core.models.weight_files import LAYER_PATTERN, is_unused_weight
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.loader import ModelDirectory
+from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_update, attach_update, is_adaptable
+from exo_cli.engine.inference.mlx.lora.weights import StoredUpdate, convert_layer, pad_rank, pair_factors, weight_shape
+from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
+from exo_cli.engine.inference.model_files import load_model_json
+
+nn: Any = mlx.nn  # mlx.nn is untyped.
+_HEAD = "lm_head"
+_UNTIED_HEAD = "untied_head"
+"""The backbone's module for an LM head that the adapter has separated from the embedding."""
+
+
+class Adapter:
+    """A LoRA adapter. Call `bind` before the model's weights are evaluated, and `attach` once its modules are final."""
+
+    def __init__(self, folder: Path, base: ModelDirectory) -> None:
+        """Raises EngineError unless the base model's architecture is natively supported."""
+        if not base.is_native:
+            raise EngineError(
+                f"adapters cannot be applied to the architecture of {base.path.name}", "unsupported_model"
+            )
+        self._folder, self.size_bytes = folder, 0
+        # Fine-tuning may have changed the chat template or the special tokens.
+        has_tokenizer = all((folder / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json"))
+        self.tokenizer_path = folder if has_tokenizer else base.path
+        self._updates: dict[str, LowRankUpdate] = {}
+        self._tied_head_updates: list[LowRankUpdate] = []
+
+    def bind(self, model: Any, shard_weights: Callable[[Any], None], tp_size: int) -> None:
+        """Match the adapter's tensors with the local modules, and slice them as `shard_weights` will slice `model`.
+
+        Raises:
+            EngineError: A file is unreadable, or a setting or tensor cannot be honored.
+        """
+        try:
+            self._match_tensors(model)
+        except (OSError, RuntimeError, ValueError) as error:
+            raise EngineError(f"cannot apply the adapter {self._folder.name}: {error!s:.400}", "bad_model") from error
+        if tp_size > 1:
+            self._updates = _shard_updates(model, self._updates, shard_weights, tp_size)
+
+    def attach(self, model: Any) -> None:
+        """Add the updates to the loaded model, and count them in `size_bytes`."""
+        modules, parts = dict(model.named_modules()), get_model_parts(model)
+        embedding = getattr(parts.backbone, parts.architecture.embedding_name)
+        if _UNTIED_HEAD in parts.backbone:
+            embedding.as_linear = parts.backbone[_UNTIED_HEAD].as_linear
+        while self._updates:
+            path, update = self._updates.popitem()
+            attach_update(modules[path], update := _materialize(update))
+            self.size_bytes += update.a.nbytes + update.b.nbytes
+        while self._tied_head_updates:
+            attach_head_update(embedding, update := _materialize(self._tied_head_updates.pop()))
+            self.size_bytes += update.a.nbytes + update.b.nbytes
+        mx.clear_cache()
+
+    def _match_tensors(self, model: Any) -> None:
+        config = parse_adapter_config(load_model_json(self._folder, ADAPTER_CONFIG))
+        file = self._folder / select_adapter_weights([path.name for path in self._folder.iterdir()])
+        tensors = cast("dict[str, mx.array]", mx.load(str(file)))
+        parts = get_model_parts(model)
+        if not tensors:
+            raise ValueError(f"{file.name} has no tensors")
+        if config.is_peft and parts.architecture.module == "llama" and parts.language_model.args.rope_traditional:
+            raise ValueError("the model's queries and keys are permuted (rope_traditional), as in a GGUF file")
+        layers, embedding_name = parts.backbone.layers, parts.architecture.embedding_name
+        is_first_rank = isinstance(getattr(parts.backbone, embedding_name), nn.Module)
+
+        def layer_index(name: str) -> int | None:
+            match = None if is_unused_weight(name) else LAYER_PATTERN.search(name)
+            return int(match[1]) if match and int(match[1]) < len(layers) else None
+
+        # The first rank also takes, and so rejects, the tensors that belong to no rank.
+        local = {
+            name.removeprefix("base_model.model."): tensor
+            for name, tensor in tensors.items()
+            if (is_first_rank if (index := layer_index(name)) is None else isinstance(layers[index], nn.Module))
+        }
+        mx.eval(local)  # Metal aborts a command buffer that waits for the disk.
+        updates, others = pair_factors(local, config, embedding_name)
+        _replace_embeddings(model, others)
+        by_layer = defaultdict[int | None, dict[str, StoredUpdate]](dict)
+        for stored in updates:
+            index = layer_index(stored.name)
+            by_layer[index][stored.name if index is None else LAYER_PATTERN.split(stored.name, 1)[2]] = stored
+        paths = {id(module): path for path, module in model.named_modules()}
+        for index, by_path in by_layer.items():
+            if index is None:
+                for stored in by_path.values():
+                    self._add_embedding_update(model, stored, paths)
+            else:
+                for name, module, update in convert_layer(layers[index], by_path):
+                    _check_update(name, module, update)
+                    self._add_update(name, paths[id(module)], update)
+
+    def _add_update(self, name: str, path: str, update: LowRankUpdate) -> None:
+        if self._updates.setdefault(path, update) is not update:
+            raise ValueError(f"{name} is the second update to {path}")
+
+    def _add_embedding_update(self, model: Any, stored: StoredUpdate, paths: Mapping[int, str]) -> None:
+        parts, leaf, update = get_model_parts(model), _leaf_name(stored.name), stored.scaled()
+        embedding, head = parts.backbone[parts.architecture.embedding_name], parts.language_model.get(_HEAD)
+        module = {parts.architecture.embedding_name: embedding, _HEAD: head or embedding}.get(leaf)
+        _check_update(stored.name, module, update)
+        if leaf != _HEAD or head is not None:
+            self._add_update(stored.name, paths[id(module)], update)
+        # mlx-lm adapts both uses of a tied embedding, and PEFT only the named one.
+        if head is None and (leaf == _HEAD or not stored.config.is_peft):
+            self._tied_head_updates.append(update)
+
+
+def _leaf_name(path: str) -> str:
+    return "" if is_unused_weight(path) else path.rpartition(".")[2]
+
+
+def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
+    if not is_adaptable(module):
+        raise ValueError(f"{name} is not a linear layer of the language model")
+    outer = [factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2]
+    shape = *max(outer, default=()), update.b.shape[-2], update.a.shape[-1]
+    if shape != weight_shape(module) or len(set(outer)) > 1:
+        raise ValueError(f"{name} has shape {shape}, but the model's has {weight_shape(module)}")
+
+
+def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
+    """Install the embedding and LM head that an adapter stores whole. Raises ValueError for any other tensor."""
+    parts = get_model_parts(model)
+    backbone, embedding_name = parts.backbone, parts.architecture.embedding_name
+    is_tied = _HEAD not in parts.language_model
+    # `base_layer` is the weight under an update, which stays tied. A module of `modules_to_save` is an untied copy.
+    for name in sorted(tensors, key=lambda name: ".base_layer." not in name):
+        leaf = _leaf_name(name.removesuffix(".weight").removesuffix(".base_layer"))
+        if leaf not in {embedding_name, _HEAD} or not name.endswith(".weight"):
+            raise ValueError(f"unsupported tensor {name}")
+        if is_tied and ".base_layer." not in name:
+            backbone.setdefault(_UNTIED_HEAD, backbone[embedding_name])
+        elif is_tied:
+            leaf = embedding_name
+        is_linear = leaf == _HEAD and not is_tied
+        parent, key = (parts.language_model, leaf) if is_linear else (backbone, _UNTIED_HEAD if leaf == _HEAD else leaf)
+        old = parent[key]
+        if tensors[name].shape != weight_shape(old):
+            raise ValueError(f"{name} has shape {tensors[name].shape}, but the model's has {weight_shape(old)}")
+        dtype = old.get("scales", old.weight).dtype
+        parent[key] = new = nn.Linear(1, 1, bias=False) if is_linear else nn.Embedding(1, 1)
+        new.weight = tensors[name].astype(dtype if mx.issubdtype(dtype, mx.floating) else mx.bfloat16)
+        if "bias" in old:
+            new.bias = old.bias
+
+
+def _shard_updates(
+    model: Any, updates: Mapping[str, LowRankUpdate], shard_weights: Callable[[Any], None], size: int
+) -> dict[str, LowRankUpdate]:
+    """Slice each update like the weight that it belongs to.
+
+    Architectures split by segment, by head, or with repeated KV heads. So shard a lazy copy of the model whose adapted
+    weights hold their own indices, with one column for each of the `size` ranks, and see which remain.
+    """
+    probe_model = _copy_modules(model)
+    modules, shapes = dict(probe_model.named_modules()), dict[str, tuple[int, ...]]()
+    for path in updates:
+        module = modules[path]
+        *outer, _ = shapes[path] = weight_shape(module)
+        for name in ("scales", "biases"):
+            module.pop(name, None)
+        module.weight = mx.arange(math.prod(outer) * size).reshape(*outer, -1)
+        if isinstance(module, nn.QuantizedLinear):
+            module.__class__ = nn.Linear
+    shard_weights(probe_model)
+    modules, sharded = dict(probe_model.named_modules()), dict[str, LowRankUpdate]()
+    for path, update in updates.items():
+        (*_, n_rows, n_columns), probe = shapes[path], modules[path].weight
+        probe = probe.reshape(-1, *probe.shape[-2:])
+        matrices, rows = probe[:, 0, 0] // (n_rows * size), probe[0, :, 0] // size % n_rows
+        columns = mx.arange(n_columns)
+        if probe.shape[-1] < size:
+            columns = columns.reshape(size, -1)[probe[0, 0] % size].flatten()
+        a, b = (factor[matrices] if factor.ndim == 3 else factor for factor in (update.a, update.b))
+        sharded[path] = LowRankUpdate(mx.take(a, columns, axis=-1), mx.take(b, rows, axis=-2))
+    return sharded
+
+
+def _copy_modules(tree: Any) -> Any:
+    """Copy a tree of modules, sharing the memory of its arrays. Some `shard` methods assign to an array in place."""
+    if not isinstance(tree, dict | list):
+        return copy.copy(tree)
+    clone = copy.copy(tree)
+    for key in tree.keys() if isinstance(tree, dict) else range(len(tree)):
+        clone[key] = _copy_modules(tree[key])
+    return clone
+
+
+def _materialize(update: LowRankUpdate) -> LowRankUpdate:
+    if update.a.ndim == update.b.ndim == 2:
+        update = pad_rank(update, update.a.shape[0] + -update.a.shape[0] % RANK_MULTIPLE)
+    update = LowRankUpdate(mx.contiguous(update.a), mx.contiguous(update.b))
+    mx.eval(update.a, update.b)
+    return update

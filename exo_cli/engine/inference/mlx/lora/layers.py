@@ -1,0 +1,97 @@
+"""Add a low-rank update to a loaded module, whether it is quantized, sharded or on the CPU kernels."""
+
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn
+
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+nn: Any = mlx.nn  # mlx.nn is untyped.
+
+
+@dataclass(frozen=True, slots=True)
+class LowRankUpdate:
+    """The update `b @ a` to a weight [(E,) O, I], with `a` [(E,) R, I] and `b` [(E,) O, R], which includes the scale.
+
+    A factor without the axis E is shared by all heads.
+    """
+
+    a: mx.array
+    b: mx.array
+
+    def __call__(self, x: mx.array) -> mx.array:
+        """Multiply x [..., I] by the update and return [..., O]."""
+        return x @ self.a.swapaxes(-1, -2) @ self.b.swapaxes(-1, -2)
+
+
+def is_adaptable(module: Any) -> bool:
+    """Return whether `attach_update` supports a module."""
+    return _select_forward(type(module)) is not None
+
+
+def attach_update(module: Any, update: LowRankUpdate) -> None:
+    """Make calls to a module include `update`. The fused CPU decoder reads it from the attribute `lora`."""
+    module.lora = update
+    module.__class__ = _create_adapted_subclass(module.__class__)
+
+
+def attach_head_update(embedding: Any, update: LowRankUpdate) -> None:
+    """Add `update` to an embedding where it serves as the LM head."""
+    as_linear = embedding.as_linear
+    embedding.as_linear = lambda x: _add(as_linear(x), update(x))
+
+
+def _add(out: mx.array, delta: mx.array) -> mx.array:
+    return out + delta.astype(out.dtype)
+
+
+def _linear_forward(self: Any, x: mx.array) -> mx.array:
+    return _add(self.unadapted(x), self.lora(x))
+
+
+def _row_parallel_forward(self: Any, x: mx.array) -> mx.array:
+    """Add this rank's part of the update before the all-reduce, so that the update needs none of its own."""
+    if hasattr(self, "cpu_matmul"):
+        out = self.cpu_matmul(x)
+    elif "scales" in self:
+        quantization = {"group_size": self.group_size, "bits": self.bits, "mode": self.mode}
+        out = mx.quantized_matmul(x, self.weight, self.scales, self.get("biases"), **quantization)
+    else:
+        out = x @ self.weight.T
+    total = mx.distributed.all_sum(_add(out, self.lora(x)), group=self.group)
+    return total + self.bias if "bias" in self else total
+
+
+def _experts_forward(self: Any, x: mx.array, indices: mx.array, sorted_indices: bool = False) -> mx.array:
+    hidden = mx.gather_mm(x.astype(mx.float32), self.lora.a.swapaxes(-1, -2), rhs_indices=indices)
+    delta = mx.gather_mm(hidden, self.lora.b.swapaxes(-1, -2), rhs_indices=indices)
+    return _add(self.unadapted(x, indices, sorted_indices=sorted_indices), delta)
+
+
+def _heads_forward(self: Any, x: mx.array, transpose: bool = True) -> mx.array:
+    return _add(self.unadapted(x, transpose), self.lora(x) if transpose else x @ self.lora.b @ self.lora.a)
+
+
+def _embedding_forward(self: Any, tokens: mx.array) -> mx.array:
+    return _add(self.unadapted(tokens), self.lora.b[tokens] @ self.lora.a)
+
+
+def _select_forward(module_type: type) -> Any:
+    switches, mla = import_model_module("switch_layers"), import_model_module("mla")
+    forwards = {
+        (nn.Linear, nn.QuantizedLinear, nn.AllToShardedLinear, nn.QuantizedAllToShardedLinear): _linear_forward,
+        (nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear): _row_parallel_forward,
+        (switches.SwitchLinear, switches.QuantizedSwitchLinear): _experts_forward,
+        (mla.MultiLinear, mla.QuantizedMultiLinear): _heads_forward,
+        (nn.Embedding, nn.QuantizedEmbedding): _embedding_forward,
+    }
+    return next((forward for types, forward in forwards.items() if issubclass(module_type, types)), None)
+
+
+@cache
+def _create_adapted_subclass(module_type: Any) -> type:
+    methods = {"__call__": _select_forward(module_type), "unadapted": module_type.__call__}
+    return type(module_type.__name__, (module_type,), methods)

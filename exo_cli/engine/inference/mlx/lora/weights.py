@@ -1,0 +1,154 @@
+"""Read an adapter's tensors and convert them to the modules of an mlx-lm decoder layer."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.core.models.adapter_config import AdapterConfig
+from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate
+
+_FACTOR = re.compile(r"(.+)\.lora_(?:([AB])\.weight|embedding_([AB])|([ab]))")
+_EXPERT = re.compile(r".+\.experts\.(\d+)\.(\w+)")
+_FUSED_EXPERTS = re.compile(r"(.+\.experts)(?:\.base_layer)?")
+_MODULE_ALIASES = {
+    "w1": "gate_proj", "w2": "down_proj", "w3": "up_proj", "up_proj": "fc1", "down_proj": "fc2",
+    "mlp": "block_sparse_moe",
+}  # fmt: skip
+"""mlx-lm's name for a module that an architecture does not have under transformers' name."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredUpdate:
+    """The unscaled factors of the adapter's module `name`, with the axes of a `LowRankUpdate`."""
+
+    name: str
+    a: mx.array
+    b: mx.array
+    config: AdapterConfig
+
+    def scaled(self) -> LowRankUpdate:
+        """Return the update in float32, with the scale of this module."""
+        scale = self.config.scale(self.name, self.a.shape[-2])
+        return LowRankUpdate(self.a.astype(mx.float32), scale * self.b.astype(mx.float32))
+
+
+def pair_factors(
+    tensors: Mapping[str, mx.array], config: AdapterConfig, embedding_name: str
+) -> tuple[list[StoredUpdate], dict[str, mx.array]]:
+    """Return an adapter's updates and its other tensors. Raises ValueError for a factor without a matching partner."""
+    factors, others = defaultdict[str, dict[str, mx.array]](dict), dict[str, mx.array]()
+    for name, tensor in tensors.items():
+        if (match := _FACTOR.fullmatch(name)) and bool(match[4]) != config.is_peft:
+            factors[match[1]][(match[2] or match[3] or match[4]).lower()] = tensor
+        else:
+            others[name] = tensor
+    updates = []
+    for name, pair in factors.items():
+        if len(pair) < 2 or (pair["a"].ndim, pair["b"].ndim) not in {(2, 2), (2, 2) if config.is_peft else (3, 3)}:
+            raise ValueError(f"{name} needs two matrices, A and B")
+        a, b = pair["a"], pair["b"]
+        if not config.is_peft and a.ndim == 2:
+            a, b = a.T, b.T
+        if name.rpartition(".")[2] == embedding_name:  # Its inputs are the rows of its weight.
+            a, b = b.T, a.T
+        if a.shape[-2] != b.shape[-1] or not a.size or not b.size:
+            raise ValueError(f"the ranks of A and B differ in {name}")
+        updates.append(StoredUpdate(name, a, b, config))
+    return updates, others
+
+
+def weight_shape(module: Any) -> tuple[int, ...]:
+    """Return the shape of a module's weight before any quantization."""
+    *outer, columns = module.weight.shape
+    return *outer, columns * 32 // module.bits if "scales" in module else columns
+
+
+def convert_layer(layer: Any, updates: Mapping[str, StoredUpdate]) -> Iterator[tuple[str, Any, LowRankUpdate]]:
+    """Yield (name in the adapter, module or None, update), given the updates by their path within `layer`.
+
+    This does for low-rank factors what the architectures' `sanitize` does for weights.
+    """
+    experts = next((each for each in layer.modules() if type(each).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
+    by_projection, fused = defaultdict[str, dict[int, StoredUpdate]](dict), list[StoredUpdate]()
+    for path, stored in updates.items():
+        parent, _, leaf = path.rpartition(".")
+        attention = _find_module(layer, parent)
+        if experts is not None and (match := _EXPERT.fullmatch(path)):
+            by_projection[match[2]][int(match[1])] = stored
+        elif experts is not None and "down_proj" in experts and _FUSED_EXPERTS.fullmatch(path):
+            fused.append(stored)
+        elif leaf == "kv_b_proj" and attention is not None and "embed_q" in attention:
+            yield from _split_latent_projection(attention, stored)
+        else:
+            yield stored.name, _find_module(layer, path), stored.scaled()
+    for projection, by_expert in by_projection.items():
+        module = _find_module(experts, projection)
+        yield next(iter(by_expert.values())).name, module, _stack_experts(module, by_expert)
+    for stored in fused:
+        interleaved = type(layer).__module__.endswith(".gpt_oss")
+        yield from _split_fused_experts(experts, stored, is_alone=len(fused) == 1, interleaved=interleaved)
+
+
+def _find_module(module: Any, path: str) -> Any:
+    for name in path.split("."):
+        module = module.get(name, module.get(_MODULE_ALIASES.get(name))) if isinstance(module, dict) else None
+    return module if isinstance(module, dict) else None
+
+
+def _stack_experts(module: Any, by_expert: Mapping[int, StoredUpdate]) -> LowRankUpdate:
+    """Stack the updates of separate experts, padding ranks and absent experts with zeros."""
+    n_experts, rows, columns = (0, 0, 0) if module is None else weight_shape(module)
+    rank = max(stored.a.shape[0] for stored in by_expert.values())
+    a, b = [mx.zeros((rank, columns))] * n_experts, [mx.zeros((rows, rank))] * n_experts
+    for index, stored in by_expert.items():
+        if index >= n_experts or (stored.b.shape[0], stored.a.shape[1]) != (rows, columns):
+            raise ValueError(f"{stored.name} matches no expert of the model")
+        update = pad_rank(stored.scaled(), rank)
+        a[index], b[index] = update.a, update.b
+    return LowRankUpdate(mx.stack(a), mx.stack(b))
+
+
+def pad_rank(update: LowRankUpdate, rank: int) -> LowRankUpdate:
+    """Pad the factors of a single matrix with zeros, up to `rank`."""
+    padding = 0, rank - update.a.shape[0]
+    return LowRankUpdate(mx.pad(update.a, [padding, (0, 0)]), mx.pad(update.b, [(0, 0), padding]))
+
+
+def _split_fused_experts(
+    experts: Any, stored: StoredUpdate, *, is_alone: bool, interleaved: bool
+) -> Iterator[tuple[str, Any, LowRankUpdate]]:
+    """Convert an update to transformers 5's `gate_up_proj` or `down_proj`, which only the shapes tell apart.
+
+    PEFT stores A as [E * R, I] and B as [O, R * E]. Some versions swap I and O, so a square update is accepted only
+    along with the layer's other one, whose shape shows the order.
+    """
+    n_experts, hidden_size, inner_size = weight_shape(experts.down_proj)
+    rows, columns = stored.b.shape[0], stored.a.shape[1]
+    parameter = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}.get(
+        (rows, columns)
+    )
+    if parameter is None or stored.a.shape[0] % n_experts or (is_alone and rows == columns):
+        raise ValueError(f"{stored.name} has an unknown layout of experts; save it with a current version of PEFT")
+    a, b = stored.a.reshape(n_experts, -1, columns), stored.b.reshape(rows, -1, n_experts).transpose(2, 0, 1)
+    update = StoredUpdate(f"{stored.name.removesuffix('.base_layer')}.{parameter}", a, b, stored.config).scaled()
+    if parameter == "down_proj":
+        yield stored.name, experts.down_proj, update
+        return
+    gate, up = (update.b[:, ::2], update.b[:, 1::2]) if interleaved else mx.split(update.b, 2, axis=1)
+    yield stored.name, experts.gate_proj, LowRankUpdate(update.a, gate)
+    yield stored.name, experts.up_proj, LowRankUpdate(update.a, up)
+
+
+def _split_latent_projection(attention: Any, stored: StoredUpdate) -> Iterator[tuple[str, Any, LowRankUpdate]]:
+    """Split an update to MLA's `kv_b_proj` by head. mlx-lm absorbs the transposed key half into the queries."""
+    n_heads, _, key_size = weight_shape(attention.embed_q)
+    if stored.b.shape[0] != n_heads * (key_size + weight_shape(attention.unembed_out)[1]):
+        raise ValueError(f"{stored.name} has another shape than the model's")
+    update = stored.scaled()
+    keys, values = mx.split(update.b.reshape(n_heads, -1, update.b.shape[1]), [key_size], axis=1)
+    yield stored.name, attention.embed_q, LowRankUpdate(keys.swapaxes(1, 2), update.a.T)
+    yield stored.name, attention.unembed_out, LowRankUpdate(update.a, values)

@@ -1,0 +1,62 @@
+"""Resolve the LoRA adapter of a placement."""
+
+import shlex
+from collections.abc import Awaitable, Callable
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
+from exo_cli.engine.core.placement.explain import format_model_argument
+from exo_cli.engine.rpc.context import ModelHost
+from exo_cli.engine.rpc.names import resolve_model_source
+
+
+async def resolve_adapter(
+    node: ModelHost, name: str, adapter_name: str | None, resolve_card: Callable[[str], Awaitable[ModelCard]]
+) -> tuple[str, ModelCard, ModelCard | None]:
+    """Return the name and card of the base model, and the card of any adapter. `name` may itself be an adapter.
+
+    Raises:
+        ExoError: a name is of the wrong kind, or the base model of an adapter cannot be found.
+    """
+    card = await resolve_card(name)
+    if adapter_name is not None:
+        if card.lora:
+            raise UsageError(f"{card.model_id} is itself an adapter", _format_hint(adapter_name))
+        return name, card, require_adapter(await resolve_card(await resolve_model_source(node, adapter_name)))
+    if card.lora is None:
+        return name, card, None
+    # An adapter that is already placed keeps its base, which may be a quantized copy of the one that it names.
+    placed = (each for each in desired_instances(node.state) if each.adapter and each.adapter.model_id == card.model_id)
+    if (base_name := next((each.model_card.model_id for each in placed), card.lora.base_model)) is None:
+        raise NotFoundError(f"{card.model_id} is an adapter that names no available base model", _format_hint(name))
+    try:
+        base = await resolve_card(base_name := await resolve_model_source(node, base_name))
+    except ExoError as error:
+        error.message, error.hints = f"base model of {card.model_id}: {error.message}", (_format_hint(name),)
+        raise
+    if base.lora:
+        raise UsageError(f"the base model of {card.model_id} is itself an adapter", _format_hint(name))
+    return base_name, base, card
+
+
+def require_adapter(card: ModelCard) -> ModelCard:
+    """Return `card`, or raise UsageError if it is a whole model."""
+    name = shlex.quote(format_model_argument(card))
+    if card.has_unused_adapter:
+        copy = (
+            f"mkdir lora && cp {name}/adapter* lora"
+            if card.path
+            else f"hf download {name} --include 'adapter*' --local-dir lora"
+        )
+        raise UsageError(
+            f"--adapter: {card.model_id} also has a model's weights; an adapter needs a directory of its own",
+            f"{copy} && exo place {name} --adapter ./lora",
+        )
+    if card.lora is None:
+        raise UsageError(f"--adapter: {card.model_id} is a model, not a LoRA adapter", f"exo place {name}")
+    return card
+
+
+def _format_hint(adapter: str) -> str:
+    return f"exo place BASE_MODEL --adapter {shlex.quote(adapter)}"

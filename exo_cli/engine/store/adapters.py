@@ -1,0 +1,37 @@
+"""The cards of LoRA adapters, which are stored, downloaded and shared like models."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from exo_cli.engine.core.cards import LoraInfo, ModelCard
+from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.models.adapter_config import RANK_MULTIPLE, parse_adapter_config
+from exo_cli.engine.store.files import CONFIG
+
+_DIMENSIONS = ("n_layers", "hidden_size", "n_heads", "n_kv_heads", "head_dim", "vocab_size")
+
+
+def card_from_adapter_config(
+    name: str, config: Mapping[str, object], storage_bytes: int, folder: Path | None = None
+) -> ModelCard:
+    """Build an adapter's card. `folder` is given for the user's own directory. Raises ValueError."""
+    parsed = parse_adapter_config(config)
+    padding_ratios = {rank: -rank % RANK_MULTIPLE / rank for rank in parsed.ranks}
+    lora = LoraInfo(
+        base_model=_locate_base_model(parsed.base_model, folder), rank=max(parsed.ranks, key=padding_ratios.__getitem__)
+    )
+    fields = {"model_id": name, "family": "lora", "lora": lora, "storage_bytes": storage_bytes, "embedding_bytes": 0}
+    return ModelCard.model_validate(fields | dict.fromkeys(_DIMENSIONS, 1) | {"context_length": 1_000_000_000})
+
+
+def _locate_base_model(name: str | None, folder: Path | None) -> str | None:
+    """Return the base model's path or name. A downloaded adapter cannot name a path.
+
+    A relative path starts where the training ran, which is usually a parent of the adapter's directory.
+    """
+    if name is None or not name.isprintable() or len(name) > 4096:
+        return None
+    paths = (os.path.normpath(parent / name) for parent in folder.parents) if folder else ()
+    found = next((path for path in paths if os.path.isfile(f"{path}/{CONFIG}")), None)  # noqa: PTH113 - never raises
+    return found or (None if validate_model_name(name) else name)
