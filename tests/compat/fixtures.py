@@ -59,9 +59,9 @@ def schema_entries(schema, definitions, path, ancestors=()):
         yield from schema_entries(child, definitions, path + suffix, ancestors)
 
 
-def plugin_environment():
-    """Return the variables that make the frozen plugins discoverable."""
-    return {"PYTHONPATH": str(PROGRAMS), "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}"}
+def plugin_environment(release=V0_1):
+    """Return the variables that make a release's frozen plugins discoverable."""
+    return {"PYTHONPATH": str(release / "programs"), "PATH": f"{release / 'programs'}{os.pathsep}{os.environ['PATH']}"}
 
 
 def run_exo(*args, exit_code=0, **variables):

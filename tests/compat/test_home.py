@@ -15,6 +15,7 @@ import pytest
 from tests.compat.fixtures import (
     EXO,
     RELEASE,
+    V0_2,
     assert_superset,
     json_entries,
     plugin_environment,
@@ -60,7 +61,9 @@ def test_manifest_verifies(home):
 
 
 def test_engine_plugin_receives_the_preset_and_config(home):
-    assert_superset("engine-request", json_entries(json.loads(home.exo("chat", "-m", "brief", "hi").ok().out)))
+    assert_superset(
+        "engine-request", json_entries(json.loads(home.exo("chat", "-m", "brief", "hi").ok().out)), [RELEASE]
+    )
 
 
 def test_command_plugins(home):
@@ -84,9 +87,10 @@ def run_chat_session(home, text):
         os.close(terminal)
 
 
-def test_saved_chat(home, tmp_path):
-    run_chat_session(home, f"/load {RELEASE / 'chat.json'}\n/save {tmp_path / 'chat.json'}")
-    assert json.loads((tmp_path / "chat.json").read_text()) == read_fixture("chat.json")
+@pytest.mark.parametrize("release", [RELEASE, V0_2], ids=lambda path: path.name)
+def test_saved_chat(home, tmp_path, release):
+    run_chat_session(home, f"/load {release / 'chat.json'}\n/save {tmp_path / 'chat.json'}")
+    assert json.loads((tmp_path / "chat.json").read_text()) == read_fixture("chat.json", release)
 
 
 def test_doctor_checks(home):
@@ -142,10 +146,13 @@ def test_rpc_methods(home):
     """Call every method. This must stay the last test of the module, because the last call stops the node."""
     greeting, unknown_method = rpc_frames(home, "no_such_method", {})
     entries = set(key_paths(greeting, "greeting", 2))
-    for method, params in read_fixture("messages/rpc-requests.json"):
+    for method, params in (
+        *read_fixture("messages/rpc-requests.json", V0_2),
+        *read_fixture("messages/rpc-requests.json"),
+    ):
         *_, response = rpc_frames(home, method, params)
         assert json.dumps(response) != json.dumps(unknown_method).replace("no_such_method", method), method
-        entries.update(key_paths(response, method, 2))
+        entries.update(key_paths(response, method, 3))
         if "error" in response:
             entries.add(f"{method}.error.code={response['error']['code']}")
     assert_superset("rpc", entries)

@@ -22,7 +22,7 @@ from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.net.pake import SessionKey
 from exo_cli.engine.runner.protocol import COMMAND_ADAPTER, REPORT_ADAPTER, encode
 from exo_cli.engine.system.known_peers import KnownPeers
-from tests.compat.fixtures import RELEASE, assert_superset, json_leaves
+from tests.compat.fixtures import RELEASES, assert_superset, json_leaves
 
 MESSAGE_TYPES = {
     "commands": Command,
@@ -39,7 +39,12 @@ MESSAGE_TYPES = {
 
 
 def read_samples(name):
-    return (RELEASE / "messages" / f"{name}.jsonl").read_bytes().splitlines()
+    return [
+        line
+        for release in RELEASES
+        for path in release.glob(f"messages/{name}.jsonl")
+        for line in path.read_bytes().splitlines()
+    ]
 
 
 @pytest.mark.parametrize("name", MESSAGE_TYPES)

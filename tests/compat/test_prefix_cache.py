@@ -8,7 +8,8 @@ from importlib.metadata import version
 
 import pytest
 
-from tests.compat.fixtures import RELEASE, read_fixture
+from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu
+from tests.compat.fixtures import RELEASE, V0_2, read_fixture
 from tests.e2e.cluster import Home
 
 
@@ -19,14 +20,19 @@ def released_folder_key(model_dir, mode):
 
 
 @pytest.mark.long
-def test_first_request_hits_the_cache(tmp_path):
+@pytest.mark.parametrize(
+    ("release", "folders"),
+    [(RELEASE, ("prefixes", "prefixes-kernels")), (V0_2, ("prefixes",))],
+    ids=["579156e", "f07effbc"],
+)
+def test_first_request_hits_the_cache(tmp_path, release, folders):
+    if release == V0_2 and (on_gpu() or not has_cpu_kernels()):
+        pytest.skip("this cache was saved by the fast CPU kernels")
     model_dir = shutil.copytree(RELEASE / "home" / "models" / "org--tiny", tmp_path / "tiny")
     with closing(Home(tmp_path / "home", tmp_path / "scratch")) as home:
-        for mode, folder in zip(
-            read_fixture("caches/prefix-modes.json"), ("prefixes", "prefixes-kernels"), strict=True
-        ):
+        for mode, folder in zip(read_fixture("caches/prefix-modes.json", release), folders, strict=True):
             key = released_folder_key(model_dir, mode)
-            shutil.copytree(RELEASE / "caches" / folder, home.path / "cache" / "prefixes" / key)
+            shutil.copytree(release / "caches" / folder, home.path / "cache" / "prefixes" / key)
         home.start("--save-prefixes", "1GB")
         chat = home.exo("chat", "-m", model_dir, "--max-tokens", 1, "-o", "json", "a shared prefix " * 6, seconds=90)
     usage = chat.ok().item["usage"]

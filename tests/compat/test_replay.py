@@ -14,6 +14,8 @@ from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.compat.fixtures import (
     PROGRAMS,
     RELEASE,
+    RELEASES,
+    V0_2,
     assert_superset,
     json_entries,
     plugin_environment,
@@ -24,7 +26,7 @@ from tests.compat.fixtures import (
 
 LOGS = [RELEASE / "home", *sorted((RELEASE / "logs").iterdir())]
 STALE_RUNNER = "runner-8ca8181166d22876"  # in logs/imported.jsonl
-RECORDINGS = sorted((RELEASE / "recordings").iterdir())
+RECORDINGS = sorted(path for release in RELEASES for path in (release / "recordings").iterdir())
 
 
 @pytest.mark.parametrize("log", LOGS, ids=lambda path: path.name)
@@ -37,6 +39,12 @@ def test_log_keeps_its_state_hash(log):
 def test_format_2_log_keeps_its_state_hash():
     item = run_exo_json("replay", RELEASE.with_name("8abb333") / "format-2.jsonl", "--strict")["item"]
     assert item["state_hash"] == "fa5e963c60b21a9c574b4f91e6a128c420a34a755de50771199099cf0482f1ca"
+
+
+def test_format_3_log_keeps_its_state_hash():
+    item = run_exo_json("replay", V0_2 / "home", "--strict")["item"]
+    expected = read_fixture("state-hashes.json", V0_2)["home"]
+    assert {key: item[key] for key in expected} == expected
 
 
 def test_export_is_unchanged(tmp_path):
