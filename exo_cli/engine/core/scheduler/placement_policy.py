@@ -17,6 +17,7 @@ from exo_cli.engine.core.placement.adapter import validate_adapter
 from exo_cli.engine.core.placement.capability_match import dedicated_engine
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import AUTO, has_gpu, install_hint, runs_on, runs_on_cpu
+from exo_cli.engine.core.placement.explain import format_model_argument
 from exo_cli.engine.core.placement.model_kind import check_capabilities
 from exo_cli.engine.core.placement_options import EngineOptions
 from exo_cli.engine.core.protocol.commands import PlaceInstance
