@@ -15,8 +15,8 @@ from pathlib import Path
 
 from bench.measure import Measurement, pin_to_core
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.inference.mlx.quantize import quantize_model
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan
@@ -107,12 +107,12 @@ def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
         yield first
 
 
-def place(machine: Machine, model: Path, **params: object) -> Item:
+def place(machine: Machine, model: Path, **params: object) -> JsonObject:
     with machine.client() as client:
         return call_place(client, rpc.place(model=str(model), **OPTIONS, **params))
 
 
-def place_option(machine: Machine, model: Path, plan: Item) -> str:
+def place_option(machine: Machine, model: Path, plan: JsonObject) -> str:
     """Place one row of `--dry-run --all` and return its instance ID."""
     if plan["is_auto"]:
         item = place(machine, model, strategy="auto")["item"]

@@ -56,7 +56,7 @@ def check_node(params, folder):
         build(beam_width=10)
     assert format_place_command(build()) == "exo place tiny --beams 4"
     item = plan_item(make_state(), build(), "tiny")
-    assert (item["beam_width"], item["wish"]["beam_width"]) == (4, 4)
+    assert (item["beam_width"], item["request"]["beam_width"]) == (4, 4)
 
     [created] = decide_place(make_state(), build(), "x", ())
     instance = Instance.model_validate_json(created.instance.model_dump_json())

@@ -14,8 +14,8 @@ from exo_cli.engine.core.consensus.effects import PeersDiscovered, PeersRestored
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError, ExoError, NotFoundError
 from exo_cli.engine.core.events import NodeTimedOut
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.beacon import decode_beacon, derive_beacon_key, encode_beacon
-from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.messages import InvalidMessageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import is_local_ip, split_address
@@ -395,15 +395,15 @@ class Discovery:
             f"discovered {', '.join(multicast.peer_addresses) or 'no peers'}"
         )
 
-    def status_item(self) -> Item:
-        """Return the isolation report (`alone`) and beacon status for `exo node show`."""
+    def status_item(self) -> rpc.Discovery:
+        """Return the isolation report and beacon status for `exo node show`."""
         multicast = self._multicast
-        beacon: Item = {
+        beacon: rpc.Beacon = {
             "interfaces": [interface.name for interface in multicast.active_interfaces],
-            "heard": list(multicast.peer_addresses),
-            "off": multicast.disabled_reason,
+            "peers": list(multicast.peer_addresses),
+            "disabled_reason": multicast.disabled_reason,
         }
         return {
-            "alone": (self._address_warning or self._isolation_report) if self._is_isolated else None,
+            "isolation_warning": (self._address_warning or self._isolation_report) if self._is_isolated else None,
             "beacon": beacon,
         }

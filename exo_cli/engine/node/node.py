@@ -18,8 +18,8 @@ from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import AUTO
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION, CommandResult, Envelope, Message
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
@@ -79,7 +79,7 @@ RING_PORTS = range(7110, 7130)
 _LOG = logging.getLogger(__name__)
 
 
-def run_node(options: NodeOptions, on_ready: Callable[[dict[str, object]], None] | None = None) -> None:
+def run_node(options: NodeOptions, on_ready: Callable[[rpc.Node], None] | None = None) -> None:
     """Lock the home directory and run a node until it is stopped.
 
     Raises:
@@ -97,7 +97,7 @@ def run_node(options: NodeOptions, on_ready: Callable[[dict[str, object]], None]
 
 
 class Node:
-    """Owns the components of a running node and implements the interfaces in `rpc.context`."""
+    """Owns the components of a running node and implements `RpcContext`."""
 
     replica: Replica
     event_loop: EventLoop
@@ -110,9 +110,7 @@ class Node:
     _nursery: trio.Nursery
     _link_prober: LinkProber
 
-    def __init__(
-        self, options: NodeOptions, paths: Paths, on_ready: Callable[[dict[str, object]], None] | None
-    ) -> None:
+    def __init__(self, options: NodeOptions, paths: Paths, on_ready: Callable[[rpc.Node], None] | None) -> None:
         """Load the node's identity and secret. `main` opens the log and sockets."""
         self.options, self.paths, self._on_ready = options, paths, on_ready
         self.node_id = load_or_create_node_id(paths)
@@ -414,7 +412,7 @@ class Node:
         """Count a dropped message or rejected connection."""
         self.event_loop.diagnostics.count_dropped(reason)
 
-    def discovery_status(self) -> Item:
+    def discovery_status(self) -> rpc.Discovery:
         """Return the peer discovery fields of `exo node show`."""
         return self.discovery.status_item()
 
@@ -452,7 +450,7 @@ class Node:
         """Return whether the instance has a live runner process on this node."""
         return any(instance_id_from_runner_id(runner_id) == instance_id for runner_id in self.executor.pids)
 
-    def _hello_item(self) -> Item:
+    def _hello_item(self) -> rpc.Hello:
         return {
             "product": "exo-cli",
             "version": __version__,

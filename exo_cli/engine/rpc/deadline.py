@@ -5,9 +5,9 @@ from collections.abc import Iterable
 import trio
 
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.core.state import State
-from exo_cli.engine.rpc.server import Params
 
 IDLE_TIMEOUT_SECONDS = 600.0
 
@@ -19,10 +19,10 @@ class WaitDeadline:
     keeps restarting does not extend the wait.
     """
 
-    def __init__(self, params: Params) -> None:
-        self.is_total = isinstance(params.get("timeout_seconds"), int | float)
-        seconds = params.get("timeout_seconds" if self.is_total else "idle_seconds")
-        self.seconds = float(seconds) if isinstance(seconds, int | float) else IDLE_TIMEOUT_SECONDS
+    def __init__(self, params: rpc.Timeouts) -> None:
+        self.is_total = params.get("timeout_seconds") is not None
+        seconds = params["timeout_seconds"] if self.is_total else params.get("idle_seconds")
+        self.seconds = IDLE_TIMEOUT_SECONDS if seconds is None else seconds
         self.expires_at = trio.current_time() + self.seconds
         self._marks = dict[tuple[str, str, str], int]()
         self._scope: trio.CancelScope | None = None

@@ -2,6 +2,7 @@
 
 import trio
 
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
 from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers, MembershipHandlers
@@ -17,45 +18,59 @@ from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.handlers.topology import TopologyHandlers
 from exo_cli.engine.rpc.handlers.watch import WatchHandlers
-from exo_cli.engine.rpc.server import RpcMethod
+from exo_cli.engine.rpc.server import RpcMethod, bind
 
 
 def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, RpcMethod]:
     """Map each RPC method name to its handler. Work that outlives a client runs in `nursery`."""
-    status, instances, generation, tasks = (
-        StatusHandlers(node),
-        InstanceHandlers(node),
-        GenerationHandlers(node),
-        TaskHandlers(node),
-    )
+    status, instances, generation = StatusHandlers(node), InstanceHandlers(node), GenerationHandlers(node)
+    event_log, logs, tasks = EventLogHandlers(node), LogFileHandlers(node), TaskHandlers(node)
+    topology, watches = TopologyHandlers(node), WatchHandlers(node, tasks.list_all)
+    drains, membership = DrainHandlers(node, instances), MembershipHandlers(node, nursery, instances)
+    rotation = SecretRotationHandlers(node, nursery)
+    # Without a secret, other local users must not be able to set one and expose the node to the network.
+    participant = bind(rpc.prepare_secret, rotation.prepare) | bind(rpc.commit_secret, rotation.commit)
     return {
-        "status": status.status,
-        "nodes": status.nodes,
-        "node": status.show_node,
-        "runners": status.runners,
-        "instances": status.instances,
-        "why": status.explain,
-        "complete": status.complete,
-        **EventLogHandlers(node).methods(),
-        **LogFileHandlers(node).methods(),
+        **bind(rpc.status, status.status),
+        **bind(rpc.nodes, status.nodes),
+        **bind(rpc.node, status.show_node),
+        **bind(rpc.runners, status.runners),
+        **bind(rpc.instances, status.instances),
+        **bind(rpc.why, status.explain),
+        **bind(rpc.complete, status.complete),
+        **bind(rpc.state, event_log.state),
+        **bind(rpc.events, event_log.events),
+        **bind(rpc.watch, watches.watch),
+        **bind(rpc.wait, watches.wait),
+        **bind(rpc.node_logs, logs.node_logs),
+        **bind(rpc.runner_logs, logs.runner_logs),
+        **bind(rpc.log_page, logs.local_lines),
+        **bind(rpc.place, instances.place),
+        **bind(rpc.delete, instances.delete),
+        **bind(rpc.forget, instances.forget_runner),
+        **bind(rpc.set_keep_alive, instances.set_keep_alive),
+        **bind(rpc.restart, instances.restart),
+        **bind(rpc.chat, generation.chat),
+        **bind(rpc.embed, generation.embed),
+        **bind(rpc.image, generation.image),
+        **bind(rpc.bench, BenchmarkHandlers(node, generation).bench),
+        **bind(rpc.tasks, tasks.list_all),
+        **bind(rpc.local_tasks, tasks.list_local),
+        **bind(rpc.task, tasks.show),
+        **bind(rpc.cancel_task, tasks.cancel),
+        **bind(rpc.topology, topology.topology),
+        **bind(rpc.measure_links, topology.measure_links),
+        **bind(rpc.measure_speed, SpeedHandlers(node).measure_speed),
+        **bind(rpc.drain, drains.drain),
+        **bind(rpc.uncordon, drains.uncordon),
+        **bind(rpc.promote, LeadershipHandlers(node, instances).promote),
+        **bind(rpc.cluster, membership.cluster),
+        **bind(rpc.invite, membership.invite),
+        **bind(rpc.dismiss, membership.dismiss),
+        **bind(rpc.stop, membership.stop),
+        **bind(rpc.rotate, rotation.rotate),
+        **bind(rpc.cluster_models, ClusterModelHandlers(node).cluster_models),
+        **bind(rpc.model_info, ModelInfoHandlers(node).show),
         **model_methods(node),
-        **ClusterModelHandlers(node).methods(),
-        **tasks.methods(),
-        **TopologyHandlers(node).methods(),
-        **WatchHandlers(node, tasks.list_all).methods(),
-        **DrainHandlers(node, instances).methods(),
-        **LeadershipHandlers(node, instances).methods(),
-        "model_info": ModelInfoHandlers(node).show,
-        "measure_speed": SpeedHandlers(node).measure_speed,
-        "place": instances.place,
-        "delete": instances.delete,
-        "forget": instances.forget_runner,
-        "keep": instances.set_keep_alive,
-        "restart": instances.restart,
-        "chat": generation.chat,
-        "embed": generation.embed,
-        "image": generation.image,
-        "bench": BenchmarkHandlers(node, generation).bench,
-        **MembershipHandlers(node, nursery, instances).methods(),
-        **SecretRotationHandlers(node, nursery).methods(),
+        **(participant if node.secret is not None else {}),
     }

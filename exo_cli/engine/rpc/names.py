@@ -5,9 +5,10 @@ An exact name or ID always wins over an alias or a prefix, and a name that fits 
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any, Literal, TypeVar
 
 import trio
 
@@ -15,17 +16,20 @@ from exo_cli.engine.core.desired_state import desired_instances, placement_statu
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
-from exo_cli.engine.core.protocol.instance_json import Item, instance_items, runner_items
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import instance_items, runner_items
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.store.catalogue import is_model_alias, resolve_short_name
 from exo_cli.engine.store.locations import find_sole_gguf
 from exo_cli.engine.store.presets import Preset
 
+_ItemT = TypeVar("_ItemT", bound=Mapping[str, Any])
+
 
 def resolve_item(
-    query: str, items: list[Item], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
-) -> Item:
+    query: str, items: Sequence[_ItemT], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
+) -> _ItemT:
     """Return the item whose value for one of `keys` equals `query` or uniquely starts with it.
 
     Exact matches take precedence over prefixes, and earlier keys over later ones. Items with the same value for
@@ -51,14 +55,14 @@ def _require_unique(query: str, matches: Iterable[str], kind: str, hint: str) ->
         raise UsageError(f"{kind} {query!a} is ambiguous{lines}", hint, code="ambiguous", details=details)
 
 
-def resolve_node(query: str, items: list[Item]) -> Item:
+def resolve_node(query: str, items: list[rpc.Node]) -> rpc.Node:
     """Resolve a node by ID, name or a prefix of either, else by name in any case. Raises like `resolve_item`."""
     try:
         return resolve_item(query, items, ("node_id", "name"), "node", "exo node list")
     except NotFoundError:
-        if not (matches := [item for item in items if str(item["name"]).lower() == query.lower()]):
+        if not (matches := [item for item in items if item["name"].lower() == query.lower()]):
             raise
-    _require_unique(query, (str(item["node_id"]) for item in matches), "node", "exo node list")
+    _require_unique(query, (item["node_id"] for item in matches), "node", "exo node list")
     return matches[0]
 
 
@@ -156,7 +160,7 @@ def _match_instance_ids(state: State, query: str) -> list[Instance]:
     return [each for each in desired_instances(state) if query in each.runner_ids or each.instance_id.startswith(query)]
 
 
-def resolve_instance(query: str, state: State, items: list[Item]) -> Item:
+def resolve_instance(query: str, state: State, items: list[rpc.Instance]) -> rpc.Instance:
     """Resolve an instance by ID, model, path or ID prefix. Raises like `resolve_item`.
 
     The ID of a lost or moved instance selects its replacement.
@@ -169,7 +173,9 @@ def resolve_instance(query: str, state: State, items: list[Item]) -> Item:
     )
 
 
-def match_runners(query: str, state: State, items: list[Item], *, identity: str = "instance_id") -> list[Item]:
+def match_runners(
+    query: str, state: State, items: list[rpc.Runner], *, identity: Literal["instance_id", "runner_id"] = "instance_id"
+) -> list[rpc.Runner]:
     """Return the runners selected by a runner ID, instance, model, node or ID prefix, which must share `identity`.
 
     Raises like `resolve_item`.
@@ -182,20 +188,20 @@ def match_runners(query: str, state: State, items: list[Item], *, identity: str 
         or [item for item in items if latest and item["instance_id"] == latest.instance_id]
         or [item for item in items if item["instance_id"] in serving]
         or [item for item in items if item["node_id"] in nodes]
-        or [item for item in items if query and str(item["runner_id"]).startswith(query)]
-        or [item for item in items if query.startswith("n-") and str(item["node_id"]).startswith(query)]
+        or [item for item in items if query and item["runner_id"].startswith(query)]
+        or [item for item in items if query.startswith("n-") and (item["node_id"] or "").startswith(query)]
     )
     if not matches:
         raise NotFoundError(f"runner {query!a} not found", "exo runners")
-    _require_unique(query, (str(item[identity]) for item in matches), "runner", "exo runners")
+    _require_unique(query, (item[identity] for item in matches), "runner", "exo runners")
     return matches
 
 
-def resolve_instance_or_host(query: str, state: State) -> Item:
+def resolve_instance_or_host(query: str, state: State) -> rpc.Instance:
     """Like `resolve_instance`, but a runner ID or a node with one instance also selects that instance."""
     items = instance_items(state)
     with suppress(NotFoundError):
         return resolve_instance(query, state, items)
     with suppress(NotFoundError):
-        query = str(match_runners(query, state, runner_items(state))[0]["instance_id"])
+        query = match_runners(query, state, runner_items(state))[0]["instance_id"]
     return resolve_instance(query, state, items)

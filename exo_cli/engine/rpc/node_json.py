@@ -8,37 +8,39 @@ import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.protocol.instance_json import Item, instance_items, needed_downloads
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.scheduler.decider import reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
-from exo_cli.engine.rpc.context import ClusterView, NodeInfo
+from exo_cli.engine.rpc.context import RpcContext
 
 
-def master_link_item(node: ClusterView) -> Item:
-    """Describe the node's link to the master. `tried` maps addresses to errors; `unmet` lists uncontacted seeds."""
+def master_link_item(node: RpcContext) -> rpc.MasterLink:
+    """Describe the node's link to the master."""
     link = node.replica.follower.link
     is_master = node.replica.is_master
     return {
         "phase": "leaving" if node.fatal_error else "master" if is_master else link.phase,
         "master_address": node.replica.address if is_master else link.master_address or None,
-        "tried": dict(link.peer_errors),
-        "unmet": [
+        "peer_errors": dict(link.peer_errors),
+        "uncontacted_seeds": [
             seed for seed in link.seeds if seed not in {node.replica.address, *link.contacted, *link.peer_errors}
         ],
     }
 
 
-def no_quorum_error(node: ClusterView) -> ExoError | None:
+def no_quorum_error(node: RpcContext) -> ExoError | None:
     """Return an error if the cluster is strict and lacks a quorum, else None."""
     missing_voters = node.replica.blocking_voters(trio.current_time()) if node.state.is_strict else None
     return rejection_to_error(reject_no_quorum(missing_voters)) if missing_voters else None
 
 
-def no_master_error(node: ClusterView) -> ExoError | None:
+def no_master_error(node: RpcContext) -> ExoError | None:
     """Return an error if the node lacks a quorum or is still looking for a master, else None."""
     if (error := no_quorum_error(node)) is not None:
         return error
@@ -47,31 +49,27 @@ def no_master_error(node: ClusterView) -> ExoError | None:
         return None
     attempts = "".join(f"\n  {address}: {reason}" for address, reason in link.peer_errors.items())
     message = f"this node has not found a master yet{attempts or ': no peer has responded'}"
-    return UnavailableError(message, "exo node show", code="no_master", details={"tried": dict(link.peer_errors)})
+    details = add_aliases("Node", {"peer_errors": dict(link.peer_errors)})
+    return UnavailableError(message, "exo node show", code="no_master", details=details)
 
 
-def node_items(node: ClusterView, state: State | None = None) -> list[Item]:
+def node_items(node: RpcContext, state: State | None = None) -> list[rpc.Node]:
     """List the nodes in `state` (default: the current state), or only this node if it has not joined a cluster."""
     state = state or node.state
     now, membership = trio.current_time(), node.replica.membership
-    items: list[Item] = []
+    items: list[rpc.Node] = []
     for node_id, member in state.nodes.items():
         heartbeat = membership.peers.get(node_id)
         suspect = node_id != node.node_id and membership.is_suspect(node_id, now)
         item = _node_item(state, node_id, member.facts, "suspect" if suspect else "alive")
-        items.append(
-            item
-            | (
-                {"memory_available_bytes": heartbeat.memory_available_bytes}
-                if heartbeat and heartbeat.memory_available_bytes
-                else {}
-            )
-        )
+        if heartbeat and heartbeat.memory_available_bytes:
+            item["memory_available_bytes"] = heartbeat.memory_available_bytes
+        items.append(item)
     return items or [_node_item(state, node.node_id, node.replica.facts, node.replica.follower.link.phase)]
 
 
-def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> Item:
-    return {
+def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> rpc.Node:
+    item: rpc.Node = {
         "node_id": node_id,
         "name": facts.name,
         "master": node_id == state.master,
@@ -85,8 +83,8 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> I
         "cores": facts.cores,
         "platform": facts.platform,
         "version": facts.version,
-        **({"rdma_devices": [port.device for port in facts.rdma.ports]} if facts.rdma else {}),
     }
+    return {**item, "rdma_devices": [port.device for port in facts.rdma.ports]} if facts.rdma else item
 
 
 def _cordon_status(state: State, node_id: str) -> str | None:
@@ -96,12 +94,12 @@ def _cordon_status(state: State, node_id: str) -> str | None:
     return "draining" if instances_on_node(state, node_id) else "drained"
 
 
-def local_node_item(node: NodeInfo) -> Item:
+def local_node_item(node: RpcContext) -> rpc.Node:
     """Describe the local node in detail, for `exo node show`."""
     link = master_link_item(node)
     member_item = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
     return {
-        **(member_item or _node_item(node.state, node.node_id, node.replica.facts, str(link["phase"]))),
+        **(member_item or _node_item(node.state, node.node_id, node.replica.facts, link["phase"])),
         "listen": None if node.options.solo else node.address,
         "endpoint": f"unix:{node.paths.control_socket}",
         "socket": str(node.paths.control_socket),
@@ -120,7 +118,7 @@ def local_node_item(node: NodeInfo) -> Item:
 _ACTIVE_DOWNLOAD_KINDS = {DownloadKind.PENDING, DownloadKind.ONGOING}
 
 
-def cluster_status_item(node: NodeInfo) -> Item:
+def cluster_status_item(node: RpcContext) -> rpc.Status:
     """Summarize the cluster for `exo status`.
 
     `health` is `failed` if a problem needs intervention, `pending` if all problems may resolve on their own, else `ok`.
@@ -129,7 +127,7 @@ def cluster_status_item(node: NodeInfo) -> Item:
     nodes, instances = node_items(node), instance_items(state)
     problems = [*_node_problems(node, link, nodes), *_instance_problems(instances)]
     broken_links = list(link_problem_items(state))
-    problems += [_problem_item(str(item["id"]), str(item["what"])) for item in broken_links if not item["fallback"]]
+    problems += [_problem_item(item["id"], item["what"]) for item in broken_links if not item["fallback"]]
     heartbeats = node.replica.membership.peers
     return {
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
@@ -143,9 +141,9 @@ def cluster_status_item(node: NodeInfo) -> Item:
         "voters": list(state.voters),
         "strict": state.is_strict,
         "nodes": len(state.nodes),
-        "node_states": dict(Counter(str(entry["state"]) for entry in nodes)),
+        "node_states": dict(Counter(entry["state"] for entry in nodes)),
         "instances": len(instances),
-        "instance_states": dict(Counter(str(entry["status"]) for entry in instances)),
+        "instance_states": dict(Counter(entry["status"] for entry in instances)),
         "downloads": _active_download_items(node),
         "chats": node.open_streams
         + sum(heartbeats[entry].open_streams for entry in state.nodes if entry in heartbeats),
@@ -155,7 +153,7 @@ def cluster_status_item(node: NodeInfo) -> Item:
     }
 
 
-def _active_download_items(node: ClusterView) -> list[Item]:
+def _active_download_items(node: RpcContext) -> list[rpc.Download]:
     return [
         {
             "model": download.model_id,
@@ -169,7 +167,7 @@ def _active_download_items(node: ClusterView) -> list[Item]:
     ]
 
 
-def _node_problems(node: NodeInfo, link: Item, nodes: list[Item]) -> Iterator[Item]:
+def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]) -> Iterator[rpc.Fault]:
     if node.log_write_error:
         yield _problem_item(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
     if (quorum_error := no_quorum_error(node)) is not None:
@@ -183,19 +181,19 @@ def _node_problems(node: NodeInfo, link: Item, nodes: list[Item]) -> Iterator[It
     if isolation := node.isolation_problem():
         yield _problem_item(node.node_id, isolation)
     for member in nodes:
-        member_id = str(member["node_id"])
+        member_id = member["node_id"]
         # A node that boots alone and takes over has no heartbeats from its peers, but does not suspect them yet.
         is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
         if member["state"] == "suspect" or (node.replica.is_master and not is_alive):
             yield _problem_item(member_id, f"({member['name']}) is not responding")
 
 
-def _instance_problems(instances: list[Item]) -> Iterator[Item]:
+def _instance_problems(instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
     for instance in instances:
         if instance["status"] != "ready":
             message = f"({instance['model']}) is {instance['status']}: {instance['progress']}"
-            yield _problem_item(str(instance["instance_id"]), message, fatal=instance["status"] == "failed")
+            yield _problem_item(instance["instance_id"], message, fatal=instance["status"] == "failed")
 
 
-def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> Item:
+def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:
     return {"id": subject_id, "what": message, "fatal": fatal}

@@ -2,7 +2,7 @@
 
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store.models import is_hub_model
@@ -19,27 +19,34 @@ _PHASES = {
 }
 
 
-def node_progress_items(state: State, instance: Instance) -> list[Item]:
+def node_progress_items(state: State, instance: Instance) -> list[rpc.NodeProgress]:
     """Return each rank's `node_id` and `phase`, with `completed`, `total` and `unit` if the phase is measurable."""
     return [
-        {"node_id": node_id, **_describe_phase(state, instance, node_id, runner_id)}
+        _describe_phase(state, instance, node_id, runner_id)
         for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True)
     ]
 
 
-def _describe_phase(state: State, instance: Instance, node_id: str, runner_id: str) -> Item:
+def _describe_phase(state: State, instance: Instance, node_id: str, runner_id: str) -> rpc.NodeProgress:
     for card in instance.cards_on_node(node_id):
         download = state.downloads.get(node_id, {}).get(card.model_id)
         if download is not None and download.kind in {DownloadKind.ONGOING, DownloadKind.FAILED}:
             transfer = "downloading" if is_hub_model(card) else "copying"
             return {
+                "node_id": node_id,
                 "phase": transfer if download.kind == DownloadKind.ONGOING else "retrying",
                 "completed": download.downloaded_bytes,
                 "total": download.total_bytes,
                 "unit": "bytes",
             }
     if (runner := state.runners.get(runner_id)) is None:
-        return {"phase": "starting"}
+        return {"node_id": node_id, "phase": "starting"}
     if isinstance(status := runner.status, RunnerLoading):
-        return {"phase": "loading", "completed": status.layers_loaded, "total": status.total_layers, "unit": "layers"}
-    return {"phase": _PHASES.get(status.type, "stopping")}
+        return {
+            "node_id": node_id,
+            "phase": "loading",
+            "completed": status.layers_loaded,
+            "total": status.total_layers,
+            "unit": "layers",
+        }
+    return {"node_id": node_id, "phase": _PHASES.get(status.type, "stopping")}

@@ -14,14 +14,15 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import ExitCode, ExoError, InternalError, UsageError
-from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, replace_lone_surrogates
+from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, JsonObject, replace_lone_surrogates
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import (
     MAX_HINT_CHARS,
     ControlRequest,
@@ -29,12 +30,12 @@ from exo_cli.engine.core.protocol.messages import (
     ErrorResponse,
     Message,
 )
-from exo_cli.engine.rpc import LOCAL_ONLY_METHODS, STREAMING_METHODS
+from exo_cli.engine.core.protocol.rpc.request import EventT, ParamsT, ResultT
+from exo_cli.engine.core.protocol.rpc.validation import validate_params
 from exo_cli.engine.system.random_ids import random_id
 
-Params = dict[str, object]
-Emit = Callable[[dict[str, object]], Awaitable[None]]
-RpcMethod = Callable[[Params, Emit], Awaitable[dict[str, object]]]
+RpcMethod = Callable[[JsonObject, rpc.Emit[JsonObject]], Awaitable[JsonObject]]
+_STREAMING_METHODS = {each.name for each in vars(rpc).values() if isinstance(each, rpc.Method) and each.is_streaming}
 LINE_LIMIT_BYTES = limits.MAX_REQUEST_BYTES
 CLIENT_STALL_SECONDS = 60.0
 _LEADING_ID = re.compile(rb'\s*\{\s*"id"\s*:\s*([0-9]{1,18})\s*,')
@@ -45,11 +46,11 @@ class ClientGoneError(trio.BrokenResourceError):
     """The client disconnected or stopped reading."""
 
 
-async def discard_event(_event: dict[str, object]) -> None:
+async def discard_event(_event: object) -> None:
     """Ignore an event; the `emit` callback for callers that need only the result."""
 
 
-def error_frame(error: ExoError) -> dict[str, object]:
+def error_frame(error: ExoError) -> rpc.Failure:
     """Serialize an error for the client, truncating long text."""
     return {
         "code": error.code,
@@ -60,7 +61,20 @@ def error_frame(error: ExoError) -> dict[str, object]:
     }
 
 
-async def invoke_method(method: RpcMethod, params: Params, emit: Emit) -> dict[str, object]:
+def bind(
+    method: rpc.Method[..., ParamsT, ResultT, EventT],
+    handler: Callable[[ParamsT, rpc.Emit[EventT]], Awaitable[ResultT]],
+) -> dict[str, RpcMethod]:
+    """Return the dispatch table entry of a handler, which gets validated params and returns only standard names."""
+
+    async def run(params: JsonObject, emit: rpc.Emit[Any]) -> JsonObject:
+        result = await handler(validate_params(method.params, params), emit)
+        return cast("JsonObject", method.add_aliases(result))
+
+    return {method.name: run}
+
+
+async def invoke_method(method: RpcMethod, params: JsonObject, emit: rpc.Emit[JsonObject]) -> JsonObject:
     """Run a method and return its final frame: `{"result": ...}` or `{"error": ...}`.
 
     Every exception except ClientGoneError becomes an error frame.
@@ -93,7 +107,7 @@ class ControlServer:
     `connections` drops to zero.
     """
 
-    def __init__(self, path: Path, hello: Callable[[], dict[str, object]], methods: dict[str, RpcMethod]) -> None:
+    def __init__(self, path: Path, hello: Callable[[], rpc.Hello], methods: dict[str, RpcMethod]) -> None:
         """The parent of `path` must be an existing private directory."""
         self.path = path
         self._hello, self._methods = hello, methods
@@ -143,7 +157,7 @@ class _Connection:
         self._send_buffer = bytearray()
         self._cancel_scopes: dict[int, trio.CancelScope] = {}
 
-    async def run(self, hello: dict[str, object]) -> None:
+    async def run(self, hello: rpc.Hello) -> None:
         """Send the hello frame, then dispatch requests until the client disconnects."""
         await self._send({"hello": hello})
         async with trio.open_nursery() as nursery:
@@ -179,37 +193,34 @@ class _Connection:
         if not isinstance(frame, dict):
             nursery.cancel_scope.cancel()
             return
-        fields = cast("dict[str, object]", frame)
-        request_id = fields.get("id")
+        request_id = frame.get("id")
         if not isinstance(request_id, int):
             nursery.cancel_scope.cancel()
-        elif fields.get("cancel") is True:
+        elif frame.get("cancel") is True:
             if (scope := self._cancel_scopes.get(request_id)) is not None:
                 scope.cancel()
         elif request_id not in self._cancel_scopes:
             # Register before the task starts: the same chunk may contain its cancellation.
             scope = self._cancel_scopes[request_id] = trio.CancelScope()
-            nursery.start_soon(self._handle_request, request_id, fields, scope)
+            nursery.start_soon(self._handle_request, request_id, frame, scope)
 
     def _reject(self, line: bytes, violation: str, nursery: trio.Nursery) -> None:
         """Fail a request that cannot be parsed within the limits. Without a leading id, close the connection."""
         if id_match := _LEADING_ID.match(line):
-            frame: Params = {"id": int(id_match[1]), "error": error_frame(limits.limit_error(violation))}
+            frame: JsonObject = {"id": int(id_match[1]), "error": error_frame(limits.limit_error(violation))}
             nursery.start_soon(self._send, frame)
         else:
             nursery.cancel_scope.cancel()
 
-    async def _handle_request(self, request_id: int, fields: Params, scope: trio.CancelScope) -> None:
-        async def emit(event: dict[str, object]) -> None:
+    async def _handle_request(self, request_id: int, fields: JsonObject, scope: trio.CancelScope) -> None:
+        async def emit(event: JsonObject) -> None:
             await self._send({"id": request_id, "event": event})
 
         params = fields.get("params")
         try:
             with scope:
                 method = self._methods.get(str(fields.get("method")), _unknown_method)
-                final_frame = await invoke_method(
-                    method, cast("Params", params) if isinstance(params, dict) else {}, emit
-                )
+                final_frame = await invoke_method(method, params if isinstance(params, dict) else {}, emit)
                 await self._send({"id": request_id, **final_frame})
         except (ValueError, TypeError, RecursionError) as error:
             _LOG.exception("cannot encode a control response")
@@ -218,7 +229,7 @@ class _Connection:
         finally:
             self._cancel_scopes.pop(request_id, None)
 
-    async def _send(self, frame: dict[str, object]) -> None:
+    async def _send(self, frame: JsonObject) -> None:
         """Send one frame. Raises ClientGoneError if the client disconnects or stalls.
 
         If the sender is cancelled mid-line, the remainder stays buffered and precedes the next frame.
@@ -248,7 +259,7 @@ class _Connection:
             del self._send_buffer[: os.write(self._stream.socket.fileno(), self._send_buffer)]
 
 
-async def _unknown_method(_params: Params, _emit: Emit) -> dict[str, object]:
+async def _unknown_method(_params: JsonObject, _emit: rpc.Emit[JsonObject]) -> JsonObject:
     raise UsageError("unknown method: the node runs a different version", "exo node show")
 
 
@@ -256,13 +267,11 @@ MAX_BUFFERED_FRAMES = 1024
 # An image is as large as thousands of other frames, and the whole buffer must fit in one message.
 MAX_BUFFERED_IMAGES = 1
 
-Frame = dict[str, object]
-
 
 @dataclass(slots=True)
 class _RelayedStream:
     scope: trio.CancelScope
-    frames: deque[Frame] = field(default_factory=deque[Frame])
+    frames: deque[JsonObject] = field(default_factory=deque[JsonObject])
     first_sequence: int = 0
     is_finished: bool = False
     polled_at: float = field(default_factory=trio.current_time)
@@ -291,7 +300,7 @@ class RpcRelay:
             if (stream := self._streams.get(str(control.params.get("stream_id")))) is not None:
                 stream.scope.cancel()
             return ControlResponse(result={})
-        if control.method in LOCAL_ONLY_METHODS:
+        if control.method == rpc.invite.name:
             reason = "join codes can only be created on the node's own machine"
             return ErrorResponse(code="auth", reason=reason, hint="exo cluster invite", exit_code=ExitCode.AUTH)
         method = self._methods.get(control.method)
@@ -299,20 +308,20 @@ class RpcRelay:
             return ErrorResponse(
                 code="usage", reason=f"this node does not support the method {control.method!a}", exit_code=2
             )
-        if control.method not in STREAMING_METHODS:
+        if control.method not in _STREAMING_METHODS:
             final_frame = await invoke_method(method, control.params, discard_event)
             return (
-                ControlResponse(result=_as_frame(final_frame["result"]))
+                ControlResponse(result=final_frame["result"])
                 if "result" in final_frame
-                else _to_rejection(_as_frame(final_frame["error"]))
+                else _to_rejection(final_frame["error"])
             )
         stream_id = random_id("s")
         stream = self._streams[stream_id] = _RelayedStream(trio.CancelScope())
         self._nursery.start_soon(self._run_stream, stream_id, stream, method, control.params)
         return ControlResponse(stream_id=stream_id)
 
-    async def _run_stream(self, stream_id: str, stream: _RelayedStream, method: RpcMethod, params: Params) -> None:
-        async def emit(event: Frame) -> None:
+    async def _run_stream(self, stream_id: str, stream: _RelayedStream, method: RpcMethod, params: JsonObject) -> None:
+        async def emit(event: JsonObject) -> None:
             while len(stream.frames) >= (MAX_BUFFERED_IMAGES if event.get("type") == "image" else MAX_BUFFERED_FRAMES):
                 stream.drained = trio.Event()
                 await stream.drained.wait()
@@ -331,7 +340,7 @@ class RpcRelay:
     def has_stream(self, stream_id: str) -> bool:
         return stream_id in self._streams
 
-    async def poll(self, stream_id: str, after: int, wait_seconds: float) -> tuple[Frame, ...]:
+    async def poll(self, stream_id: str, after: int, wait_seconds: float) -> tuple[JsonObject, ...]:
         """Discard frames up to sequence number `after` and return the rest, waiting if there are none yet."""
         stream = self._streams[stream_id]
         stream.polled_at = trio.current_time()
@@ -353,19 +362,11 @@ class RpcRelay:
                     del self._streams[stream_id]
 
 
-def _as_frame(value: object) -> Frame:
-    assert isinstance(value, dict), "results and errors are objects"
-    return value
-
-
-def _to_rejection(error: Frame) -> ErrorResponse:
-    hints = error.get("hints")
-    hint = str(hints[0])[:MAX_HINT_CHARS] if isinstance(hints, list) and hints else None
-    exit_code = error.get("exit")
+def _to_rejection(error: rpc.Failure) -> ErrorResponse:
     return ErrorResponse(
-        code=str(error.get("code"))[:64],
-        reason=str(error.get("message"))[:2000],
-        hint=hint,
-        exit_code=exit_code if isinstance(exit_code, int) else 1,
-        details=_as_frame(error.get("details") or {}),
+        code=error["code"][:64],
+        reason=error["message"][:2000],
+        hint=error["hints"][0][:MAX_HINT_CHARS] if error["hints"] else None,
+        exit_code=error["exit"],
+        details=error["details"],
     )

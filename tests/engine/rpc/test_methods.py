@@ -1,6 +1,5 @@
-"""RPC methods: the streaming table, routing, placement errors and runner logs."""
+"""RPC methods: routing, placement errors and runner logs."""
 
-import inspect
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,21 +11,12 @@ from exo_cli.engine.core.errors import BadStateError, NotFoundError, Unavailable
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.rpc import STREAMING_METHODS
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter
-from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.store import ModelStore
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
-
-
-def test_streaming_methods_match_handlers_that_emit():
-    table = build_method_table(SimpleNamespace(secret=None), None)
-    last_parameters = {name: list(inspect.signature(method).parameters)[-1] for name, method in table.items()}
-    assert set(last_parameters.values()) == {"emit", "_emit"}
-    assert {name for name, parameter in last_parameters.items() if parameter == "emit"} == STREAMING_METHODS
 
 
 @pytest.mark.parametrize(

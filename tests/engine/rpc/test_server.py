@@ -11,8 +11,9 @@ import trio
 
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import WaitTimeoutError
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.rpc.server import ControlServer
+from exo_cli.engine.rpc.server import ControlServer, bind, invoke_method
 
 
 @asynccontextmanager
@@ -212,3 +213,14 @@ async def test_a_bad_request_or_response_leaves_the_connection_open(tmp_path, va
         assert message in json.loads(await stream.receive_some(4096))["error"]["message"]
         await stream.send_all(encode_request(2, "method"))
         assert json.loads(await stream.receive_some(4096)) == {"id": 2, "result": {}}
+
+
+async def test_bound_handler_gets_valid_params_and_its_result_gains_released_names():
+    async def show(params, _emit):
+        return {"item": {"task_id": params["task_id"], "stage": "decode"}}
+
+    method = bind(rpc.task, show)["task"]
+    result = {"item": {"task_id": "t", "stage": "decode", "phase": "writing"}}
+    assert await invoke_method(method, {"task_id": "t"}, None) == {"result": result}
+    error = (await invoke_method(method, {"task_id": 7}, None))["error"]
+    assert (error["exit"], error["message"]) == (2, "task_id: input should be a valid string")

@@ -1,4 +1,4 @@
-"""The parameters and results of `exo bench`, and the arithmetic from request timings to results."""
+"""The workload of `exo bench`, and the arithmetic from request timings to results."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,50 +10,18 @@ from pydantic import Field
 from exo_cli.engine.core.chunks import RankTime, Usage
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.protocol import rpc
 
 Phase = Literal["prefill", "decode"]
 
 
-class BenchmarkParams(FrozenModel):
+class Workload(FrozenModel):
     """The workload. Unset lengths get defaults that fit the instance's context."""
 
     prompt_tokens: int | None = Field(default=None, ge=1)
     output_tokens: int | None = Field(default=None, ge=2)
     concurrency: tuple[Annotated[int, Field(ge=1, le=64)], ...] = Field(min_length=1, max_length=64)
     runs: int = Field(ge=1, le=100)
-
-
-class BenchmarkRank(FrozenModel):
-    """One rank's time. Waiting includes transfers. Both times are null if they cannot be told apart."""
-
-    rank: int
-    node_id: str
-    node_name: str
-    compute_seconds: float | None
-    wait_seconds: float | None
-
-
-class Benchmark(FrozenModel):
-    """The median run of one test. Token counts and `tokens_per_second` are totals; latencies are medians of streams.
-
-    `samples` holds the tokens per second of every run. Rates are null if the engine reports no token counts.
-    """
-
-    instance_id: str
-    model: str
-    engine: str
-    strategy: str
-    test: Phase
-    concurrency: int
-    prompt_tokens: int
-    output_tokens: int
-    seconds: float
-    tokens_per_second: float | None
-    samples: tuple[float | None, ...]
-    first_token_seconds: float
-    inter_token_seconds: float | None
-    ranks: tuple[BenchmarkRank, ...]
-    warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +46,12 @@ Run = Sequence[RequestTiming]
 
 def summarize_runs(
     instance: Instance, node_names: Sequence[str], test: Phase, runs: Sequence[Run], warnings: Sequence[str]
-) -> Benchmark:
+) -> rpc.Benchmark:
     """Report the run with the median throughput, so that all figures describe the same run."""
     run = sorted(runs, key=lambda each: (_throughput(test, each) or 0, -_duration(each)))[(len(runs) - 1) // 2]
     intervals = [request.decode_seconds / (request.usage.tokens - 1) for request in run if request.usage.tokens > 1]
     times = _sum_rank_times(run, len(instance.shards))
-    return Benchmark(
+    return rpc.Benchmark(
         instance_id=instance.instance_id,
         model=instance.served_card.model_id,
         engine=instance.engine,
@@ -94,11 +62,11 @@ def summarize_runs(
         output_tokens=sum(request.usage.tokens for request in run),
         seconds=_duration(run),
         tokens_per_second=_throughput(test, run),
-        samples=tuple(_throughput(test, each) for each in runs),
+        samples=[_throughput(test, each) for each in runs],
         first_token_seconds=median(request.first_token_seconds for request in run),
         inter_token_seconds=median(intervals) if intervals else None,
-        ranks=tuple(
-            BenchmarkRank(
+        ranks=[
+            rpc.BenchmarkRank(
                 rank=shard.rank,
                 node_id=shard.node_id,
                 node_name=name,
@@ -106,8 +74,8 @@ def summarize_runs(
                 wait_seconds=time.wait_seconds if time else None,
             )
             for shard, name, time in zip(instance.shards, node_names, times, strict=True)
-        ),
-        warnings=tuple(warnings),
+        ],
+        warnings=list(warnings),
     )
 
 

@@ -1,16 +1,17 @@
 """Stable JSON views of runners and instances. Sizes are in bytes, durations in seconds and times in RFC 3339."""
 
 from datetime import datetime
+from typing import cast
 
 from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance, display_value
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
 from exo_cli.engine.core.state import State
 
-Item = dict[str, object]
 _STATUS_DESCRIPTIONS = {
     "RunnerIdle": "has started",
     "RunnerConnecting": "is connecting",
@@ -26,23 +27,23 @@ _STATUS_DESCRIPTIONS = {
 }
 
 
-def runner_items(state: State) -> list[Item]:
+def runner_items(state: State) -> list[rpc.Runner]:
     """Return the JSON view of every runner, ordered by instance and rank, with orphaned runners last."""
-    items: list[Item] = []
+    items: list[rpc.Runner] = []
     placed_ids: set[str] = set()
     for instance in state.instances.values():
         for runner_id in instance.runner_ids:
             placed_ids.add(runner_id)
-            items.append(_runner_item(state, runner_id, instance))
-    items += [_runner_item(state, runner_id, None) for runner_id in state.runners if runner_id not in placed_ids]
+            items.append(runner_item(state, runner_id, instance))
+    items += [runner_item(state, runner_id, None) for runner_id in state.runners if runner_id not in placed_ids]
     return items
 
 
-def pending_runner_items(state: State) -> list[Item]:
+def pending_runner_items(state: State) -> list[rpc.Runner]:
     """Return one placeholder row for each pending placement, without a node or a status."""
     return [
         {
-            **_runner_item(state, pending.instance.instance_id, pending.instance),
+            **runner_item(state, pending.instance.instance_id, pending.instance),
             "since": format_rfc3339(pending.since),
             "error": describe_pending(state, pending),
             "pending_reason": pending.reason.value,
@@ -51,7 +52,8 @@ def pending_runner_items(state: State) -> list[Item]:
     ]
 
 
-def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Item:
+def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.Runner:
+    """Return the JSON view of a runner. An orphaned one has no `instance`."""
     runner = state.runners.get(runner_id)
     shard = instance.shard_for_runner(runner_id) if instance else None
     failures = state.failures.get(instance.instance_id) if instance else None
@@ -80,26 +82,26 @@ def _runner_item(state: State, runner_id: str, instance: Instance | None) -> Ite
     }
 
 
-def instance_items(state: State) -> list[Item]:
+def instance_items(state: State) -> list[rpc.Instance]:
     """Return the JSON view of every instance and pending placement."""
     return [instance_item(state, instance) for instance in desired_instances(state)]
 
 
-def instance_item(state: State, instance: Instance) -> Item:
+def instance_item(state: State, instance: Instance) -> rpc.Instance:
     """Return the JSON view of an instance, including its status and progress. A lost one has no runners."""
     pending = state.pending_placements.get(instance.placement_id)
     failures = state.failures.get(instance.instance_id)
     status, progress = instance_status(state, instance)
+    options = {key: display_value(value) for key, value in option_values(instance, InstanceOptions).items()}
     download_errors = map(_download_error, state.downloads_of(instance))
-    return {
+    item: rpc.Instance = {
         "instance_id": instance.instance_id,
         "model": instance.served_card.model_id,
-        **({"base_model": instance.model_card.model_id} if instance.adapter else {}),
         "status": status,
         "strategy": instance.strategy,
         "engine": instance.engine,
         "context_tokens": instance.context_tokens,
-        **{key: display_value(value) for key, value in option_values(instance, InstanceOptions).items()},
+        **cast("rpc.Empty", options),
         "keep_alive_seconds": instance.keep_alive_seconds,
         "placement_id": instance.placement_id,
         "reschedule": instance.placement is None or instance.placement.reschedule,
@@ -109,9 +111,10 @@ def instance_item(state: State, instance: Instance) -> Item:
         "progress": progress,
         "error": next(filter(None, download_errors), failures.last_error if failures else None),
     }
+    return {**item, "base_model": instance.model_card.model_id} if instance.adapter else item
 
 
-def deleting_instance_item(state: State, instance_id: str) -> Item:
+def deleting_instance_item(state: State, instance_id: str) -> rpc.Instance:
     """Return the JSON view of a deleted instance whose runners may still be shutting down."""
     runner_ids = [runner_id for runner_id in state.runners if instance_id_from_runner_id(runner_id) == instance_id]
     return {
@@ -122,7 +125,7 @@ def deleting_instance_item(state: State, instance_id: str) -> Item:
     }
 
 
-def deleting_instance_items(state: State) -> list[Item]:
+def deleting_instance_items(state: State) -> list[rpc.Instance]:
     """Return the JSON view of every deleted instance that still has runners."""
     instance_ids = dict.fromkeys(instance_id_from_runner_id(runner_id) for runner_id in state.runners)
     desired_ids = {instance.instance_id for instance in desired_instances(state)}

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from itertools import permutations
 
 from exo_cli.engine.core.links import best_links, candidate_endpoints
-from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge, Endpoint, edge_key
 
 
-def link_items(state: State) -> list[Item]:
+def link_items(state: State) -> list[rpc.Link]:
     """List one link per ordered pair of nodes and address of the sink."""
-    best, items = best_links(state), list[Item]()
+    best, items = best_links(state), list[rpc.Link]()
     for source, sink in permutations(state.nodes, 2):
         for endpoint in candidate_endpoints(state, source, sink):
             edge = state.edges.get(edge_key(source, sink, endpoint.address))
@@ -56,7 +56,7 @@ def _working_edge(state: State, source: str, sink: str, endpoint: Endpoint) -> E
     return edge if edge and not edge.is_broken else None
 
 
-def link_problem_items(state: State) -> Iterator[Item]:
+def link_problem_items(state: State) -> Iterator[rpc.BrokenLink]:
     """Describe each broken or one-way link. `fallback` is the address used instead, or None if there is none."""
     if not any(edge.is_broken for edge in state.edges.values()):
         return

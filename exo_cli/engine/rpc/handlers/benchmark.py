@@ -1,7 +1,6 @@
 """The RPC handler of `exo bench`: sends synthetic requests to one instance and times them on this node."""
 
 import random
-from typing import cast
 
 import trio
 
@@ -11,18 +10,17 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
-from exo_cli.engine.core.protocol.benchmark import Benchmark, BenchmarkParams, Phase, RequestTiming, Run, summarize_runs
-from exo_cli.engine.core.protocol.instance_json import Item, instance_items
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.benchmark import Phase, RequestTiming, Run, Workload, summarize_runs
+from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.dataplane.requests import is_instance_ready
-from exo_cli.engine.rpc.context import RequestHost
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.names import resolve_instance_or_host, resolve_model_name
 from exo_cli.engine.rpc.node_json import no_master_error
-from exo_cli.engine.rpc.params import str_param
-from exo_cli.engine.rpc.server import Emit, Params, discard_event
 
 DEFAULT_PROMPT_TOKENS, DEFAULT_OUTPUT_TOKENS = 512, 64
 _SHORT_PROMPT_WORDS, _PROBE_WORDS = 1, 9
@@ -39,15 +37,15 @@ _WORDS = (
 class BenchmarkHandlers:
     """The handler that benchmarks an instance."""
 
-    def __init__(self, node: RequestHost, generation: GenerationHandlers) -> None:
+    def __init__(self, node: RpcContext, generation: GenerationHandlers) -> None:
         self._node, self._generation = node, generation
 
-    async def bench(self, params: Params, emit: Emit) -> Item:
-        """Benchmark `instance` (default: the only one) with the fields of `BenchmarkParams`. Emits `progress`."""
-        workload = BenchmarkParams.model_validate({name: params.get(name) for name in BenchmarkParams.model_fields})
-        instance = await self._select_instance(str_param(params, "instance"))
+    async def bench(self, params: rpc.BenchParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.Benchmark]:
+        """Benchmark `instance` (default: the only one) with the fields of `Workload`. Emits `progress`."""
+        workload = Workload.model_validate({name: params.get(name) for name in Workload.model_fields})
+        instance = await self._select_instance(params.get("instance"))
         results = await _BenchmarkSession(self._node, self._generation, instance, workload, emit).run()
-        return {"items": [result.model_dump(mode="json") for result in results]}
+        return {"items": results}
 
     async def _select_instance(self, query: str | None) -> Instance:
         name = query and await resolve_model_name(self._node, query)
@@ -64,7 +62,7 @@ class BenchmarkHandlers:
             hints = (f"exo bench {item['instance_id']}  # {item['model']}" for item in items)
             raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
         item = items[0] if name is None else resolve_instance_or_host(name, state)
-        instance_id = str(item["instance_id"])
+        instance_id = item["instance_id"]
         instance = state.instances.get(instance_id)
         if instance is None or not is_instance_ready(state, instance):
             message = f"instance {instance_id} is not ready: {item['progress']}"
@@ -79,18 +77,18 @@ class _BenchmarkSession:
 
     def __init__(
         self,
-        node: RequestHost,
+        node: RpcContext,
         generation: GenerationHandlers,
         instance: Instance,
-        workload: BenchmarkParams,
-        emit: Emit,
+        workload: Workload,
+        emit: rpc.Emit[rpc.ProgressEvent],
     ) -> None:
         self._node, self._generation, self._instance = node, generation, instance
         self._workload, self._emit = workload, emit
         nodes = node.state.nodes
         self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
 
-    async def run(self) -> list[Benchmark]:
+    async def run(self) -> list[rpc.Benchmark]:
         """Run the prefill test, then a decode test for each concurrency."""
         workload, context_tokens = self._workload, self._instance.context_tokens
         prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
@@ -117,7 +115,7 @@ class _BenchmarkSession:
                 code="context_overflow",
             )
 
-    async def _run_test(self, test: Phase, streams: int, words: int, max_tokens: int) -> Benchmark:
+    async def _run_test(self, test: Phase, streams: int, words: int, max_tokens: int) -> rpc.Benchmark:
         label, n_runs = f"{test}, {format_count(streams, 'stream')}", self._workload.runs
         # Engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
@@ -155,13 +153,13 @@ class _BenchmarkSession:
         return timings
 
     async def _has_other_requests(self) -> bool:
-        tasks = cast("list[Item]", (await TaskHandlers(self._node).list_all({}, discard_event))["items"])
+        tasks = (await TaskHandlers(self._node).list_all({}, None))["items"]
         return any(task["instance_id"] == self._instance.instance_id for task in tasks)
 
     async def _time_request(self, words: int, max_tokens: int, start: float) -> RequestTiming:
         first_output_at: float | None = None
 
-        async def record_event(event: Item) -> None:
+        async def record_event(event: rpc.GenerationEvent) -> None:
             nonlocal first_output_at
             if first_output_at is None and event["type"] in {"chunk", "reasoning"}:
                 first_output_at = trio.current_time()
@@ -176,5 +174,5 @@ class _BenchmarkSession:
         )
         result = await self._generation.generate_on(self._instance, request, "exo bench", record_event)
         end = trio.current_time()
-        usage = Usage.model_validate(cast("Item", result["item"])["usage"])
+        usage = Usage.model_validate(result["item"]["usage"])
         return RequestTiming(usage, (first_output_at or end) - start, end - start)

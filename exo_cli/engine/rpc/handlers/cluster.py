@@ -1,24 +1,22 @@
 """RPC handlers for draining, cluster membership and leadership transfer."""
 
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import trio
 
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, ReportNodeLost, UncordonNode
-from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.invitation import ClusterCredentials
 from exo_cli.engine.core.scheduler.drainer import DrainBlocker, find_drain_blockers
 from exo_cli.engine.net.addresses import join_address, split_address
 from exo_cli.engine.net.pairing import PairingServer
-from exo_cli.engine.rpc.context import ClusterView, NodeAdmin
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.names import resolve_item, resolve_node
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, node_items
-from exo_cli.engine.rpc.params import str_param, timeout_param
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.protocol.messages import CommandResult
@@ -34,20 +32,17 @@ class DrainHandlers:
     The master performs the drain and the handler only observes it, so cancelling the call does not stop the drain.
     """
 
-    def __init__(self, node: ClusterView, commands: InstanceHandlers) -> None:
+    def __init__(self, node: RpcContext, commands: InstanceHandlers) -> None:
         self._node, self._commands = node, commands
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"drain": self.drain, "uncordon": self.uncordon}
-
-    async def uncordon(self, params: Params, _emit: Emit) -> Item:
+    async def uncordon(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
         """Uncordon `node_id` (ID or name) and return the node; `changed` reports whether it was cordoned."""
         node_id = self._resolve_node_id(params)
         result = await self._commands.submit(UncordonNode(node_id=node_id), params)
         await self._commands.wait_applied(result)
         return self._node_response(node_id, result)
 
-    async def drain(self, params: Params, emit: Emit) -> Item:
+    async def drain(self, params: rpc.NodeParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Node]:
         """Cordon `node_id` (ID or name), wait until it has no runners, and return the node.
 
         Emits `cordoned`, then `progress`. With `force`, instances that remain after `timeout_seconds` are deleted, even
@@ -57,11 +52,15 @@ class DrainHandlers:
             WaitTimeoutError: instances remain after the timeout.
             InfeasibleError: no remaining instance can migrate.
         """
-        node_id, timeout, force = self._resolve_node_id(params), timeout_param(params, 600.0), bool(params.get("force"))
+        node_id, timeout, force = (
+            self._resolve_node_id(params),
+            params.get("timeout_seconds", 600.0),
+            bool(params.get("force")),
+        )
         command = CordonNode(node_id=node_id, ends_after_seconds=timeout if force else None)
         result = await self._commands.submit(command, params)
         await self._commands.wait_applied(result)
-        await emit({"type": "cordoned", "item": self._node_response(node_id, result)["item"]})
+        await emit({"type": "cordoned", "item": cast("rpc.ProgressItem", self._node_response(node_id, result)["item"])})
         with trio.move_on_after(timeout + FORCE_GRACE_SECONDS * force):
             await self._wait_drained(node_id, emit, force=force)
             return self._node_response(node_id, result)
@@ -73,9 +72,9 @@ class DrainHandlers:
             details={"left": list(map(_blocker_item, blockers))},
         )
 
-    async def _wait_drained(self, node_id: str, emit: Emit, *, force: bool) -> None:
+    async def _wait_drained(self, node_id: str, emit: rpc.Emit[rpc.ProgressEvent], *, force: bool) -> None:
         """Emit progress until the node has no runners. Without `force`, fail if none can migrate."""
-        blocking_ids, last_progress = set[str](), list[Item]()
+        blocking_ids, last_progress = set[str](), list[rpc.ProgressItem]()
         index = -1
         while True:
             state = self._node.state
@@ -95,20 +94,21 @@ class DrainHandlers:
                         await emit({"type": "progress", "item": item})
             await self._node.wait_changed(1.0)
 
-    def _resolve_node_id(self, params: Params) -> str:
+    def _resolve_node_id(self, params: rpc.NodeParams) -> str:
         """Resolve the `node_id` parameter. A cordoned node that is offline matches only by ID."""
         items = node_items(self._node)
         absent_ids = self._node.state.cordons.keys() - {item["node_id"] for item in items}
         items += [{"node_id": node_id, "name": node_id} for node_id in sorted(absent_ids)]
-        query = str_param(params, "node_id") or ""
-        return str(resolve_node(query, items)["node_id"])
+        query = params.get("node_id") or ""
+        return resolve_node(query, items)["node_id"]
 
-    def _node_response(self, node_id: str, result: "CommandResult") -> Item:
-        node_item = next((item for item in node_items(self._node) if item["node_id"] == node_id), {"node_id": node_id})
+    def _node_response(self, node_id: str, result: "CommandResult") -> rpc.ItemResult[rpc.Node]:
+        offline: rpc.Node = {"node_id": node_id, "name": node_id}
+        node_item = next((item for item in node_items(self._node) if item["node_id"] == node_id), offline)
         return {"revision": self._node.state.index, "item": {**node_item, "changed": result.changed}}
 
 
-def _blocker_item(blocker: DrainBlocker) -> Item:
+def _blocker_item(blocker: DrainBlocker) -> rpc.ProgressItem:
     """Describe an instance that blocks the drain, for a `progress` event."""
     instance = blocker.instance
     return {
@@ -144,29 +144,27 @@ _CLUSTER_INIT_SECONDS = 5.0
 class MembershipHandlers:
     """Handlers that show the cluster and invite, remove or stop its nodes."""
 
-    def __init__(self, node: NodeAdmin, nursery: trio.Nursery, commands: InstanceHandlers) -> None:
+    def __init__(self, node: RpcContext, nursery: trio.Nursery, commands: InstanceHandlers) -> None:
         """The pairing listener starts in `nursery` with the first invitation."""
         self._node, self._nursery, self._commands = node, nursery, commands
         self._pairing_listener: PairingServer | None = None
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"cluster": self.cluster, "invite": self.invite, "dismiss": self.dismiss, "stop": self.stop}
-
-    async def cluster(self, _params: Params, _emit: Emit) -> Item:
+    async def cluster(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[rpc.Cluster]:
         """Return the cluster's nodes, secret fingerprint and open invitation."""
-        secret, state = self._node.secret, self._node.state
-        item: Item = {
+        secret, state, link = self._node.secret, self._node.state, master_link_item(self._node)
+        item: rpc.Cluster = {
             "cluster_id": state.cluster_id or None,
             "fingerprint": secret.fingerprint if secret else None,
             "master": state.master or None,
-            **{key: value for key, value in master_link_item(self._node).items() if key in {"phase", "master_address"}},
+            "phase": link["phase"],
+            "master_address": link["master_address"],
             "nodes": node_items(self._node),
             "invitation": self._invitation_item(),
             "refused": self._pairing_listener.rejection_count if self._pairing_listener else 0,
         }
         return {"revision": state.index, "item": item}
 
-    async def invite(self, _params: Params, _emit: Emit) -> Item:
+    async def invite(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[rpc.Invitation]:
         """Create a single-use join `code` and return it with the pairing address."""
         if self._node.secret is None:
             raise ConflictError(
@@ -181,19 +179,18 @@ class MembershipHandlers:
         if self._pairing_listener is None:
             self._pairing_listener = PairingServer(self._nursery, self._build_handover, self._node.count_dropped)
         invitation = await self._pairing_listener.invite(self._bind_host)
-        return {
-            "revision": self._node.state.index,
-            "item": {"code": invitation.code.display_text, **(self._invitation_item() or {})},
-        }
+        item = self._invitation_item()
+        assert item is not None, "the invitation was just opened"
+        return {"revision": self._node.state.index, "item": {"code": invitation.code.display_text, **item}}
 
-    async def dismiss(self, params: Params, _emit: Emit) -> Item:
+    async def dismiss(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
         """Remove the departed node `node_id` and its instances without waiting for its heartbeat to time out."""
         nodes = node_items(self._node)
-        item = resolve_item(str_param(params, "node_id") or "", nodes, ("node_id",), "node", "exo node list")
-        await self._commands.submit(ReportNodeLost(node_id=str(item["node_id"]), reason="left"), params)
+        item = resolve_item(params.get("node_id") or "", nodes, ("node_id",), "node", "exo node list")
+        await self._commands.submit(ReportNodeLost(node_id=item["node_id"], reason="left"), params)
         return {"revision": self._node.state.index, "item": item}
 
-    async def stop(self, _params: Params, _emit: Emit) -> Item:
+    async def stop(self, _params: rpc.Empty, _emit: object) -> rpc.Stopping:
         """Start a graceful shutdown of this node and return its `pid`."""
         self._node.request_stop()
         return {"pid": os.getpid()}
@@ -209,7 +206,7 @@ class MembershipHandlers:
             return split_address(self._node.options.listen)[0]
         return self._advertised_host if self._advertised_host in _LOOPBACK else "0.0.0.0"
 
-    def _invitation_item(self) -> Item | None:
+    def _invitation_item(self) -> rpc.Invitation | None:
         """Describe the open invitation, if any, without its code."""
         if (
             self._pairing_listener is None
@@ -240,17 +237,14 @@ class MembershipHandlers:
 class LeadershipHandlers:
     """The handler for leadership transfer."""
 
-    def __init__(self, node: ClusterView, commands: InstanceHandlers) -> None:
+    def __init__(self, node: RpcContext, commands: InstanceHandlers) -> None:
         self._node, self._commands = node, commands
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"promote": self.promote}
-
-    async def promote(self, params: Params, emit: Emit) -> Item:
+    async def promote(self, params: rpc.NodeParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Node]:
         """Make `node_id` (ID or name) the master within `timeout_seconds` and return it. Emits `progress`."""
-        query, timeout = str_param(params, "node_id") or "", timeout_param(params, 15.0)
+        query, timeout = params.get("node_id") or "", params.get("timeout_seconds", 15.0)
         item = resolve_node(query, node_items(self._node))
-        node_id, changed = str(item["node_id"]), "unchanged" if item["master"] else "changed"
+        node_id, changed = item["node_id"], "unchanged" if item["master"] else "changed"
         await self._commands.submit(PromoteNode(node_id=node_id), params)
         await emit({"type": "progress", "item": {"model": item["name"], "status": "takes over"}})
         with trio.move_on_after(timeout):

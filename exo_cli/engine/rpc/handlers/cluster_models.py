@@ -4,18 +4,14 @@ from collections.abc import Mapping
 from typing import cast
 
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
-from exo_cli.engine.core.protocol.instance_json import Item, needed_downloads
-from exo_cli.engine.rpc.context import ClusterModelContext
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import needed_downloads
+from exo_cli.engine.core.protocol.rpc.validation import sanitize_item
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import gather_items
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 
-_WITHOUT_PRESETS: Params = {"presets": False}
-_MODEL_FIELD_TYPES: Mapping[str, type] = {
-    "model": str, "status": str, "here_bytes": int, "total_bytes": int, "keeper": str, "commit": str, "missing": list,
-    "instances": list, "path": str, "capabilities": list,
-}  # fmt: skip
 _DOWNLOAD_STATUS = {
     DownloadKind.PENDING: "waiting",
     DownloadKind.ONGOING: "downloading",
@@ -26,53 +22,50 @@ _DOWNLOAD_STATUS = {
 class ClusterModelHandlers:
     """Combines each node's model inventory with the downloads in the replicated state."""
 
-    def __init__(self, node: ClusterModelContext) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"cluster_models": self.cluster_models}
-
-    async def cluster_models(self, _params: Params, _emit: Emit) -> Item:
+    async def cluster_models(self, _params: rpc.Empty, _emit: object) -> rpc.ListResult[rpc.NodeModel]:
         """List the models on all nodes; `silent` names the nodes that did not respond."""
         nodes = node_items(self._node)
         items_by_node = await gather_items(
-            self._node, nodes, "models", _WITHOUT_PRESETS, LocalModelHandlers(self._node).models, _MODEL_FIELD_TYPES
+            self._node, nodes, rpc.models(presets=False), LocalModelHandlers(self._node).models, rpc.ModelCopy
         )
-        state, items = self._node.state, list[Item]()
+        state, items = self._node.state, list[rpc.NodeModel]()
         for node in nodes:
-            node_id = str(node["node_id"])
-            node_models = merge_downloads(items_by_node.get(node_id, []), needed_downloads(state, node_id))
+            node_id = node["node_id"]
+            node_models = merge_downloads(
+                cast("list[rpc.NodeModel]", items_by_node.get(node_id, [])), needed_downloads(state, node_id)
+            )
             items += [{"node_id": node_id, "node": node["name"], **item} for item in node_models]
         unresponsive = [node["name"] for node in nodes if node["node_id"] not in items_by_node]
         return {"revision": state.index, "items": items, "silent": unresponsive}
 
 
-def merge_downloads(items: list[Item], downloads: Mapping[str, DownloadProgress]) -> list[Item]:
+def merge_downloads(items: list[rpc.NodeModel], downloads: Mapping[str, DownloadProgress]) -> list[rpc.NodeModel]:
     """Merge a node's unfinished downloads, with their progress, into its model list."""
-    complete = {item["model"] for item in items if item["status"] == "whole"}
+    complete = {item["model"] for item in items if item["state"] == "complete"}
     unfinished = {
         name: download
         for name, download in downloads.items()
         if download.kind in _DOWNLOAD_STATUS and name not in complete
     }
-    partial_items = {str(item["model"]): item for item in items if item["model"] in unfinished}
+    partial_items = {item["model"]: item for item in items if item["model"] in unfinished}
     other_items = [item for item in items if item["model"] not in unfinished]
     return [
         *other_items,
-        *(_download_item(download, partial_items.get(name, {})) for name, download in unfinished.items()),
+        *(_download_item(download, partial_items.get(name, {"model": name})) for name, download in unfinished.items()),
     ]
 
 
-def _download_item(download: DownloadProgress, partial_item: Item) -> Item:
+def _download_item(download: DownloadProgress, partial_item: rpc.NodeModel) -> rpc.NodeModel:
     """Describe a download. The node's own byte count may be newer than the replicated one, so the larger wins."""
-    downloaded = max(download.downloaded_bytes, cast("int", partial_item.get("here_bytes") or 0))
-    total = download.total_bytes or cast("int | None", partial_item.get("total_bytes"))
+    downloaded = max(download.downloaded_bytes, partial_item.get("on_disk_bytes") or 0)
+    total = download.total_bytes or partial_item.get("total_bytes")
     return {
-        **dict.fromkeys(_MODEL_FIELD_TYPES),
-        **partial_item,
-        "model": download.model_id,
-        "status": _DOWNLOAD_STATUS[download.kind],
-        "here_bytes": downloaded,
+        **cast("rpc.NodeModel", sanitize_item(rpc.ModelCopy, partial_item)),
+        "state": _DOWNLOAD_STATUS[download.kind],
+        "on_disk_bytes": downloaded,
         "total_bytes": total,
         "progress": f"{100 * downloaded // total} %" if total else None,
         "error": download.error_message,

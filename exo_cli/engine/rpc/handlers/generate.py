@@ -1,8 +1,11 @@
 """RPC handlers for text generation, image generation and embeddings."""
 
+import base64
 import itertools
 import shlex
+from collections.abc import Mapping
 from contextlib import aclosing
+from typing import cast
 
 import trio
 
@@ -14,18 +17,16 @@ from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
-from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
 from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams, ImageParams, Migration
 from exo_cli.engine.dataplane.response import ResponseTracker
-from exo_cli.engine.rpc.context import RequestHost
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
-from exo_cli.engine.rpc.params import base64_param, str_param
-from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
 
@@ -33,10 +34,12 @@ from exo_cli.engine.system.random_ids import random_id
 class GenerationHandlers:
     """Handlers that route a generation request to an instance and stream its output."""
 
-    def __init__(self, node: RequestHost) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node, self._router = node, RequestRouter(node)
 
-    async def chat(self, params: Params, emit: Emit) -> Item:
+    async def chat(
+        self, params: rpc.ChatRequest, emit: rpc.Emit[rpc.GenerationEvent]
+    ) -> rpc.ItemResult[rpc.Generation]:
         """Generate a chat completion from `model` and the fields of `ChatParams`.
 
         Emits `waiting`, `started`, `chunk`, `reasoning` and `call`. Returns the usage, seed, finish reason and matched
@@ -44,36 +47,48 @@ class GenerationHandlers:
         that has no instance is placed on demand. With `report_prompt`, a `prompt` event precedes the output.
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
         """
-        fields = {name: value for name in ChatParams.model_fields if (value := params.get(name)) is not None}
-        request = ChatParams.model_validate({"messages": None} | fields | {"checkpoint": None, "benchmark": None})
+        request = ChatParams.model_validate(
+            {"messages": None} | _select_fields(ChatParams, params) | {"checkpoint": None, "benchmark": None}
+        )
         return await self._generate(request, params, emit)
 
-    async def image(self, params: Params, emit: Emit) -> Item:
+    async def image(
+        self, params: rpc.ImageRequest, emit: rpc.Emit[rpc.GenerationEvent]
+    ) -> rpc.ItemResult[rpc.Generation]:
         """Generate images from `model` and the fields of `ImageParams`; `image` is a base64 input to edit.
 
         Emits `waiting`, `started` and `image` (`number`, `data`, `partial`). The timeout and result are as for `chat`.
         With `report_progress`, it also emits `progress` (`number`, `step`, `steps`).
         """
-        fields = {name: value for name in ImageParams.model_fields if (value := params.get(name)) is not None}
-        request = ImageParams.model_validate(fields | {"image": base64_param(params, "image")})
-        return await self._generate(request, params, emit)
+        try:
+            base64.b64decode(params.get("image") or "", validate=True)
+        except ValueError:
+            raise UsageError("image must be valid base64") from None
+        return await self._generate(ImageParams.model_validate(_select_fields(ImageParams, params)), params, emit)
 
-    async def embed(self, params: Params, emit: Emit) -> Item:
+    async def embed(
+        self, params: rpc.EmbeddingRequest, emit: rpc.Emit[rpc.GenerationEvent]
+    ) -> rpc.ItemResult[rpc.Generation]:
         """Embed or rerank with `model` and the fields of `EmbeddingParams`.
 
         Emits `waiting` and `started`. The result adds the fields of `Embeddings` to those of `chat`.
         """
-        fields = {name: value for name in EmbeddingParams.model_fields if (value := params.get(name)) is not None}
-        return await self._generate(EmbeddingParams.model_validate(fields), params, emit)
+        return await self._generate(
+            EmbeddingParams.model_validate(_select_fields(EmbeddingParams, params)), params, emit
+        )
 
-    async def generate_on(self, instance: Instance, request: ChatParams, client: str, emit: Emit) -> Item:
+    async def generate_on(
+        self, instance: Instance, request: ChatParams, client: str, emit: rpc.Emit[rpc.GenerationEvent]
+    ) -> rpc.ItemResult[rpc.Generation]:
         """Like `chat`, but on the given instance and without migration."""
         generation = _Generation(self._node, self._router, request, {"client": client}, None, emit)
         response = ResponseTracker(request, trio.current_time())
         return await generation.stream_task(random_id("t"), self._router.route_to(instance), response)
 
-    async def _generate(self, request: GenerationParams, params: Params, emit: Emit) -> Item:
-        if model := str_param(params, "model"):
+    async def _generate(
+        self, request: GenerationParams, params: rpc.RoutingParams, emit: rpc.Emit[rpc.GenerationEvent]
+    ) -> rpc.ItemResult[rpc.Generation]:
+        if model := params.get("model"):
             model = await resolve_request_target(self._node, model)
             params = {**params, "model": model}
         preset = await find_preset(self._node, model)
@@ -88,22 +103,22 @@ class _Generation:
 
     def __init__(
         self,
-        node: RequestHost,
+        node: RpcContext,
         router: RequestRouter,
         request: GenerationParams,
-        params: Params,
+        params: rpc.RoutingParams,
         preset: Preset | None,
-        emit: Emit,
+        emit: rpc.Emit[rpc.GenerationEvent],
     ) -> None:
         self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
-        self._model, self._client = str_param(params, "model"), _client_name(params)
+        self._model, self._client = params.get("model"), _client_name(params)
         self._auto_place_client = self._client if params.get("place") else None
         self._deadline = WaitDeadline(params)
         self._min_context = preset.context_tokens if preset else None
         self._migration: Migration | None = None
         self._sequence = itertools.count()
 
-    async def run(self) -> Item:
+    async def run(self) -> rpc.ItemResult[rpc.Generation]:
         """Stream the response and return its result."""
         route = await self._route()
         policy = MigrationPolicy(self._node.state, route.instance)
@@ -174,14 +189,11 @@ class _Generation:
             raise missing_capability_error(instance.model_card, instance.engine, served, request.capability)
         return request if "vision" in served else replace_images(request, lambda _: describe_omission())
 
-    async def stream_task(self, task_id: str, route: Route, response: ResponseTracker) -> Item:
+    async def stream_task(
+        self, task_id: str, route: Route, response: ResponseTracker
+    ) -> rpc.ItemResult[rpc.Generation]:
         """Run one attempt and return its result."""
         requests, instance = self._node.requests, route.instance
-        task_info: Item = {
-            "task_id": task_id,
-            "instance_id": instance.instance_id,
-            "model": instance.served_card.model_id,
-        }
         warning = await warning_field(self._node, instance.model_card)
         request, is_finished = self._omit_unreadable_images(response.start_attempt(instance.engine), instance), False
         try:
@@ -196,14 +208,23 @@ class _Generation:
                     migration=self._migration,
                 )
                 await requests.remote.open(route.address, open_message)
-            started = {"type": "started", **task_info, "node_id": instance.shards[0].node_id, **warning}
-            await self._emit({**started, "max_tokens": request.sampling and request.sampling.max_tokens})
+            await self._emit(
+                {
+                    "type": "started",
+                    "task_id": task_id,
+                    "instance_id": instance.instance_id,
+                    "model": instance.served_card.model_id,
+                    "node_id": instance.shards[0].node_id,
+                    **warning,
+                    "max_tokens": request.sampling.max_tokens if request.sampling else None,
+                }
+            )
             has_images = isinstance(request, ImageParams)
             async with aclosing(requests.read_frames(task_id, route.address, dedicated=has_images)) as frames:
                 async for frame in frames:
                     if isinstance(frame, Finish):
                         is_finished = True
-                        return _result_or_raise(response.finish(frame, trio.current_time()), task_info, instance)
+                        return _result_or_raise(response.finish(frame, trio.current_time()), task_id, instance)
                     if (chunk := response.add_chunk(frame, trio.current_time())) is not None:
                         await self._emit(_chunk_event(chunk, next(self._sequence)))
         except ExoError as error:
@@ -216,21 +237,32 @@ class _Generation:
         raise AssertionError("a stream ends with its terminal frame")
 
 
-def _client_name(params: Params) -> str:
-    return (str_param(params, "client") or "unknown")[:64]
+def _select_fields(model: type[GenerationParams], params: Mapping[str, object]) -> dict[str, object]:
+    return {name: params[name] for name in model.model_fields if name in params}
 
 
-def _chunk_event(frame: Chunk, sequence: int) -> Item:
+def _client_name(params: rpc.RoutingParams) -> str:
+    return (params.get("client") or "unknown")[:64]
+
+
+def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
     if isinstance(frame, ImageChunk):
-        return {"type": "image", "sequence": sequence, **frame.image.model_dump()}
+        return {"type": "image", "sequence": sequence, **cast("rpc.Empty", frame.image.model_dump())}
     if isinstance(frame, ProgressChunk):
-        return {"type": "progress", "sequence": sequence, **frame.progress.model_dump()}
+        return {"type": "progress", "sequence": sequence, **cast("rpc.Empty", frame.progress.model_dump())}
     if isinstance(frame, PromptChunk):
-        return {"type": "prompt", **frame.usage.model_dump(include={"prompt_tokens", "cached_tokens"})}
+        return {
+            "type": "prompt",
+            "prompt_tokens": frame.usage.prompt_tokens,
+            "cached_tokens": frame.usage.cached_tokens,
+        }
     if isinstance(frame, CallChunk):
-        return {"type": "call", "sequence": sequence, **frame.call.model_dump()}
-    kind = "chunk" if frame.kind == "text" else frame.kind
-    event: Item = {"type": kind, "sequence": sequence, "text": frame.text}
+        return {"type": "call", "sequence": sequence, **cast("rpc.Empty", frame.call.model_dump())}
+    event: rpc.GenerationEvent = {
+        "type": "chunk" if frame.kind == "text" else "reasoning",
+        "sequence": sequence,
+        "text": frame.text,
+    }
     if frame.logprobs:
         event["logprobs"] = [
             {**_logprob_item(logprob), "top_logprobs": list(map(_logprob_item, logprob.top))}
@@ -239,11 +271,7 @@ def _chunk_event(frame: Chunk, sequence: int) -> Item:
     return event
 
 
-def _logprob_item(logprob: TokenLogprob) -> Item:
-    """Format a logprob as in the OpenAI API, plus the token ID for `logit_bias`.
-
-    `bytes` is None for a token that holds a partial character.
-    """
+def _logprob_item(logprob: TokenLogprob) -> rpc.Logprob:
     data = None if "\N{REPLACEMENT CHARACTER}" in logprob.text else list(logprob.text.encode())
     return {"token": logprob.text, "token_id": logprob.token, "logprob": logprob.logprob, "bytes": data}
 
@@ -256,34 +284,37 @@ def _overflow_hint(instance: Instance) -> str:
     return f"exo place --context {context_tokens} {shlex.quote(card.path or card.model_id)}"
 
 
-def _result_or_raise(frame: Finish, task_info: Item, instance: Instance) -> Item:
-    item: Item = {
-        **task_info,
+def _result_or_raise(frame: Finish, task_id: str, instance: Instance) -> rpc.ItemResult[rpc.Generation]:
+    model, instance_id = instance.served_card.model_id, instance.instance_id
+    item: rpc.Generation = {
+        "task_id": task_id,
+        "instance_id": instance_id,
+        "model": model,
         "finish_reason": frame.reason,
-        "usage": frame.usage.model_dump(),
+        "usage": cast("rpc.Usage", frame.usage.model_dump()),
         "seed": frame.seed,
     }
     if frame.stopped_by is not None:
         item["stopped_by"] = frame.stopped_by
     if frame.embeddings is not None:
-        item |= frame.embeddings.model_dump(mode="json")
+        item |= {"vectors": list(frame.embeddings.vectors), "truncated": list(frame.embeddings.truncated)}
     if frame.reason in {"stop", "length"}:
         return {"item": item}
+    details = dict(item)
     if instance.engine == "mlx-embedding" and frame.code in {"context_overflow", "bad_request"}:
-        raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=item)
+        raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=details)
     if frame.code == "context_overflow":
-        raise UsageError(frame.error or frame.reason, _overflow_hint(instance), code=frame.code, details=item)
+        raise UsageError(frame.error or frame.reason, _overflow_hint(instance), code=frame.code, details=details)
     if frame.code == "bad_template":
         hint = "exo models search instruct  # or put a valid chat_template.jinja in the model's directory"
-        raise UsageError(f"{task_info['model']}: {frame.error}", hint, code=frame.code, details=item)
+        raise UsageError(f"{model}: {frame.error}", hint, code=frame.code, details=details)
     if frame.code in {"busy", "bad_request"}:
         error_type: type[ExoError] = UsageError if frame.code != "busy" else UnavailableError
         hint = "exo image --help" if instance.engine == "mlx-diffusion" else "exo chat --help"
-        raise error_type(frame.error or frame.reason, hint, code=frame.code, details=item)
+        raise error_type(frame.error or frame.reason, hint, code=frame.code, details=details)
     # Cancellation is intentional and needs no hint.
     hints: tuple[str, ...] = () if frame.reason == "cancelled" else ("exo runners",)
     if frame.code == "unsupported":
         # Image requests are rejected earlier, and mlx supports every other feature.
-        model, instance_id = task_info["model"], task_info["instance_id"]
         hints = (f"exo place {model} --engine mlx", f"exo delete {instance_id}  # route requests to mlx")
-    raise BadStateError(frame.error or f"the task was {frame.reason}", *hints, code=frame.code, details=item)
+    raise BadStateError(frame.error or f"the task was {frame.reason}", *hints, code=frame.code, details=details)

@@ -1,10 +1,11 @@
 """RPC handlers that place, delete and restart instances, and placement dry runs."""
 
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Any, TypeVar, cast
 
 import trio
 from pydantic import ValidationError
@@ -25,6 +26,7 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.explain import (
@@ -39,6 +41,7 @@ from exo_cli.engine.core.placement_options import (
     option_values,
     options_of,
 )
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import (
     Command,
     DeleteInstance,
@@ -49,7 +52,6 @@ from exo_cli.engine.core.protocol.commands import (
     Submission,
 )
 from exo_cli.engine.core.protocol.instance_json import (
-    Item,
     deleting_instance_items,
     instance_item,
     instance_items,
@@ -65,7 +67,7 @@ from exo_cli.engine.core.scheduler.instances import (
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command, unmeasured_nodes
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
-from exo_cli.engine.rpc.context import CommandSubmitter
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
@@ -82,19 +84,22 @@ from exo_cli.engine.rpc.names import (
     serves_model,
 )
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error, node_items
-from exo_cli.engine.rpc.params import str_param
-from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.random_ids import random_id
 
+_ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
 _OPTIONS = options_of(PlacementOptions)
 _PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
 _UNRESOLVED = {"draft": None, "adapter": None}
 
 
 def build_place_command(
-    params: Params, card: ModelCard, engine: str, nodes: list[Item], keep_alive_seconds: int | None = None
+    params: Mapping[str, Any],
+    card: ModelCard,
+    engine: str,
+    nodes: list[rpc.Node],
+    keep_alive_seconds: int | None = None,
 ) -> PlaceInstance:
     """Build a placement command from RPC params, resolving node names to IDs.
 
@@ -146,13 +151,14 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
             )
 
 
-def _encryption_field(instance: Instance, *, has_secret: bool) -> Item:
-    return {"encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else {}
+def _describe_instance(state: State, instance: Instance, *, has_secret: bool) -> rpc.Instance:
+    item = instance_item(state, instance)
+    return {**item, "encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else item
 
 
-def _resolve_node_id(name: str, nodes: list[Item], fields: dict[str, object]) -> str:
+def _resolve_node_id(name: str, nodes: list[rpc.Node], fields: dict[str, object]) -> str:
     try:
-        return str(resolve_node(name, nodes)["node_id"])
+        return resolve_node(name, nodes)["node_id"]
     except ExoError as error:
         if (revision := fields.get("planned_at")) is not None:
             reason = f"the plan from revision {revision} is stale: {error.message}"
@@ -162,8 +168,8 @@ def _resolve_node_id(name: str, nodes: list[Item], fields: dict[str, object]) ->
         raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
 
 
-def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bool = False) -> Item:
-    """Describe a dry run: the planned instance, its memory figures, and the params that apply it (`wish`).
+def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bool = False) -> rpc.Instance:
+    """Describe a dry run: the planned instance, its memory figures, and the params that apply it.
 
     Raises:
         InfeasibleError: the model does not fit; the details carry the same figures.
@@ -176,11 +182,11 @@ def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bo
         if isinstance(plan, Rejection):
             raise rejection_to_error(plan)
         instance, fit = plan.to_instance("dry-run"), explain_plan(plan)
-    return {
-        **instance_item(state, instance),
+    item: rpc.Instance = {
+        **_describe_instance(state, instance, has_secret=has_secret),
         "status": "planned",
         "changed": "unchanged" if existing else "created",
-        "fitting": [other.instance_id for other in matching_instances(state, command)],
+        "matching_instances": [other.instance_id for other in matching_instances(state, command)],
         "shards": [
             {
                 "node_id": shard.node_id,
@@ -190,15 +196,13 @@ def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bo
             }
             for shard in instance.shards
         ],
-        **fit.json_fields,
-        **explain_speed(state, command, instance),
-        **_encryption_field(instance, has_secret=has_secret),
-        "wish": _pinned_params(instance, command, name),
-        **({"evicted": [other.instance_id for other in evicted]} if evicted else {}),
+        **cast("rpc.Empty", fit.json_fields | explain_speed(state, command, instance)),
+        "request": _pinned_params(instance, command, name),
     }
+    return {**item, "evicted": [other.instance_id for other in evicted]} if evicted else item
 
 
-def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Item:
+def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> JsonObject:
     """Return the `place` params that reproduce a planned instance exactly."""
     splits_by_layer = load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards)) == 1
     return {
@@ -222,10 +226,13 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Ite
     }
 
 
-def plan_alternative_items(state: State, command: PlaceInstance) -> list[Item]:
+def plan_alternative_items(state: State, command: PlaceInstance) -> list[rpc.PlanOption]:
     """List each placement alternative and why it is infeasible, if so (`--dry-run --all`)."""
     return [
-        {"model": (command.adapter or command.model_card).model_id, **kind.model_dump(mode="json")}
+        cast(
+            "rpc.PlanOption",
+            {"model": (command.adapter or command.model_card).model_id, **kind.model_dump(mode="json")},
+        )
         for kind in list_plan_options(state, command)
     ]
 
@@ -239,22 +246,23 @@ def memory_shortfall_bytes(state: State, command: PlaceInstance) -> int:
 class InstanceHandlers:
     """Handlers that change instances by submitting commands to the master."""
 
-    def __init__(self, node: CommandSubmitter) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node = node
 
-    def _item_response(self, item: Item) -> Item:
+    def _respond(self, item: _ItemT, result: CommandResult) -> rpc.ItemResult[_ItemT]:
+        item["changed"], item["replicated"] = result.changed, result.replicated
         return {"revision": self._node.state.index, "item": item}
 
-    async def submit(self, command: Command, params: Params) -> CommandResult:
+    async def submit(self, command: Command, params: rpc.CommandMetadata) -> CommandResult:
         """Submit a command and return the master's result. Raises ExoError on rejection or timeout."""
         origin = By(
             node=self._node.node_id,
-            client=(str_param(params, "client") or "unknown")[:64],
-            user=(str_param(params, "user") or "")[:64] or None,
+            client=(params.get("client") or "unknown")[:64],
+            user=(params.get("user") or "")[:64] or None,
         )
         if (error := no_quorum_error(self._node)) is not None:
             raise error
-        command_id = str_param(params, "command_id") or random_id("x")
+        command_id = params.get("command_id") or random_id("x")
         result = await self._node.submit(Submission(command_id=command_id, by=origin, command=command))
         if result.status == "refused" and result.refusal is not None:
             raise rejection_to_error(result.refusal)
@@ -270,28 +278,20 @@ class InstanceHandlers:
             )
         return result
 
-    async def place(self, params: Params, _emit: Emit) -> Item:
+    async def place(self, params: rpc.PlaceParams, _emit: object) -> rpc.Placement:
         """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
 
-        A preset is resolved locally to its model and context size, so peers need not know it.
-
-        Params:
-            keep_alive_seconds: idle timeout (0: none); also updates an existing instance.
-            reschedule: false lets a new instance end with the loss of a node.
-            again: default to the keep-alive of the model's last instance, unless a user deleted it.
-            retry_hashing: the client repeats the call after a `hashing` error. Clients written for 0.1.0 do not, so
-                for them a local model that is slow to hash is placed without a digest, and a slow check is skipped.
-            capability: fail unless the instance would serve this kind of request.
-            dry_run: return the plan instead of applying it; with `all`, list every alternative.
+        A preset is resolved locally to its model and context size, so peers need not know it. A keep-alive also
+        updates an existing instance.
         """
-        name = await resolve_model_source(self._node, str_param(params, "model") or "")
+        name = await resolve_model_source(self._node, params.get("model") or "")
         if preset := await find_preset(self._node, name):
             name = preset.model
             defaults = option_values(preset, PresetOptions)
-            params = params | {key: value for key, value in defaults.items() if params.get(key) is None}
-        engine = self._node.engine_name(str_param(params, "engine"))
+            params = cast("rpc.PlaceParams", {**defaults, **params})
+        engine = self._node.engine_name(params.get("engine"))
         name, card, adapter = await resolve_adapter(
-            self._node, name, str_param(params, "adapter"), partial(self._resolve_card, engine=engine)
+            self._node, name, params.get("adapter"), partial(self._resolve_card, engine=engine)
         )
         for other in desired_instances(self._node.state):
             if adapter and other.served_card.model_id == adapter.model_id:
@@ -303,7 +303,7 @@ class InstanceHandlers:
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
             default_keep_alive = last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
-        draft = await self._resolve_draft(str_param(params, "draft"), engine)
+        draft = await self._resolve_draft(params.get("draft"), engine)
         has_secret = self._node.secret is not None
         requested = resolve_command(
             state,
@@ -311,18 +311,24 @@ class InstanceHandlers:
             facts,
             await self._read_facts(draft) if isinstance(draft, ModelCard) else ModelFacts(),
             has_secret=has_secret,
-            capability=str_param(params, "capability"),
+            capability=params.get("capability"),
         )
         await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
         unmeasured = await self._measure_nodes(requested, params)
-        warning = warning | unmeasured
         command = select_context(state := self._node.state, requested)
         if name.startswith("/") and (existing := find_existing_instance(state, command)):
             await trio.to_thread.run_sync(check_same_files, card, existing)
+
+        def respond(item: rpc.Instance) -> rpc.Placement:
+            if unmeasured:
+                item["unmeasured_nodes"] = unmeasured
+            return {"revision": self._node.state.index, "item": {**item, **warning}}
+
         if params.get("dry_run"):
             if params.get("all"):
-                return {"revision": state.index, "items": plan_alternative_items(state, requested), **unmeasured}
-            return self._item_response(plan_item(state, command, name, has_secret=has_secret) | warning)
+                options: rpc.Placement = {"revision": state.index, "items": plan_alternative_items(state, requested)}
+                return {**options, "unmeasured_nodes": unmeasured} if unmeasured else options
+            return respond(plan_item(state, command, name, has_secret=has_secret))
         if _unpinned_cards(command) and self._may_have_peers() and not find_existing_instance(state, command):
             requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
             command = select_context(state := self._node.state, requested)
@@ -332,8 +338,8 @@ class InstanceHandlers:
         )
         result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
-        item = {**instance_item(self._node.state, instance), "changed": result.changed, "replicated": result.replicated}
-        item |= _encryption_field(instance, has_secret=has_secret)
+        item = _describe_instance(self._node.state, instance, has_secret=has_secret)
+        item |= {"changed": result.changed, "replicated": result.replicated}
         item |= {"preset": preset.name} if preset else {}
         if result.changed == "created":
             if preset:
@@ -342,13 +348,13 @@ class InstanceHandlers:
                 )
             item |= {"missing_bytes": shortfall} if shortfall else {}
             item |= {"evicted": [other.instance_id for other in evicted]} if evicted else {}
-        elif params.get("keep_alive_seconds") is not None:
+        elif "keep_alive_seconds" in params:
             keep_alive_result = await self.submit(
                 SetKeepAlive(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),
                 {**params, "command_id": None},
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
-        return self._item_response(item | warning)
+        return respond(item)
 
     async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> None:
         """Refuse models that the mlx engine cannot load, unless the command would not create an instance anyway."""
@@ -365,13 +371,12 @@ class InstanceHandlers:
             if client_retries:
                 raise
 
-    async def _measure_nodes(self, command: PlaceInstance, params: Params) -> Item:
-        """Measure the nodes whose speed matters. Return an `unmeasured_nodes` field if any remain unmeasured."""
+    async def _measure_nodes(self, command: PlaceInstance, params: rpc.PlaceParams) -> list[str]:
+        """Measure the nodes whose speed matters, and return the names of those that remain unmeasured."""
         node_ids = unmeasured_nodes(self._node.state, command, lists_all=bool(params.get("all")))
         # Clients written for 0.1.0 may wait only 15 seconds for the response.
         timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
-        names = await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds) if node_ids else []
-        return {"unmeasured_nodes": names} if names else {}
+        return await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds) if node_ids else []
 
     async def _read_facts(self, card: ModelCard) -> ModelFacts:
         return ModelFacts(await self._node.store.gguf_headers(card), supports_architecture(card.family))
@@ -381,7 +386,7 @@ class InstanceHandlers:
             return cast("Draft | None", name)
         return await self._resolve_card(await resolve_model_name(self._node, name), engine)
 
-    async def _known_nodes(self, params: Params) -> list[Item]:
+    async def _known_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
         """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
         state, items, requested = self._node.state, node_items(self._node), params.get("nodes")
         if not isinstance(requested, list) or params.get("planned_at") is not None:
@@ -416,13 +421,13 @@ class InstanceHandlers:
             raise
 
     async def _submit_placement(
-        self, requested: PlaceInstance, command: PlaceInstance, params: Params
+        self, requested: PlaceInstance, command: PlaceInstance, params: rpc.PlaceParams
     ) -> CommandResult:
         """Submit `command`, which may add a default context to `requested`, and wait until it is applied.
 
         The master cannot tell that default from a requirement, so races with other placements are resolved here.
         """
-        followup_params = {**params, "command_id": None}
+        followup_params: rpc.PlaceParams = {**params, "command_id": None}
         try:
             result = await self.submit(command, params)
         except InfeasibleError:
@@ -465,32 +470,28 @@ class InstanceHandlers:
             return card
         return card.model_copy(update={"origin": self._node.node_id})
 
-    async def delete(self, params: Params, _emit: Emit) -> Item:
+    async def delete(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:
         """Delete `instance_id` and return the instance with status `deleting`."""
-        query = await expand_alias(self._node, str_param(params, "instance_id") or "")
+        query = await expand_alias(self._node, params.get("instance_id") or "")
         if preset := await find_preset(self._node, query):
             query = await self._find_preset_instance(preset)
         items = [*instance_items(self._node.state), *deleting_instance_items(self._node.state)]
         item = resolve_instance(query, self._node.state, items)
-        instance_id = str(item["instance_id"])
+        instance_id = item["instance_id"]
         result = await self.submit(DeleteInstance(instance_id=instance_id), params)
-        return self._item_response(
-            {**item, "status": "deleting", "changed": result.changed, "replicated": result.replicated}
-        )
+        return self._respond({**item, "status": "deleting"}, result)
 
     async def _find_preset_instance(self, preset: Preset) -> str:
         """Return the ID of the instance placed through a preset, as opposed to one that the preset merely shares."""
         placement_ids = await trio.to_thread.run_sync(self._node.store.presets.placement_ids, preset.name)
         instances = desired_instances(self._node.state)
-        own: list[Item] = [
+        own: list[rpc.Instance] = [
             {"instance_id": each.instance_id, "preset": preset.name}
             for each in instances
             if each.placement_id in placement_ids
         ]
         if own:
-            return str(
-                resolve_item(preset.name, own, ("instance_id", "preset"), "instance", "exo runners")["instance_id"]
-            )
+            return resolve_item(preset.name, own, ("instance_id", "preset"), "instance", "exo runners")["instance_id"]
         shared = [each.instance_id for each in instances if serves_model(each, preset.served_model)]
         raise NotFoundError(
             f"{preset.name} is a preset for {preset.model} and has no instance of its own",
@@ -498,36 +499,34 @@ class InstanceHandlers:
             *(f"exo delete {instance_id}  # unloads the base model" for instance_id in shared),
         )
 
-    async def set_keep_alive(self, params: Params, _emit: Emit) -> Item:
+    async def set_keep_alive(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:
         """Set the idle timeout of `instance_id` to `keep_alive_seconds` (0: none) and return the instance."""
-        query, seconds = str_param(params, "instance_id") or "", params.get("keep_alive_seconds")
+        query, seconds = params.get("instance_id") or "", params.get("keep_alive_seconds")
         item = resolve_item(query, instance_items(self._node.state), ("instance_id",), "instance", "exo runners")
         command = SetKeepAlive.model_validate(
             {"instance_id": item["instance_id"], "keep_alive_seconds": seconds or None}
         )
         result = await self.submit(command, params)
-        updates: Item = {"keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
-        return self._item_response({**item, **updates, "replicated": result.replicated})
+        return self._respond({**item, "keep_alive_seconds": command.keep_alive_seconds}, result)
 
-    async def forget_runner(self, params: Params, _emit: Emit) -> Item:
+    async def forget_runner(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Runner]:
         """Remove `runner_id` from the state and return its last known item."""
-        query = await resolve_model_name(self._node, str_param(params, "runner_id") or "")
+        query = await resolve_model_name(self._node, params.get("runner_id") or "")
         items = runner_items(self._node.state)
         [item] = match_runners(query, self._node.state, items, identity="runner_id")
-        result = await self.submit(ForgetRunner(runner_id=str(item["runner_id"])), params)
-        return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
+        result = await self.submit(ForgetRunner(runner_id=item["runner_id"]), params)
+        return self._respond(item, result)
 
-    async def restart(self, params: Params, _emit: Emit) -> Item:
+    async def restart(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance | rpc.Runner]:
         """Restart the instance selected by `instance_id` or `runner_id`; return it or one of its runners."""
-        query = await resolve_model_name(
-            self._node, str_param(params, "instance_id") or str_param(params, "runner_id") or ""
-        )
+        query = await resolve_model_name(self._node, params.get("instance_id") or params.get("runner_id") or "")
         items = [item for item in runner_items(self._node.state) if item["model"] is not None]
+        item: rpc.Instance | rpc.Runner
         try:
             item = resolve_item(
                 query, items, ("runner_id", "instance_id"), "runner", "exo runners", identity="instance_id"
             )
         except NotFoundError:
             item = resolve_instance_or_host(query, self._node.state)
-        result = await self.submit(RestartInstance(instance_id=str(item["instance_id"])), params)
-        return self._item_response({**item, "changed": result.changed, "replicated": result.replicated})
+        result = await self.submit(RestartInstance(instance_id=item["instance_id"]), params)
+        return self._respond(item, result)

@@ -4,19 +4,17 @@ The node that owns a file is polled with a cursor, so it keeps no per-client sta
 """
 
 from pathlib import Path
-from typing import cast
 
 import trio
 
 from exo_cli.engine.core.errors import UnavailableError
-from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.protocol.instance_json import Item, runner_items
-from exo_cli.engine.rpc.context import LogFileContext
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import runner_item, runner_items
+from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import match_runners, resolve_model_name, resolve_node
 from exo_cli.engine.rpc.node_json import node_items
-from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.system.log_files import LogCursor, read_lines_after
 
@@ -28,58 +26,41 @@ _NODE_SUBJECT = "node"
 class LogFileHandlers:
     """Handlers for node and runner log output."""
 
-    def __init__(self, node: LogFileContext) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"runner_logs": self.runner_logs, "node_logs": self.node_logs, "own_lines": self.local_lines}
-
-    async def runner_logs(self, params: Params, emit: Emit) -> Item:
+    async def runner_logs(self, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]) -> rpc.Empty:
         """Emit the last `lines` log lines of `runner_id`; with `follow`, keep emitting new lines.
 
         Among the ranks of an instance, the first with an error is chosen, else rank 0; a `selected` event names it.
         """
-        query = await resolve_model_name(self._node, str_param(params, "runner_id") or "")
-        on_disk: list[Item] = [
-            {"runner_id": path.stem, "instance_id": instance_id_from_runner_id(path.stem), "node_id": None}
-            for path in sorted(self._node.runner_log_dir.glob("*.log"))
-        ]
-        runners = {str(item["runner_id"]): item for item in [*on_disk, *runner_items(self._node.state)]}
+        query = await resolve_model_name(self._node, params.get("runner_id") or "")
+        on_disk = [runner_item(State(), path.stem, None) for path in sorted(self._node.runner_log_dir.glob("*.log"))]
+        runners = {item["runner_id"]: item for item in [*on_disk, *runner_items(self._node.state)]}
         matches = match_runners(query, self._node.state, list(runners.values()))
-        item, *others = sorted(matches, key=lambda match: (not match.get("error"), str(match["runner_id"])))
+        item, *others = sorted(matches, key=lambda match: (not match.get("error"), match["runner_id"]))
         if others:
             await emit(
                 {"type": "selected", "runner_id": item["runner_id"], "others": [each["runner_id"] for each in others]}
             )
-        return await self._stream_lines(
-            str(item["runner_id"]), str(item["node_id"] or self._node.node_id), params, emit
-        )
+        return await self._stream_lines(item["runner_id"], item["node_id"] or self._node.node_id, params, emit)
 
-    async def node_logs(self, params: Params, emit: Emit) -> Item:
+    async def node_logs(self, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]) -> rpc.Empty:
         """Emit the log of `node_id` (ID or name; default: this node), like `runner_logs`."""
-        query = str_param(params, "node_id")
+        query = params.get("node_id")
         if query is None:
             return await self._stream_lines(_NODE_SUBJECT, self._node.node_id, params, emit)
         item = resolve_node(query, node_items(self._node))
-        return await self._stream_lines(_NODE_SUBJECT, str(item["node_id"]), params, emit)
+        return await self._stream_lines(_NODE_SUBJECT, item["node_id"], params, emit)
 
-    async def local_lines(self, params: Params, _emit: Emit) -> Item:
-        """Read a local log file and return its new `lines` and the next cursor (`place`).
-
-        Params:
-            of: `node` or a runner ID.
-            place: the cursor from the previous response.
-            whole: include an unterminated last line.
-        """
-        return await self._read_local(params)
-
-    async def _read_local(self, params: Params) -> Item:
+    async def local_lines(self, params: rpc.LogPageParams, _emit: object) -> rpc.LogPage:
+        """Read a local log file and return its new `lines` and the next cursor (`place`)."""
         cursor = _parse_cursor(params.get("place"))
-        path, include_partial = self._log_path(str_param(params, "of") or _NODE_SUBJECT), bool(params.get("whole"))
+        path, include_partial = self._log_path(params.get("of") or _NODE_SUBJECT), bool(params.get("whole"))
         lines, next_cursor = await trio.to_thread.run_sync(
             lambda: read_lines_after(path, cursor, include_partial=include_partial)
         )
-        return {"lines": lines, "place": next_cursor and list(next_cursor)}
+        return {"lines": lines, "place": list(next_cursor) if next_cursor else None}
 
     def _log_path(self, subject: str) -> Path:
         if subject == _NODE_SUBJECT:
@@ -87,9 +68,11 @@ class LogFileHandlers:
         # Use only the base name, to prevent path traversal.
         return log_path(self._node.runner_log_dir, Path(subject).name)
 
-    async def _stream_lines(self, subject: str, node_id: str, params: Params, emit: Emit) -> Item:
-        count, follow = int(cast("int", params.get("lines", 50))), bool(params.get("follow"))
-        request: Params = {"of": subject, "whole": not follow}
+    async def _stream_lines(
+        self, subject: str, node_id: str, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]
+    ) -> rpc.Empty:
+        count, follow = params.get("lines", 50), params.get("follow")
+        request: rpc.LogPageParams = {"of": subject, "whole": not follow}
         response = await self._fetch_lines(node_id, request)
         for line in _extract_lines(response)[-count:] if count > 0 else ():
             await emit({"type": "line", "text": line})
@@ -108,12 +91,12 @@ class LogFileHandlers:
                 await emit({"type": "line", "text": line})
         return {}
 
-    async def _fetch_lines(self, node_id: str, params: Params) -> Item:
+    async def _fetch_lines(self, node_id: str, params: rpc.LogPageParams) -> rpc.LogPage:
         """Read log lines from the node that owns the file. Raises UnavailableError if it is unreachable."""
         if node_id == self._node.node_id:
-            return await self._read_local(params)
+            return await self.local_lines(params, None)
         try:
-            return await call_peer(self._node, peer_address(self._node, node_id), "own_lines", params)
+            return await call_peer(self._node, peer_address(self._node, node_id), rpc.log_page(**params))
         except UnavailableError as error:
             message = f"cannot reach node {node_id}, which stores this log: {error.message}"
             raise UnavailableError(message, *error.hints) from None
@@ -127,7 +110,7 @@ def _parse_cursor(value: object) -> LogCursor | None:
             return None
 
 
-def _extract_lines(response: Item) -> list[str]:
+def _extract_lines(response: rpc.LogPage) -> list[str]:
     """Return the string entries of `lines` from an untrusted peer response."""
     lines = response.get("lines")
-    return [line for line in cast("list[object]", lines) if isinstance(line, str)] if isinstance(lines, list) else []
+    return [line for line in lines if isinstance(line, str)] if isinstance(lines, list) else []

@@ -10,12 +10,10 @@ from exo_cli.engine.core.errors import ExoError, NotFoundError
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
-from exo_cli.engine.core.protocol.instance_json import Item
-from exo_cli.engine.rpc.context import ClusterModelContext
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import resolve_model_name, serves_model
-from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer, peer_address
-from exo_cli.engine.rpc.server import Emit, Params
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
 
@@ -23,17 +21,17 @@ from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
 class ModelInfoHandlers:
     """Describes models that are placed in the cluster or stored on this node."""
 
-    def __init__(self, node: ClusterModelContext) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node = node
         self._capabilities = dict[Path, tuple[int, list[str]]]()
         self._lock = trio.Lock()
 
-    async def show(self, params: Params, _emit: Emit) -> Item:
+    async def show(self, params: rpc.ModelParams, _emit: object) -> rpc.ItemResult[rpc.ModelInfo]:
         """Describe `model`. `parameters` is an estimate; `tools`, `thinking` and `insert` are read from its files.
 
         If the files are elsewhere, rank 0's node is asked, unless `local` is set.
         """
-        name = await resolve_model_name(self._node, str_param(params, "model") or "")
+        name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
         card = instance.model_card if instance else await self._resolve_stored_model(name)
         shard = instance.shards[0] if instance else None
@@ -42,8 +40,11 @@ class ModelInfoHandlers:
         capabilities = await self._read_capabilities(card, layers) if "completion" in served else []
         if capabilities is None and shard and shard.node_id != self._node.node_id and not params.get("local"):
             capabilities = await self._query_peer(shard.node_id, card)
-        item = card.model_dump(include={"storage_bytes", "bits", "family", "context_length"})
-        item |= {
+        item: rpc.ModelInfo = {
+            "storage_bytes": card.storage_bytes,
+            "bits": card.bits,
+            "family": card.family,
+            "context_length": card.context_length,
             "parameters": estimate_parameter_count(card),
             "capabilities": list(dict.fromkeys([*(capabilities or ()), *served])),
         }
@@ -74,8 +75,8 @@ class ModelInfoHandlers:
 
     async def _query_peer(self, node_id: str, card: ModelCard) -> list[str] | None:
         with suppress(ExoError):
-            params = {"model": card.model_id, "local": True}
-            match await call_peer(self._node, peer_address(self._node, node_id), "model_info", params):
+            request = rpc.model_info(model=card.model_id, local=True)
+            match await call_peer(self._node, peer_address(self._node, node_id), request):
                 case {"item": {"capabilities": list(names)}}:
                     return [name for name in names if isinstance(name, str)]
                 case _:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import trio
 
@@ -15,12 +16,10 @@ from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, choose_plan, estimate_tokens_per_second
 from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.placement.throughput import DecodeModel
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
-from exo_cli.engine.rpc.params import str_param
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
 
 
@@ -30,36 +29,31 @@ class ModelSearchHandlers:
     def __init__(self, node: ModelHost) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"search_models": self.search_models, "fit_models": self.fit_models}
-
-    async def search_models(self, params: Params, _emit: Emit) -> Item:
+    async def search_models(self, params: rpc.SearchParams, _emit: object) -> rpc.ListResult[rpc.SearchResult]:
         """Search the catalog, then the hub, for `words`; without them, list the whole catalog.
 
         If the hub search fails, `note` gives the reason.
         """
-        query = str_param(params, "words") or ""
+        query = params.get("words") or ""
         stored = await trio.to_thread.run_sync(self._node.store.models)
         local_names = {model.name for model in stored if model.is_complete}
         items = {
             entry.repository: _catalog_item(entry) for entry in load_catalog().values() if _matches_query(entry, query)
         }
-        response: Item = {"revision": self._node.state.index}
+        response: rpc.ListResult[rpc.SearchResult] = {"revision": self._node.state.index, "items": []}
         if query:
             try:
-                for hit in await self._node.store.search(query):
-                    item = items.setdefault(str(hit["repository"]), _hub_item(hit))
+                hits: Sequence[Mapping[str, Any]] = await self._node.store.search(query)
+                for hit in hits:
+                    item = items.setdefault(hit["repository"], _hub_item(hit["repository"], hit["bytes"]))
                     item |= {"downloads": hit["downloads"], "gated": hit["gated"]}
             except ExoError as error:
                 response["note"] = f"only the built-in catalog was searched ({error.message})"
-        return {
-            **response,
-            "items": [
-                {**item, "here": not local_names.isdisjoint((name, item["name"]))} for name, item in items.items()
-            ],
-        }
+        for name, item in items.items():
+            item["local"] = not local_names.isdisjoint((name, item["name"]))
+        return {**response, "items": list(items.values())}
 
-    async def fit_models(self, params: Params, _emit: Emit) -> Item:
+    async def fit_models(self, params: rpc.SearchParams, _emit: object) -> rpc.ListResult[rpc.ModelFit]:
         """List the catalog models that fit the cluster now, largest first.
 
         With `words`, list all matching models, with `why_not` for those that do not fit.
@@ -70,7 +64,7 @@ class ModelSearchHandlers:
         """
         if not self._node.state.nodes:
             raise UnavailableError("this node has not joined a cluster yet", "exo node show")
-        query = str_param(params, "words") or ""
+        query = params.get("words") or ""
         matches = (entry for entry in load_catalog().values() if _matches_query(entry, query))
         entries = sorted(matches, key=lambda entry: -entry.card.storage_bytes)
         # Plan on a copy: the state keeps changing while the thread runs.
@@ -78,7 +72,7 @@ class ModelSearchHandlers:
         return {"revision": self._node.state.index, "items": [item for item in items if query or not item["why_not"]]}
 
 
-def _fit_items(state: State, entries: Sequence[CatalogEntry]) -> list[Item]:
+def _fit_items(state: State, entries: Sequence[CatalogEntry]) -> list[rpc.ModelFit]:
     plans = [(entry, choose_plan(state, PlaceInstance(model_card=entry.card))) for entry in entries]
     rejections = [plan for _, plan in plans if isinstance(plan, Rejection)]
     if rejections and len(rejections) == len(plans):
@@ -87,17 +81,19 @@ def _fit_items(state: State, entries: Sequence[CatalogEntry]) -> list[Item]:
     return sorted(items, key=lambda item: item["why_not"] is not None)
 
 
-def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> Item:
-    model_info: Item = {"model": entry.repository, "name": entry.name, "total_bytes": entry.card.storage_bytes}
+def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> rpc.ModelFit:
+    item: rpc.ModelFit = {
+        "model": entry.repository, "name": entry.name, "total_bytes": entry.card.storage_bytes, "needed_bytes": None,
+        "usable_bytes": None, "n_nodes": None, "context_tokens": None, "tokens_per_second": None, "why_not": None,
+    }  # fmt: skip
     if isinstance(plan, Rejection):
-        empty_fields = dict.fromkeys(("needed_bytes", "usable_bytes", "n_nodes", "context_tokens", "tokens_per_second"))
-        return {**model_info, **empty_fields, "why_not": plan.reason}
+        return {**item, "why_not": plan.reason}
     plan = extend_context(plan)
     problem, layers = plan.problem, [shard.layers for shard in plan.shards]
     predicted = DecodeModel(problem.state, problem.command).tokens_per_second(problem.strategy, plan.node_ids, layers)
     shortfall, speed = plan.missing_bytes, predicted or estimate_tokens_per_second(plan, entry.active_fraction)
     return {
-        **model_info,
+        **item,
         "needed_bytes": sum(part.memory_bytes for part in plan.shards),
         "usable_bytes": sum(plan.problem.memory[part.node_id].usable_bytes for part in plan.shards),
         "n_nodes": len(plan.shards),
@@ -118,12 +114,14 @@ def _term_pattern(term: str) -> re.Pattern[str]:
     return re.compile((r"(?<![\d.])" if term[0].isdigit() else "") + re.escape(term) + "(?!it)")
 
 
-def _catalog_item(entry: CatalogEntry) -> Item:
+def _catalog_item(entry: CatalogEntry) -> rpc.SearchResult:
     card = entry.card
-    metadata: Item = {"total_bytes": card.storage_bytes, "bits": card.bits or 16, "context_tokens": card.context_length}
-    return {"model": entry.repository, "name": entry.name, **metadata, "downloads": None, "gated": None}
+    item = _hub_item(entry.repository, card.storage_bytes)
+    return {**item, "name": entry.name, "bits": card.bits or 16, "context_tokens": card.context_length}
 
 
-def _hub_item(hit: Mapping[str, object]) -> Item:
-    metadata: Item = {"total_bytes": hit["bytes"], "bits": None, "context_tokens": None}
-    return {"model": hit["repository"], "name": None, **metadata}
+def _hub_item(repository: str, total_bytes: int | None) -> rpc.SearchResult:
+    return {
+        "model": repository, "name": None, "total_bytes": total_bytes, "bits": None, "context_tokens": None,
+        "downloads": None, "gated": None, "local": False,
+    }  # fmt: skip

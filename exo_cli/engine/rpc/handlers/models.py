@@ -21,15 +21,13 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.instance_json import Item
 from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.rpc.handlers.presets import PresetHandlers, preset_items, stored_model_item
 from exo_cli.engine.rpc.names import expand_alias, find_preset, resolve_model_source
-from exo_cli.engine.rpc.params import str_param
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
+from exo_cli.engine.rpc.server import RpcMethod, bind
 from exo_cli.engine.runner import supervisor
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
@@ -58,20 +56,12 @@ class LocalModelHandlers:
     def __init__(self, node: ModelHost) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {
-            "models": self.models,
-            "pull_model": self.pull_model,
-            "verify_model": self.verify_model,
-            "remove_model": self.remove_model,
-        }
-
-    async def models(self, params: Params, _emit: Emit) -> Item:
+    async def models(self, params: rpc.ModelParams, _emit: object) -> rpc.ListResult[rpc.Model]:
         """List the local copies of `model` (default: all models), complete ones first.
 
         Presets precede them unless `presets` is false. Cached GGUF conversions come last.
         """
-        name, store = str_param(params, "model"), self._node.store
+        name, store = params.get("model"), self._node.store
         name = name and await expand_alias(self._node, name)
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         cached = await trio.to_thread.run_sync(store.conversions.entries, name)
@@ -80,20 +70,20 @@ class LocalModelHandlers:
         items += map(self._model_item, cached)
         for item in items:
             if path := item.get("path"):
-                item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, Path(str(path))))
+                item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, Path(path)))
         return {"revision": self._node.state.index, "items": items}
 
-    async def pull_model(self, params: Params, emit: Emit) -> Item:
+    async def pull_model(self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Model]:
         """Download `model` if needed and return its complete copy. Emits `progress`.
 
         A cancelled download resumes on the next call.
         """
-        name = await expand_alias(self._node, str_param(params, "model") or "")
+        name = await expand_alias(self._node, params.get("model") or "")
         if await self._find_complete(name) is None:
             await self._fetch(name, await self._resolve_card(name, emit), emit)
         return await self.complete_model_response(name)
 
-    async def _resolve_card(self, name: str, emit: Emit) -> "ModelCard":
+    async def _resolve_card(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> "ModelCard":
         """Resolve a name and check its model, waiting while that check runs or a peer hashes its local model."""
         while True:
             try:
@@ -106,7 +96,7 @@ class LocalModelHandlers:
                     raise
                 await emit(progress_event(name, "fetching", error.message))
 
-    async def complete_model_response(self, name: str) -> Item:
+    async def complete_model_response(self, name: str) -> rpc.ItemResult[rpc.Model]:
         """Build the response for a complete local model. Raises NotFoundError if there is none."""
         if (complete := await self._find_complete(name)) is None:
             raise not_stored_error(name)
@@ -116,7 +106,7 @@ class LocalModelHandlers:
         stored = await trio.to_thread.run_sync(self._node.store.models, name)
         return next((model for model in stored if model.is_complete), None)
 
-    async def _fetch(self, name: str, card: "ModelCard", emit: Emit) -> None:
+    async def _fetch(self, name: str, card: "ModelCard", emit: rpc.Emit[rpc.ProgressEvent]) -> None:
         """Download a model, emitting progress once per second."""
         meter = _DownloadMeter(name)
         with prevent_idle_sleep():
@@ -124,39 +114,38 @@ class LocalModelHandlers:
                 partial(self._node.store.fetch, card, meter.update), partial(_emit_download_progress, meter, emit)
             )
 
-    async def verify_model(self, params: Params, emit: Emit) -> Item:
-        """Verify the checksums of `model` and return its files by outcome (`right`: valid). Emits `progress`."""
-        name = await expand_alias(self._node, str_param(params, "model") or "")
+    async def verify_model(
+        self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]
+    ) -> rpc.ItemResult[rpc.Model]:
+        """Verify the checksums of `model` and return its files by outcome. Emits `progress`."""
+        name = await expand_alias(self._node, params.get("model") or "")
         on_progress = make_progress_callback(emit, name, "reading")
         report = await trio.to_thread.run_sync(self._node.store.verify, name, on_progress)
-        files = {
-            "right": list(report.intact),
+        item: rpc.Model = {
+            "model": name,
+            "path": str(report.folder),
+            "layers": [list(layer_range) for layer_range in report.layers],
+            "verified": list(report.intact),
             "damaged": list(report.damaged),
             "unknown": list(report.unknown),
             "missing": list(report.missing),
         }
-        item = {
-            "model": name,
-            "path": str(report.folder),
-            "layers": [list(layer_range) for layer_range in report.layers],
-            **files,
-        }
         return {"revision": self._node.state.index, "item": item}
 
-    async def remove_model(self, params: Params, _emit: Emit) -> Item:
+    async def remove_model(self, params: rpc.ModelParams, _emit: object) -> rpc.ItemResult[rpc.Model]:
         """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model.
 
         An abbreviation raises NotFoundError with the `full_name` in its details. It could be the name of a preset or
         import that is already deleted, and must not take a similarly named download with it.
         """
-        name = normalize_hub_name(str_param(params, "model") or "")
+        name = normalize_hub_name(params.get("model") or "")
         if not name.startswith("/") and (full_name := await expand_alias(self._node, name)) != name:
             raise NotFoundError(
                 f"no model is named exactly {name!a}", f"exo models rm {full_name}", details={"full_name": full_name}
             )
         if preset := await find_preset(self._node, name):
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
-            item: Item = {"model": name, "deleted": [str(file)], "kept": preset.model}
+            item: rpc.Model = {"model": name, "deleted": [str(file)], "kept": preset.model}
             return {"revision": self._node.state.index, "item": item}
         if instance_ids := self._instances_using(name) or await self._instances_using_conversion(name):
             raise ConflictError(f"{name} is placed on this node", f"exo delete {instance_ids[0]}")
@@ -192,11 +181,11 @@ class LocalModelHandlers:
             ]
         )
 
-    def _model_item(self, stored: "StoredModel") -> Item:
+    def _model_item(self, stored: "StoredModel") -> rpc.Model:
         return {**stored_model_item(stored), "instances": self._instances_using(stored.name)}
 
 
-def make_progress_callback(emit: Emit, name: str, status: str) -> Callable[[int, int], None]:
+def make_progress_callback(emit: rpc.Emit[rpc.ProgressEvent], name: str, status: str) -> Callable[[int, int], None]:
     """Return a `(done_bytes, total_bytes)` callback for a worker thread that emits one event per percent.
 
     The callback raises if the request is cancelled, which aborts the work.
@@ -213,7 +202,7 @@ def make_progress_callback(emit: Emit, name: str, status: str) -> Callable[[int,
     return on_progress
 
 
-async def _emit_download_progress(meter: "_DownloadMeter", emit: Emit) -> None:
+async def _emit_download_progress(meter: "_DownloadMeter", emit: rpc.Emit[rpc.ProgressEvent]) -> None:
     while True:
         if (event := meter.poll_event(trio.current_time())) is not None:
             await emit(event)
@@ -232,7 +221,7 @@ class _DownloadMeter:
     def update(self, downloaded_bytes: int, total_bytes: int) -> None:
         self._downloaded, self._total = downloaded_bytes, total_bytes
 
-    def poll_event(self, now: float) -> Item | None:
+    def poll_event(self, now: float) -> rpc.ProgressEvent | None:
         """Return a progress event, or None if no bytes arrived. Its text changes only with the percentage."""
         if self._total == 0 or self._downloaded == self._last_downloaded:
             return None
@@ -251,9 +240,9 @@ class _DownloadMeter:
         self._detail = detail
 
 
-def progress_event(name: str, status: str, detail: str, done_bytes: int = 0, total_bytes: int = 0) -> Item:
+def progress_event(name: str, status: str, detail: str, done_bytes: int = 0, total_bytes: int = 0) -> rpc.ProgressEvent:
     """Build a `progress` event for a model, with byte counts for a progress bar if the total is known."""
-    counts: Item = {"completed": done_bytes, "total": total_bytes, "unit": "bytes"} if total_bytes else {}
+    counts: rpc.ProgressCounts = {"completed": done_bytes, "total": total_bytes, "unit": "bytes"} if total_bytes else {}
     return {"type": "progress", "item": {"model": name, "status": status, "progress": detail}, **counts}
 
 
@@ -267,18 +256,15 @@ class ModelImportHandlers:
     def __init__(self, node: ModelHost) -> None:
         self._node, self._local_models = node, LocalModelHandlers(node)
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"import_model": self.import_model, "convert_model": self.convert_model}
-
-    async def import_model(self, params: Params, emit: Emit) -> Item:
+    async def import_model(
+        self, params: rpc.NewModelParams, emit: rpc.Emit[rpc.ProgressEvent]
+    ) -> rpc.ItemResult[rpc.Model]:
         """Import the model directory or GGUF file at `path` as `model` (default: its own name) and return it."""
-        path = Path(str_param(params, "path") or "")
+        path = Path(params.get("path") or "")
         if not path.is_absolute():
             raise UsageError("path must be absolute", "exo models import --help")
         card = await self._node.store.resolve(str(path))
-        name = (
-            _default_name(card.model_id) if (requested_name := str_param(params, "model")) is None else requested_name
-        )
+        name = _default_name(card.model_id) if (requested_name := params.get("model")) is None else requested_name
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, card.storage_bytes)
         on_progress = make_progress_callback(emit, name, "copying")
         await trio.to_thread.run_sync(
@@ -286,13 +272,15 @@ class ModelImportHandlers:
         )
         return await self._local_models.complete_model_response(name)
 
-    async def convert_model(self, params: Params, emit: Emit) -> Item:
+    async def convert_model(
+        self, params: rpc.NewModelParams, emit: rpc.Emit[rpc.ProgressEvent]
+    ) -> rpc.ItemResult[rpc.Model]:
         """Quantize the 16-bit `model` to `bits`, downloading it if needed, and return the new model.
 
         `name` defaults to the source name with a suffix such as `-4bit`.
         """
-        source_name, bits = str_param(params, "model") or "", params.get("bits")
-        if bits not in (4, 8):
+        source_name, bits = params.get("model") or "", params.get("bits")
+        if bits is None or bits not in (4, 8):
             raise UsageError(f"cannot quantize to {bits} bits: expected 4 or 8", "exo models convert --help")
         source_name = await resolve_model_source(self._node, source_name)
         # Validate before starting a large download.
@@ -306,7 +294,7 @@ class ModelImportHandlers:
             raise UsageError(f"cannot quantize {source_name}: it does not generate text", "exo models search")
         if card.own_code:
             raise UsageError(f"cannot quantize {source_name}: it requires remote code", "exo models search")
-        requested_name = str_param(params, "name")
+        requested_name = params.get("name")
         name = f"{_default_name(card.model_id)}-{bits}bit" if requested_name is None else requested_name
         needed_bytes = card.storage_bytes * bits // 16
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, needed_bytes)
@@ -340,8 +328,18 @@ async def _run_conversion(
 
 def model_methods(node: ModelHost) -> dict[str, RpcMethod]:
     """Map the model and preset RPC method names to their handlers."""
-    groups = (LocalModelHandlers(node), ModelSearchHandlers(node), ModelImportHandlers(node), PresetHandlers(node))
-    return {name: method for handlers in groups for name, method in handlers.methods().items()}
+    local, search, imports = LocalModelHandlers(node), ModelSearchHandlers(node), ModelImportHandlers(node)
+    return {
+        **bind(rpc.models, local.models),
+        **bind(rpc.pull_model, local.pull_model),
+        **bind(rpc.verify_model, local.verify_model),
+        **bind(rpc.remove_model, local.remove_model),
+        **bind(rpc.search_models, search.search_models),
+        **bind(rpc.fit_models, search.fit_models),
+        **bind(rpc.import_model, imports.import_model),
+        **bind(rpc.convert_model, imports.convert_model),
+        **bind(rpc.add_preset, PresetHandlers(node).add_preset),
+    }
 
 
 _STANDALONE_NODE_ID = "this-machine"
@@ -363,7 +361,7 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
         ExoError: the method failed, as it would on a node.
     """
 
-    async def emit(event: Item) -> None:
+    async def emit(event: object) -> None:
         on_event(event)
 
     paths = find_paths()
@@ -371,7 +369,7 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
     host = StandaloneHost(ModelStore(paths.models, conversions=paths.converted), state)
     try:
         result = trio.run(model_methods(host)[request.method.name], request.params, emit)
-        return cast("ResultT", request.method.add_aliases(result) | {"revision": None})
+        return cast("ResultT", result | {"revision": None})
     except BaseExceptionGroup as group:
         if group.subgroup(KeyboardInterrupt):
             raise KeyboardInterrupt from None

@@ -3,21 +3,21 @@
 A preset is local to the machine that created it. The cluster sees only the model it resolves to.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, cast
 
 import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ConflictError, UsageError, format_validation_error
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, PresetOptions, option_values
-from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.scheduler.placement_policy import check_kv_quantization
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.adapters import require_adapter
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
-from exo_cli.engine.rpc.params import str_param
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.store.presets import Preset, validate_preset_name
 
 if TYPE_CHECKING:
@@ -33,15 +33,12 @@ class PresetHandlers:
     def __init__(self, node: ModelHost) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"add_preset": self.add_preset}
-
-    async def add_preset(self, params: Params, _emit: Emit) -> Item:
+    async def add_preset(self, params: rpc.PresetParams, _emit: object) -> rpc.ItemResult[rpc.Model]:
         """Create the preset `name` from the settings in `params` and return its model list item.
 
         `from` is a model, or a preset whose settings are inherited. `replace` allows overwriting an existing preset.
         """
-        name, source, store = str_param(params, "name") or "", str_param(params, "from") or "", self._node.store
+        name, source, store = params.get("name") or "", params.get("from") or "", self._node.store
         if name_error := validate_preset_name(name):
             raise UsageError(name_error, _HELP)
         source = await resolve_model_source(self._node, source)
@@ -75,7 +72,7 @@ class PresetHandlers:
         return {"revision": self._node.state.index, "item": item}
 
 
-def _preset_settings(params: Params) -> Params:
+def _preset_settings(params: Mapping[str, object]) -> JsonObject:
     return {key: params[key] for key in _SETTINGS if params.get(key) is not None}
 
 
@@ -85,7 +82,7 @@ def _merge_with_parent(preset: Preset, parent: Preset) -> Preset:
     return Preset.model_validate(settings | {"sampling": preset.sampling.with_defaults(parent.sampling)})
 
 
-async def preset_items(node: ModelHost, name: str | None) -> list[Item]:
+async def preset_items(node: ModelHost, name: str | None) -> list[rpc.Model]:
     """List the named preset (None: all), with its settings and the model copy it would run."""
 
     def load_presets() -> "list[tuple[Preset, list[StoredModel]]]":
@@ -95,15 +92,16 @@ async def preset_items(node: ModelHost, name: str | None) -> list[Item]:
     return [_preset_item(node, preset, copies) for preset, copies in await trio.to_thread.run_sync(load_presets)]
 
 
-def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> Item:
+def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> rpc.Model:
     instance_ids = [
         instance.instance_id
         for instance in node.state.instances.values()
         if instance.shard_on_node(node.node_id) and serves_model(instance, preset.served_model, preset.context_tokens)
     ]
-    absent: Item = {
-        "status": "absent",
-        "here_bytes": 0,
+    absent: rpc.Model = {
+        "model": preset.name,
+        "state": "absent",
+        "on_disk_bytes": 0,
         "total_bytes": None,
         "commit": None,
         "missing": [],
@@ -112,18 +110,18 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
     return {
         **(stored_model_item(copies[0]) if copies else absent),
         "model": preset.name,
-        "keeper": "preset",
+        "source": "preset",
         "instances": instance_ids,
         "from": preset.model,
         "context_tokens": preset.context_tokens,
-        **option_values(preset, PresetOptions),
+        **cast("rpc.Empty", option_values(preset, PresetOptions)),
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,
     }
 
 
-async def warning_field(node: ModelHost, card: ModelCard) -> Item:
+async def warning_field(node: ModelHost, card: ModelCard) -> rpc.Warned:
     """Return the `warning` key for a model that may be corrupt or has an unused adapter, or an empty item."""
     warning = await node.store.corruption_warning(card)
     if card.has_unused_adapter:
@@ -131,17 +129,17 @@ async def warning_field(node: ModelHost, card: ModelCard) -> Item:
     return {"warning": warning} if warning else {}
 
 
-def stored_model_item(stored: "StoredModel") -> Item:
-    """Describe a local model copy. `keeper` is the kind of store that holds it, and `whole` means complete."""
-    return {
+def stored_model_item(stored: "StoredModel") -> rpc.Model:
+    """Describe a local model copy."""
+    item: rpc.Model = {
         "model": stored.name,
-        "status": "whole" if stored.is_complete else "partial",
+        "state": "complete" if stored.is_complete else "partial",
         "layers": [list(layer_range) for layer_range in stored.layers],
-        "here_bytes": stored.present_bytes,
+        "on_disk_bytes": stored.present_bytes,
         "total_bytes": stored.total_bytes,
-        "keeper": stored.location.kind,
+        "source": stored.location.kind,
         "commit": stored.commit,
         "missing": list(stored.missing),
         "path": str(stored.folder),
-        **({"warning": stored.warning} if stored.warning else {}),
     }
+    return {**item, "warning": stored.warning} if stored.warning else item

@@ -26,19 +26,19 @@ from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
 from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, missing_capability_error
-from exo_cli.engine.core.protocol.instance_json import Item, instance_item, instance_status
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import instance_item, instance_status
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
 from exo_cli.engine.dataplane.requests import is_instance_ready
-from exo_cli.engine.rpc.context import CommandSubmitter
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
-from exo_cli.engine.rpc.server import Emit, discard_event
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
@@ -121,7 +121,7 @@ class Route:
 class RequestRouter:
     """Finds the instance that will serve a generation request."""
 
-    def __init__(self, node: CommandSubmitter) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node, self._commands = node, InstanceHandlers(node)
         self.balancer = LoadBalancer()
 
@@ -129,7 +129,7 @@ class RequestRouter:
         self,
         model: str | None,
         request: GenerationParams,
-        emit: Emit,
+        emit: rpc.Emit[rpc.GenerationEvent],
         preset: Preset | None = None,
         *,
         context_tokens: int | None = None,
@@ -181,9 +181,9 @@ class RequestRouter:
                     deadline,
                 )
                 if isinstance(placement, dict):
-                    awaited_id = str(placement["instance_id"])
+                    awaited_id = placement["instance_id"]
                     self._require_capability(awaited_id, request.capability)
-                    requirements = requirements if preset else (str(placement["model"]), None)
+                    requirements = requirements if preset else (placement["model"], None)
                     continue
                 text = placement
             if text != last_message:
@@ -192,7 +192,7 @@ class RequestRouter:
             await self._node.wait_changed(1.0)
 
     async def reroute(
-        self, policy: MigrationPolicy, request: GenerationParams, emit: Emit, min_context: int
+        self, policy: MigrationPolicy, request: GenerationParams, emit: rpc.Emit[rpc.GenerationEvent], min_context: int
     ) -> Route | Abort:
         """Wait until an interrupted request can resume or must fail, emitting `waiting` events meanwhile."""
         last_reason = ""
@@ -229,14 +229,14 @@ class RequestRouter:
         capability: Capability,
         client: str | None,
         deadline: WaitDeadline | None,
-    ) -> Item | str:
+    ) -> rpc.Instance | str:
         """Place a missing model, evicting idle instances if needed; return the instance or the reason to wait.
 
         Raises `routing_error` if automatic placement is off or would not help.
         """
         if routing_error.code not in {"no_instance", "no_image_engine"} or model is None or client is None:
             raise routing_error
-        params = {
+        params: rpc.PlaceParams = {
             "model": model,
             "evict": True,
             "again": True,
@@ -245,7 +245,7 @@ class RequestRouter:
             "capability": capability,
         }
         try:
-            return cast("Item", (await self._commands.place(params, discard_event))["item"])
+            return (await self._commands.place(params, None))["item"]
         except UnavailableError as error:
             if error.code != "hashing":
                 raise

@@ -7,20 +7,18 @@ Only a committed peer accepts it, so acceptance tells the node to commit too.
 
 import logging
 from contextlib import suppress
-from typing import cast
+from typing import Any
 
 import trio
 
 from exo_cli import __version__
 from exo_cli.engine.client.port_probe import PORT_HEALTHY, probe_node_ports
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
-from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
-from exo_cli.engine.rpc.context import NodeAdmin
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.node_json import node_items
-from exo_cli.engine.rpc.params import str_param
 from exo_cli.engine.rpc.peers import call_peer
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 from exo_cli.engine.system.cluster_files import generate_secret, read_secret, write_secret
 from exo_cli.engine.system.known_peers import peers_file, read_peers
 
@@ -34,7 +32,7 @@ _LOG = logging.getLogger(__name__)
 class SecretRotationHandlers:
     """Coordinator and participant handlers for secret rotation."""
 
-    def __init__(self, node: NodeAdmin, nursery: trio.Nursery) -> None:
+    def __init__(self, node: RpcContext, nursery: trio.Nursery) -> None:
         """Start the recovery task in `nursery` if the node has a secret."""
         self._node, self._nursery = node, nursery
         self._lease_holder: tuple[str, int | None] = ("", None)
@@ -42,41 +40,32 @@ class SecretRotationHandlers:
         if node.secret is not None:
             nursery.start_soon(self._recover_missed_commit)
 
-    def methods(self) -> dict[str, RpcMethod]:
-        if self._node.secret is None:  # other local users must not be able to expose it to the network
-            return {"rotate": self.rotate}
-        return {"rotate": self.rotate, "keep_secret": self.prepare, "take_secret": self.commit}
-
-    async def rotate(self, params: Params, _emit: Emit) -> Item:
-        """Rotate the cluster secret. `yes` allows locking out unreachable nodes.
-
-        Returns the `nodes` that confirmed, those that did not confirm in time (`late`) and those locked out
-        (`outside`).
-        """
+    async def rotate(self, params: rpc.RotateParams, _emit: object) -> rpc.ItemResult[rpc.Rotation]:
+        """Rotate the cluster secret. `yes` allows locking out unreachable nodes."""
         node, secret = self._node, generate_secret()
         alive, excluded = await self._partition_peers()
-        self._check_preconditions(alive, [] if params.get("yes") is True else excluded)
-        await self._prepare_all(alive, secret, _emit)
-        commit_params: Params = {"fingerprint": secret.fingerprint}
+        self._check_preconditions(alive, [] if params.get("yes") else excluded)
+        await self._prepare_all(alive, secret)
+        commit = rpc.commit_secret(fingerprint=secret.fingerprint)
         # The local commit must proceed even if a peer hangs or the client disconnects.
         with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
-            await self._broadcast(alive, "take_secret", commit_params)
+            await self._broadcast(alive, commit)
         self._activate(secret)
         node.forget_lost_peers()
-        unconfirmed = await self._await_confirmations(alive, commit_params)
-        item = {
+        unconfirmed = await self._await_confirmations(alive, commit)
+        item: rpc.Rotation = {
             "cluster_id": node.state.cluster_id or None,
-            **commit_params,
+            "fingerprint": secret.fingerprint,
             "nodes": [
                 f"{node.name} ({node.node_id})",
                 *(_format_node(peer) for peer in alive if peer not in unconfirmed),
             ],
-            "late": [_format_node(peer) for peer in unconfirmed],
-            "outside": [_format_node(peer) for peer in excluded],
+            "unconfirmed": [_format_node(peer) for peer in unconfirmed],
+            "excluded": [_format_node(peer) for peer in excluded],
         }
         return {"revision": node.state.index, "item": item}
 
-    async def _partition_peers(self) -> tuple[list[Item], list[Item]]:
+    async def _partition_peers(self) -> tuple[list[rpc.Node], list[rpc.Node]]:
         """Split the peers into alive and unreachable, with a grace period for late heartbeats, e.g. after sleep."""
         node, membership, deadline = (
             self._node,
@@ -85,7 +74,7 @@ class SecretRotationHandlers:
         )
         while True:
             now, peers = trio.current_time(), [peer for peer in node_items(node) if peer["node_id"] != node.node_id]
-            alive = [peer for peer in peers if membership.is_alive(str(peer["node_id"]), now)]
+            alive = [peer for peer in peers if membership.is_alive(peer["node_id"], now)]
             if len(alive) == len(peers) or now >= deadline:
                 break
             await trio.sleep(_RESPONSE_FLUSH_SECONDS)
@@ -93,7 +82,7 @@ class SecretRotationHandlers:
         unreachable = [peer for peer in peers if peer not in alive]
         return alive, unreachable + [{"node_id": node_id, "name": name} for node_id, name in lost.items()]
 
-    def _check_preconditions(self, alive: list[Item], unreachable: list[Item]) -> None:
+    def _check_preconditions(self, alive: list[rpc.Node], unreachable: list[rpc.Node]) -> None:
         """Raise ConflictError or UnavailableError if a rotation cannot start safely."""
         if self._node.secret is None:
             raise ConflictError("this node has no cluster secret", "exo node stop && exo cluster init")
@@ -112,23 +101,23 @@ class SecretRotationHandlers:
                 code="away",
             )
 
-    async def _prepare_all(self, peers: list[Item], secret: Secret, emit: Emit) -> None:
+    async def _prepare_all(self, peers: list[rpc.Node], secret: Secret) -> None:
         """Stage the secret on this node and all peers. If any fails, roll back and raise UnavailableError."""
-        abort_params: Params = {"by": self._node.node_id}
-        prepare_params = {**abort_params, "secret": secret.text}
+        abort_params: rpc.SecretParams = {"by": self._node.node_id}
+        prepare_params: rpc.SecretParams = {**abort_params, "secret": secret.text}
         # Probe first: an unreachable peer may have committed an interrupted rotation, whose staged secret must not be
         # overwritten.
-        if not (errors := await self._broadcast(peers, "node", {})):
-            await self.prepare(prepare_params, emit)
+        if not (errors := await self._broadcast(peers, rpc.node())):
+            await self.prepare(prepare_params, None)
             is_prepared = False
             try:
-                errors = await self._broadcast(peers, "keep_secret", prepare_params)
+                errors = await self._broadcast(peers, rpc.prepare_secret(**prepare_params))
                 is_prepared = not errors
             finally:
                 if not is_prepared:  # also roll back on cancellation
                     with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
-                        await self.prepare(abort_params, emit)
-                        await self._broadcast(peers, "keep_secret", abort_params)
+                        await self.prepare(abort_params, None)
+                        await self._broadcast(peers, rpc.prepare_secret(**abort_params))
         if errors:
             reason = "".join(
                 f"\n  {_format_node(peer)}: {errors[key]}" for peer in peers if (key := peer["node_id"]) in errors
@@ -137,25 +126,25 @@ class SecretRotationHandlers:
                 f"the secret was not rotated because some nodes did not accept the new one{reason}", "exo node list"
             )
 
-    async def _broadcast(self, peers: list[Item], method: str, params: Params) -> dict[object, str]:
+    async def _broadcast(self, peers: list[rpc.Node], request: rpc.Request[Any, Any]) -> dict[str, str]:
         """Call a method on the peers concurrently and return the error messages by node ID."""
-        errors = dict[object, str]()
+        errors = dict[str, str]()
 
-        async def contact_peer(node_id: object, address: str) -> None:
+        async def contact_peer(node_id: str, address: str) -> None:
             try:
-                await call_peer(self._node, address, method, params)
+                await call_peer(self._node, address, request)
             except ExoError as error:
                 errors[node_id] = error.message
 
         async with trio.open_nursery() as nursery:
             for peer in peers:
-                nursery.start_soon(contact_peer, peer["node_id"], cast("list[str]", peer["addresses"])[0])
+                nursery.start_soon(contact_peer, peer["node_id"], peer["addresses"][0])
         return errors
 
-    async def _await_confirmations(self, peers: list[Item], commit_params: Params) -> list[Item]:
+    async def _await_confirmations(self, peers: list[rpc.Node], commit: rpc.Request[Any, Any]) -> list[rpc.Node]:
         """Retry the commit under the new secret and return the peers that do not confirm in time."""
         with trio.move_on_after(RECONNECT_TIMEOUT_SECONDS):
-            while errors := await self._broadcast(peers, "take_secret", commit_params):
+            while errors := await self._broadcast(peers, commit):
                 peers = [peer for peer in peers if peer["node_id"] in errors]
                 await trio.sleep(_RESPONSE_FLUSH_SECONDS)
             return []
@@ -163,11 +152,11 @@ class SecretRotationHandlers:
 
     # Participant
 
-    async def prepare(self, params: Params, _emit: Emit) -> Item:
+    async def prepare(self, params: rpc.SecretParams, _emit: object) -> rpc.Empty:
         """Stage `secret` for the coordinator node `by`, or discard the staged secret if none is given."""
         coordinator, secret, file = (
-            str_param(params, "by") or "",
-            str_param(params, "secret"),
+            params.get("by") or "",
+            params.get("secret"),
             self._node.paths.next_secret,
         )
         if coordinator != self._lease_holder[0] and self._is_lease_held:
@@ -195,9 +184,9 @@ class SecretRotationHandlers:
         membership = self._node.replica.membership
         return membership.peers[node_id].incarnation if membership.is_alive(node_id, trio.current_time()) else None
 
-    async def commit(self, params: Params, _emit: Emit) -> Item:
+    async def commit(self, params: rpc.SecretParams, _emit: object) -> rpc.Empty:
         """Activate the staged secret that matches `fingerprint`, unless it is already active."""
-        fingerprint, node = str_param(params, "fingerprint"), self._node
+        fingerprint, node = params.get("fingerprint"), self._node
         if node.secret is None or node.secret.fingerprint != fingerprint:
             staged = read_secret(node.paths.next_secret)
             if staged is None or staged.fingerprint != fingerprint:
@@ -252,5 +241,5 @@ class SecretRotationHandlers:
         return bool(accepting)
 
 
-def _format_node(item: Item) -> str:
+def _format_node(item: rpc.Node) -> str:
     return f"{item['name']} ({item['node_id']})"

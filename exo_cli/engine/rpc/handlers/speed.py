@@ -6,10 +6,9 @@ import trio
 
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.placement.eligibility import is_in_use
-from exo_cli.engine.core.protocol.instance_json import Item
-from exo_cli.engine.rpc.context import CommandSubmitter
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.peers import call_peer, peer_address
-from exo_cli.engine.rpc.server import Emit, Params
 
 _POLL_SECONDS = 0.25
 
@@ -17,10 +16,10 @@ _POLL_SECONDS = 0.25
 class SpeedHandlers:
     """Starts speed measurements on this node and its peers."""
 
-    def __init__(self, node: CommandSubmitter) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node = node
 
-    async def measure_speed(self, _params: Params, _emit: Emit) -> Item:
+    async def measure_speed(self, _params: rpc.Empty, _emit: object) -> rpc.SpeedProbe:
         """Start measuring this node, once. If `accepted`, the result will appear in the node's facts."""
         return {"accepted": self._start_local()}
 
@@ -42,7 +41,7 @@ class SpeedHandlers:
     async def _start(self, node_id: str) -> bool:
         if node_id == self._node.node_id:
             return self._start_local()
-        reply = await call_peer(self._node, peer_address(self._node, node_id), "measure_speed", {})
+        reply = await call_peer(self._node, peer_address(self._node, node_id), rpc.measure_speed())
         return reply.get("accepted") is True
 
     def _start_local(self) -> bool:

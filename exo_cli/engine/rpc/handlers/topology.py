@@ -5,11 +5,10 @@ from contextlib import suppress
 import trio
 
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.core.protocol.instance_json import Item
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.link_json import link_items
-from exo_cli.engine.rpc.context import TopologyContext
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, peer_address
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 
 MEASURE_SECONDS = 20.0
 
@@ -17,36 +16,33 @@ MEASURE_SECONDS = 20.0
 class TopologyHandlers:
     """Handlers that list and measure links."""
 
-    def __init__(self, node: TopologyContext) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node = node
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"topology": self.topology, "measure_links": self.measure_links}
-
-    async def topology(self, params: Params, emit: Emit) -> Item:
+    async def topology(self, params: rpc.TopologyParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.Link]:
         """List the links, after a new measurement if `measure` is set. `silent` names the nodes that did not finish."""
         node, silent = self._node, list[str]()
         # One node at a time, so that they do not compete for a shared medium.
         for node_id, member in list(node.state.nodes.items()) if params.get("measure") else ():
             await emit({"type": "measuring", "name": member.facts.name})
-            if not await self._measure_from(node_id, emit):
+            if not await self._measure_from(node_id):
                 silent.append(member.facts.name)
         return {"revision": node.state.index, "items": link_items(node.state), "silent": silent}
 
-    async def measure_links(self, _params: Params, _emit: Emit) -> Item:
+    async def measure_links(self, _params: rpc.Empty, _emit: object) -> rpc.Revision:
         """Measure this node's outgoing links. `revision` includes the results, and is None after a timeout."""
         with trio.move_on_after(MEASURE_SECONDS):
             await self._node.measure_links()
             return {"revision": self._node.state.index}
         return {"revision": None}
 
-    async def _measure_from(self, node_id: str, emit: Emit) -> bool:
+    async def _measure_from(self, node_id: str) -> bool:
         node, seconds = self._node, MEASURE_SECONDS + PEER_TIMEOUT_SECONDS
         with suppress(ExoError), trio.move_on_after(seconds):
             if node_id == node.node_id:
-                reply = await self.measure_links({}, emit)
+                reply = await self.measure_links({}, None)
             else:
-                reply = await call_peer(node, peer_address(node, node_id), "measure_links", {}, seconds)
+                reply = await call_peer(node, peer_address(node, node_id), rpc.measure_links(), seconds)
             if isinstance(revision := reply.get("revision"), int):
                 while node.state.index < revision:
                     await node.wait_changed(0.2)

@@ -8,7 +8,7 @@ import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from difflib import get_close_matches
-from typing import NamedTuple, cast
+from typing import Any, Generic, NamedTuple, NoReturn, TypeVar, cast
 
 import trio
 
@@ -25,33 +25,33 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.events import DeleteReason, Record
 from exo_cli.engine.core.ids import instance_id_from_runner_id, validate_model_name
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.lib.json_values import JsonObject, get_json_path
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import (
-    Item,
     deleting_instance_items,
     instance_item,
     instance_items,
     runner_items,
 )
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
-from exo_cli.engine.rpc.context import ClusterView, EventLogReader, RunnerView, WatchContext
+from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.router import failure_hints, instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
 from exo_cli.engine.rpc.node_json import node_items
-from exo_cli.engine.rpc.params import str_param, timeout_param
 from exo_cli.engine.rpc.progress import node_progress_items
-from exo_cli.engine.rpc.server import Emit, Params, RpcMethod
 
 _STOPPED_RUNNER_STATUSES = {"RunnerShuttingDown", "RunnerShutdown", "RunnerFailed"}
 _STARTED_TASK_STATUSES = {TaskStatus.RUNNING, TaskStatus.COMPLETE}
+_ItemT = TypeVar("_ItemT")
 
 
-class ResourceKind(NamedTuple):
+class ResourceKind(NamedTuple, Generic[_ItemT]):
     """How to list and evaluate one kind of resource that clients can wait for.
 
     `keys` are the identifying fields, ID first. Every item has a `status`. `terminal_error` takes the ID and the item
@@ -60,10 +60,10 @@ class ResourceKind(NamedTuple):
 
     keys: tuple[str, ...]
     hint: str
-    items: Callable[[ClusterView, State], list[Item]]
-    is_ready: Callable[[Item, State], bool]
-    is_running: Callable[[Item, State], bool]
-    terminal_error: Callable[[str, Item | None, State], ExoError | None]
+    items: Callable[[RpcContext, State], list[_ItemT]]
+    is_ready: Callable[[_ItemT, State], bool]
+    is_running: Callable[[_ItemT, State], bool]
+    terminal_error: Callable[[str, _ItemT | None, State], ExoError | None]
 
 
 def _is_runner_running(runner_id: str, state: State) -> bool:
@@ -71,14 +71,13 @@ def _is_runner_running(runner_id: str, state: State) -> bool:
     return runner is not None and runner.status.type not in _STOPPED_RUNNER_STATUSES
 
 
-def _is_instance_running(item: Item, state: State) -> bool:
-    runner_ids = cast("list[str]", item["runners"])
+def _is_instance_running(item: rpc.Instance, state: State) -> bool:
     return item["instance_id"] in state.instances and all(
-        _is_runner_running(runner_id, state) for runner_id in runner_ids
+        _is_runner_running(runner_id, state) for runner_id in item["runners"]
     )
 
 
-def _instance_error(instance_id: str, item: Item | None, state: State) -> ExoError | None:
+def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -> ExoError | None:
     instance = state.instances.get(instance_id)
     if item is not None and item.get("pending_reason"):
         return None
@@ -96,7 +95,7 @@ def _instance_error(instance_id: str, item: Item | None, state: State) -> ExoErr
     )
 
 
-def _task_items(_node: ClusterView, state: State) -> list[Item]:
+def _task_items(_node: RpcContext, state: State) -> list[JsonObject]:
     """List the generation tasks in the replicated state, which has their outcome but no live progress."""
     generations = (cast("GenerationTask", task) for task in state.tasks.values() if type(task) in GENERATION_TYPES)
     return [
@@ -114,7 +113,7 @@ def _task_items(_node: ClusterView, state: State) -> list[Item]:
     ]
 
 
-def _task_error(task_id: str, item: Item | None, _state: State) -> ExoError | None:
+def _task_error(task_id: str, item: JsonObject | None, _state: State) -> ExoError | None:
     if item is None:
         return BadStateError(f"task {task_id} has already ended", "exo tasks", code="task_over")
     if item["status"] in {*ACTIVE_TASK_STATUSES, TaskStatus.COMPLETE}:
@@ -123,12 +122,12 @@ def _task_error(task_id: str, item: Item | None, _state: State) -> ExoError | No
     return BadStateError(f"task {task_id} is {item['status']}{reason}", "exo tasks", code="task_failed")
 
 
-def _node_items(node: ClusterView, state: State) -> list[Item]:
+def _node_items(node: RpcContext, state: State) -> list[JsonObject]:
     return [{**item, "status": item["cordon"] or item["state"]} for item in node_items(node, state)]
 
 
-RESOURCE_KINDS: Mapping[str, ResourceKind] = {
-    "instance": ResourceKind(
+RESOURCE_KINDS: Mapping[str, ResourceKind[Any]] = {
+    "instance": ResourceKind[rpc.Instance](
         ("instance_id",),
         "exo runners",
         lambda _node, state: [*instance_items(state), *deleting_instance_items(state)],
@@ -136,15 +135,15 @@ RESOURCE_KINDS: Mapping[str, ResourceKind] = {
         _is_instance_running,
         _instance_error,
     ),
-    "runner": ResourceKind(
+    "runner": ResourceKind[rpc.Runner](
         ("runner_id",),
         "exo runners",
         lambda _node, state: runner_items(state),
         lambda item, _state: item["status"] in SERVING,
-        lambda item, state: _is_runner_running(str(item["runner_id"]), state),
+        lambda item, state: _is_runner_running(item["runner_id"], state),
         lambda runner_id, _item, state: _instance_error(instance_id_from_runner_id(runner_id), None, state),
     ),
-    "task": ResourceKind(
+    "task": ResourceKind[JsonObject](
         ("task_id",),
         "exo tasks",
         _task_items,
@@ -152,7 +151,7 @@ RESOURCE_KINDS: Mapping[str, ResourceKind] = {
         lambda item, _state: item["status"] in _STARTED_TASK_STATUSES,
         _task_error,
     ),
-    "node": ResourceKind(
+    "node": ResourceKind[JsonObject](
         ("node_id", "name"),
         "exo node list",
         _node_items,
@@ -171,7 +170,7 @@ class StateCursor:
     when records were skipped, and the caller clears it.
     """
 
-    def __init__(self, node: EventLogReader) -> None:
+    def __init__(self, node: RpcContext) -> None:
         self._node = node
         self._pending_records = deque[Record]()
         self.has_gap = False
@@ -234,7 +233,7 @@ class WaitTarget:
     error: ExoError | None = None
     is_done = False
 
-    def __init__(self, node: RunnerView, target: str, condition: str, *, existed: bool = False) -> None:
+    def __init__(self, node: RpcContext, target: str, condition: str, *, existed: bool = False) -> None:
         """Parse the target and condition. With `existed`, the target is a full ID and absence means deletion.
 
         Raises:
@@ -253,7 +252,7 @@ class WaitTarget:
                 "exo wait --help",
             )
         self.condition, self._path = condition, path
-        self.item: Item = {"status": "absent"}
+        self.item: JsonObject = {"status": "absent"}
         self._node, self._target, self._name = node, target, name
         self._kinds = (kind,) if slash else tuple(RESOURCE_KINDS)
         self._id = name if existed else None
@@ -280,7 +279,7 @@ class WaitTarget:
         if not self.is_done and self._id is not None and self.condition not in {"created", "deleted"}:
             self.error = RESOURCE_KINDS[self._kinds[0]].terminal_error(self._id, item, state)
 
-    def _find_item(self, state: State) -> Item | None:
+    def _find_item(self, state: State) -> JsonObject | None:
         """Look up the target's item, binding the target to its ID on the first match."""
         if "instance" in self._kinds and (latest := placement_status(state, self._id or self._name).latest_instance):
             # Follow the placement, unless the client waits for the end of an instance that was drained.
@@ -294,6 +293,7 @@ class WaitTarget:
             items = kind.items(self._node, state)
             if self._id is not None:
                 return next((item for item in items if item[kind.keys[0]] == self._id), None)
+            item: Any
             try:
                 if name == "instance":
                     item = resolve_instance(self._name, state, items)
@@ -303,8 +303,8 @@ class WaitTarget:
                     item = resolve_item(self._name, items, kind.keys, name, kind.hint)
             except NotFoundError:
                 continue
-            self._kinds, self._id = (name,), str(item[kind.keys[0]])
-            return item
+            self._kinds, self._id = (name,), item[kind.keys[0]]
+            return cast("JsonObject", item)
         if "instance" in self._kinds and self._name in state.past_instances:
             self._kinds, self._id = ("instance",), self._name
         return None
@@ -313,7 +313,7 @@ class WaitTarget:
         tombstone = state.endings.get(self._id or self._name)
         return tombstone is not None and tombstone.reason is DeleteReason.MOVED
 
-    def _is_satisfied(self, item: Item | None, state: State) -> bool:
+    def _is_satisfied(self, item: JsonObject | None, state: State) -> bool:
         match self.condition:
             case "created":
                 return self._id is not None
@@ -331,14 +331,14 @@ class WaitTarget:
         """Return the instance that an unsatisfied target is or belongs to."""
         return None if self.is_done else state.instances.get(str(self.item.get("instance_id")))
 
-    def node_progress(self, state: State) -> list[Item]:
+    def node_progress(self, state: State) -> list[rpc.NodeProgress]:
         """Return the progress on each node, if the target is an instance that is starting."""
         instance = state.instances.get(self._id or "")
         is_starting = self.condition != "deleted" and self.item.get("status") not in {"ready", "failed"}
         return node_progress_items(state, instance) if instance and is_starting and not self.is_done else []
 
     @property
-    def progress_item(self) -> Item:
+    def progress_item(self) -> JsonObject:
         """The latest item, with the `target` reference that resumes the wait."""
         return {"target": self._target if self._id is None else f"{self._kinds[0]}/{self._id}", **self.item}
 
@@ -363,26 +363,25 @@ _POLL_SECONDS = 1.0
 class WatchHandlers:
     """Handlers for the `watch` and `wait` methods."""
 
-    def __init__(self, node: WatchContext, list_tasks: Callable[[Params, Emit], Awaitable[Item]]) -> None:
+    def __init__(
+        self, node: RpcContext, list_tasks: Callable[[rpc.Empty, object], Awaitable[rpc.ListResult[rpc.Task]]]
+    ) -> None:
         """`list_tasks` queries all nodes for live task progress, which the log does not contain."""
         self._node, self._list_tasks = node, list_tasks
 
-    def methods(self) -> dict[str, RpcMethod]:
-        return {"watch": self.watch, "wait": self.wait}
-
-    async def watch(self, params: Params, emit: Emit) -> Item:
+    async def watch(self, params: rpc.WatchParams, emit: rpc.Emit[rpc.ListChanged]) -> NoReturn:
         """Emit `changed` with the full list of `what` (runners, instances, nodes, tasks), now and on every change.
 
         Runs until cancelled. `after` and `term` resume from an earlier event; `gap` marks skipped changes.
         """
-        sources: dict[str, Callable[[State], list[Item]]] = {
+        sources: dict[str, Callable[[State], list[Any]]] = {
             "runners": lambda state: runner_items_with_logs(self._node, state),
             "instances": instance_items,
             "nodes": lambda state: node_items(self._node, state),
         }
         resource = str(params.get("what"))
         if resource == "tasks":
-            return await self._watch_tasks(emit)
+            await self._watch_tasks(emit)
         if resource not in sources:
             raise UsageError(f"cannot watch {resource!a}", "exo runners --watch")
         cursor, last_items = await self._open_cursor(params), None
@@ -394,53 +393,40 @@ class WatchHandlers:
             if not await cursor.advance():
                 await self._node.wait_changed(_POLL_SECONDS)
 
-    async def _watch_tasks(self, emit: Emit) -> Item:
+    async def _watch_tasks(self, emit: rpc.Emit[rpc.ListChanged]) -> NoReturn:
         """Poll the task list once per second. Tasks that start and end between polls are missed."""
         last_items: object = None
         while True:
-            items = cast("list[Item]", (await self._list_tasks({}, emit))["items"])
+            items = [add_aliases("Task", item) for item in (await self._list_tasks({}, emit))["items"]]
             if items != last_items:
                 last_items = items
                 await emit(_changed_event(self._node.state, items, gap=False))
             await trio.sleep(_POLL_SECONDS)
 
-    async def _open_cursor(self, params: Params) -> StateCursor:
+    async def _open_cursor(self, params: rpc.Cursor) -> StateCursor:
         cursor = StateCursor(self._node)
-        match params.get("after"), params.get("term"):
-            case int(index), int(term):
-                await cursor.seek(index, term)
-            case _:
-                pass
+        if (index := params.get("after")) is not None and "term" in params:
+            await cursor.seek(index, params["term"])
         return cursor
 
-    async def wait(self, params: Params, emit: Emit) -> Item:
+    async def wait(self, params: rpc.WaitParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.WaitResult:
         """Wait until targets meet a condition; return those that do as `items`, and the first as `item`.
 
         Emits `begun`, whose `after` and `term` resume the same wait, then `progress`.
-
-        Params:
-            targets: references such as `instance/ID`, `node/NAME` or ID prefixes.
-            instance_id: a previously placed instance, instead of `targets`.
-            for: the condition (see `WaitTarget`).
-            any: return when one target meets it, instead of all.
-            per_node: add the target's `position` and an instance's progress on its `nodes` to each `progress`.
-            must_exist: fail if a target does not exist.
-            timeout_seconds: the total time limit; 0 checks once.
-            idle_seconds: the time limit without progress, which applies if there is no total.
         """
         deadline = WaitDeadline(params)
         targets = await self._parse_targets(params)
         cursor = await self._open_cursor(params)
         await emit({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
-        last_events: list[Item | None] = [None] * len(targets)
+        last_events: list[rpc.ProgressEvent | None] = [None] * len(targets)
         while True:
             for target in targets:
                 target.evaluate(cursor.state, must_exist=bool(params.get("must_exist")))
             if satisfied := _satisfied_targets(targets, is_any=bool(params.get("any"))):
-                items = [target.progress_item for target in satisfied]
-                return {"revision": cursor.state.index, "item": satisfied[0].item, "items": items}
+                items = [cast("rpc.WaitTarget", target.progress_item) for target in satisfied]
+                return {"revision": cursor.state.index, "item": cast("rpc.Instance", satisfied[0].item), "items": items}
             for position, target in enumerate(targets):
-                event: Item = {"type": "progress", "item": target.progress_item}
+                event: rpc.ProgressEvent = {"type": "progress", "item": cast("rpc.ProgressItem", target.progress_item)}
                 if params.get("per_node"):
                     event |= {"position": position, "nodes": target.node_progress(cursor.state)}
                 if event != last_events[position]:
@@ -452,18 +438,17 @@ class WatchHandlers:
                 )
                 remaining_seconds = deadline.expires_at - trio.current_time()
                 if remaining_seconds <= 0:
-                    seconds = timeout_param({"timeout_seconds": params.get("of_seconds")}, deadline.seconds)
+                    seconds = params.get("of_seconds", deadline.seconds)
                     raise _timeout_error(targets, seconds, is_total=deadline.is_total)
                 await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
 
-    async def _parse_targets(self, params: Params) -> list[WaitTarget]:
-        condition = str_param(params, "for") or "ready"
-        if (instance_id := str_param(params, "instance_id")) is not None:
+    async def _parse_targets(self, params: rpc.WaitParams) -> list[WaitTarget]:
+        condition = params.get("for") or "ready"
+        if (instance_id := params.get("instance_id")) is not None:
             return [WaitTarget(self._node, f"instance/{instance_id}", condition, existed=True)]
-        targets = params.get("targets")
-        if not isinstance(targets, list) or not targets:
+        if not (targets := params.get("targets")):
             raise UsageError("no targets to wait for", "exo wait --help")
-        names = [await resolve_model_name(self._node, str(name)) for name in cast("list[object]", targets)]
+        names = [await resolve_model_name(self._node, name) for name in targets]
         return [WaitTarget(self._node, name, condition) for target in names for name in self._expand_replicas(target)]
 
     def _expand_replicas(self, target: str) -> list[str]:
@@ -476,7 +461,7 @@ class WatchHandlers:
         return replicas if len(replicas) > 1 else [target]
 
 
-def _changed_event(state: State, items: list[Item], *, gap: bool) -> Item:
+def _changed_event(state: State, items: list[Any], *, gap: bool) -> rpc.ListChanged:
     return {"type": "changed", "revision": state.index, "term": state.term, "gap": gap, "items": items}
 
 

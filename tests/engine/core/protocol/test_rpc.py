@@ -4,7 +4,9 @@ import pytest
 from pydantic import ValidationError
 
 from exo_cli.engine.core import chunks, tasks, topology
+from exo_cli.engine.core.placement import explain
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.benchmark import Workload
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
 from exo_cli.engine.runner.protocol import Memory
@@ -42,6 +44,10 @@ def test_validation_drops_nulls_and_keeps_undeclared_keys():
         (rpc.ChatRequest, tasks.ChatParams),
         (rpc.ImageRequest, tasks.ImageParams),
         (rpc.EmbeddingRequest, tasks.EmbeddingParams),
+        (rpc.BenchParams, Workload),
+        (rpc.PlanOption, explain.KindOfPlan),
+        (rpc.NodeFit, explain.NodeFit),
+        (rpc.Nearest, explain.Nearest),
         (rpc.Usage, chunks.Usage),
         (rpc.Memory, Memory),
         (rpc.Edge, topology.Edge),
@@ -49,5 +55,5 @@ def test_validation_drops_nulls_and_keeps_undeclared_keys():
 )
 def test_keys_match_the_engine_model(typed_dict, model):
     set_by_node = {"benchmark", "checkpoint"}
-    keys = typed_dict.__annotations__.keys() - rpc.RoutingParams.__annotations__.keys()
+    keys = typed_dict.__annotations__.keys() - rpc.RoutingParams.__annotations__.keys() - {"instance"}
     assert keys == model.model_fields.keys() - set_by_node

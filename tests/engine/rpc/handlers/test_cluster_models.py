@@ -7,14 +7,15 @@ import trio
 
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
-from exo_cli.engine.rpc.handlers.cluster_models import _MODEL_FIELD_TYPES, ClusterModelHandlers, merge_downloads
-from exo_cli.engine.rpc.peers import sanitize_item
+from exo_cli.engine.core.protocol.rpc.validation import sanitize_item
+from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers, merge_downloads
 from tests.engine.store.test_locations import make_store, write_model
 from tests.support.builders import make_node_facts, make_state
 
-PARTIAL_MODEL = {"model": "org/part", "status": "partial", "here_bytes": 50, "total_bytes": 200, "path": "/p"}
-COMPLETE_MODEL = {"model": "org/whole", "status": "whole", "here_bytes": 9, "total_bytes": 9, "path": "/w"}
+PARTIAL_MODEL = {"model": "org/part", "state": "partial", "on_disk_bytes": 50, "total_bytes": 200, "path": "/p"}
+COMPLETE_MODEL = {"model": "org/whole", "state": "complete", "on_disk_bytes": 9, "total_bytes": 9, "path": "/w"}
 
 
 def make_download(model_id, kind=DownloadKind.ONGOING, node_id="b", **fields):
@@ -33,7 +34,7 @@ def test_downloads_merge_with_local_models_using_latest_progress():
         [PARTIAL_MODEL, COMPLETE_MODEL], {download.model_id: download for download in downloads}
     )
     assert complete == COMPLETE_MODEL
-    keys = ("model", "status", "here_bytes", "total_bytes", "progress", "error", "path")
+    keys = ("model", "state", "on_disk_bytes", "total_bytes", "progress", "error", "path")
     assert [tuple(item[key] for key in keys) for item in incomplete] == [
         ("org/part", "downloading", 50, 200, "25 %", None, "/p"),
         ("org/new", "waiting", 0, None, None, None, None),
@@ -42,9 +43,7 @@ def test_downloads_merge_with_local_models_using_latest_progress():
 
 
 def test_sanitize_drops_unknown_and_mistyped_fields():
-    item = sanitize_item(
-        {"model": "m", "status": 7, "here_bytes": "many", "missing": {}, "evil": 1}, _MODEL_FIELD_TYPES
-    )
+    item = sanitize_item(rpc.ModelCopy, {"model": "m", "state": 7, "on_disk_bytes": "many", "missing": {}, "evil": 1})
     assert {key: value for key, value in item.items() if value is not None} == {"model": "m"}
 
 
@@ -81,6 +80,6 @@ async def test_unresponsive_node_is_reported(tmp_path, failure):
         node_id="a", state=state, store=make_store(tmp_path), request_peer=peers.request, replica=replica
     )
     response = await ClusterModelHandlers(node).cluster_models({}, None)
-    rows = [(item["node"], item["model"], item["status"]) for item in response["items"] if item["model"] != "smollm2"]
-    assert rows == [("a", "org/tiny", "whole"), ("b", "org/whole", "whole"), ("c", "org/part", "downloading")]
+    rows = [(item["node"], item["model"], item["state"]) for item in response["items"] if item["model"] != "smollm2"]
+    assert rows == [("a", "org/tiny", "complete"), ("b", "org/whole", "complete"), ("c", "org/part", "downloading")]
     assert response["silent"] == ["c"]

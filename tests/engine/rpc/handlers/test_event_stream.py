@@ -91,7 +91,7 @@ async def test_pruned_or_invalid_start_index_is_rejected(node):
     with pytest.raises(NotFoundError, match="record 4 is no longer retained: this node's log starts at 5"):
         await collect_events(node, after=3)
     with pytest.raises(UsageError):
-        await collect_events(node, after="3")
+        await collect_events(node, after=-2)
 
 
 async def test_state_method_returns_full_state():

@@ -35,11 +35,19 @@ async def test_model_listing_includes_all_copies_and_local_instances(tmp_path, f
     instances = [make_instance("i", card=make_card("org/tiny")), make_instance("j", ("b",), card=make_card("org/tiny"))]
     managed, lm_studio = (await make_handlers(tmp_path, *instances).models({"model": "org/tiny"}, None))["items"]
     assert managed == {
-        "model": "org/tiny", "status": "whole", "layers": [], "here_bytes": TOTAL_BYTES, "total_bytes": TOTAL_BYTES,
-        "keeper": "exo-cli", "commit": COMMIT, "missing": [], "instances": ["i"], "path": str(folder),
+        "model": "org/tiny",
+        "state": "complete",
+        "layers": [],
+        "on_disk_bytes": TOTAL_BYTES,
+        "total_bytes": TOTAL_BYTES,
+        "source": "exo-cli",
+        "commit": COMMIT,
+        "missing": [],
+        "instances": ["i"],
+        "path": str(folder),
         "capabilities": ["completion"],
-    }  # fmt: skip
-    assert (lm_studio["status"], lm_studio["missing"], lm_studio["total_bytes"]) == ("partial", ["*.safetensors"], None)
+    }
+    assert (lm_studio["state"], lm_studio["missing"], lm_studio["total_bytes"]) == ("partial", ["*.safetensors"], None)
     all_items = (await make_handlers(tmp_path).models({}, None))["items"]
     assert {item["model"] for item in all_items} - {"smollm2"} == {"org/tiny", "org/else"}
     assert (await make_handlers(tmp_path).models({"model": "org/gone"}, None))["items"] == []
@@ -52,8 +60,8 @@ async def test_partial_model_reports_local_layers(tmp_path, folder):
     Manifest("org/tiny", COMMIT, files, {}, {WEIGHTS_FILE: [0, 1, 2], "model-2.safetensors": [2, 3]}).write(folder)
     handlers = make_handlers(tmp_path)
     [item] = (await handlers.models({"model": "org/tiny"}, None))["items"]
-    assert (item["status"], item["layers"], item["missing"]) == ("partial", [[0, 2]], [*missing_files])
-    assert (item["here_bytes"], item["total_bytes"]) == (TOTAL_BYTES, TOTAL_BYTES + 10)
+    assert (item["state"], item["layers"], item["missing"]) == ("partial", [[0, 2]], [*missing_files])
+    assert (item["on_disk_bytes"], item["total_bytes"]) == (TOTAL_BYTES, TOTAL_BYTES + 10)
     result = (await handlers.verify_model({"model": "org/tiny"}, ignore_event))["item"]
     assert (result["layers"], result["missing"]) == ([[0, 2]], [*missing_files])
 
@@ -66,7 +74,7 @@ async def test_complete_copy_is_listed_first(tmp_path, folder):
     (folder / WEIGHTS_FILE).unlink()
     other = write_model(tmp_path / ".lmstudio/models/org/tiny")
     items = (await make_handlers(tmp_path).models({"model": "org/tiny"}, None))["items"]
-    assert [(item["path"], item["status"]) for item in items] == [(str(other), "whole"), (str(folder), "partial")]
+    assert [(item["path"], item["state"]) for item in items] == [(str(other), "complete"), (str(folder), "partial")]
 
 
 async def test_verify_reports_progress_and_corrupt_files(tmp_path, folder):
@@ -77,7 +85,11 @@ async def test_verify_reports_progress_and_corrupt_files(tmp_path, folder):
         progress.append(event["item"]["progress"])
 
     item = (await make_handlers(tmp_path).verify_model({"model": "org/tiny"}, emit))["item"]
-    assert (item["damaged"], item["right"], item["unknown"]) == (["config.json"], [WEIGHTS_FILE, "tokenizer.json"], [])
+    assert (item["damaged"], item["verified"], item["unknown"]) == (
+        ["config.json"],
+        [WEIGHTS_FILE, "tokenizer.json"],
+        [],
+    )
     assert progress[-1] == "100 %"
     assert len(progress) == len(set(progress))
 

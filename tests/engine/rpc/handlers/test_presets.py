@@ -48,7 +48,7 @@ async def test_preset_is_listed_with_base_model_and_settings(node, tmp_path):
     item = await add_preset(node, **PRESET_PARAMS, system="Be brief.") | {"capabilities": ["completion"]}
     assert item == {
         **(await LocalModelHandlers(node).models({"model": "org/tiny"}, None))["items"][0],
-        "model": "brief", "keeper": "preset", "instances": ["large"], "from": "org/tiny", "context_tokens": 64,
+        "model": "brief", "source": "preset", "instances": ["large"], "from": "org/tiny", "context_tokens": 64,
         "sampling": {"temperature": 0.2}, "logit_bias": None, "system": "Be brief.",
     }  # fmt: skip
     assert (await LocalModelHandlers(node).models({"model": "brief"}, None))["items"] == [item]
@@ -113,12 +113,12 @@ async def test_removing_preset_keeps_model_files(node, tmp_path):
 async def test_preset_can_refer_to_model_path(node, tmp_path):
     folder = write_model(tmp_path / "elsewhere/some")
     item = await add_preset(node, **PRESET_PARAMS | {"from": str(folder)})
-    assert (item["from"], item["path"], item["status"]) == (str(folder), str(folder), "whole")
+    assert (item["from"], item["path"], item["state"]) == (str(folder), str(folder), "complete")
     for file in folder.iterdir():
         file.unlink()
     folder.rmdir()
     [item] = (await LocalModelHandlers(node).models({"model": "brief"}, None))["items"]
-    assert (item["status"], item["path"]) == ("absent", None)
+    assert (item["state"], item["path"]) == ("absent", None)
 
 
 def test_request_settings_override_preset():
@@ -159,7 +159,7 @@ async def test_placement_plan_uses_preset_context_and_base_model(node):
     node.engine_name = lambda _: "mlx"
     for params, tokens in (({}, 64), ({"context_tokens": 128}, 128)):
         plan = await InstanceHandlers(node).place({"model": "brief", "dry_run": True, "new": True, **params}, None)
-        assert (plan["item"]["wish"]["model"], plan["item"]["context_tokens"]) == ("org/tiny", tokens)
+        assert (plan["item"]["request"]["model"], plan["item"]["context_tokens"]) == ("org/tiny", tokens)
 
 
 def test_instance_matches_its_model_path():

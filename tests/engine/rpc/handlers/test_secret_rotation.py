@@ -10,6 +10,7 @@ from exo_cli.engine.core.consensus.failure_detector import SUSPECT_SECONDS, Fail
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.secret_rotation import PREPARE_LEASE_SECONDS, SecretRotationHandlers
+from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.system.cluster_files import generate_secret, read_secret
 from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import make_node_facts, make_state
@@ -156,7 +157,7 @@ async def test_peer_with_late_heartbeat_counts_as_reachable(make_rotation, nurse
 
     nursery.start_soon(send_heartbeat)
     item = (await rotation.rotate({"yes": True}, fail_on_event))["item"]
-    assert (item["nodes"], item["outside"]) == (["a (a)", "b (b)"], [])
+    assert (item["nodes"], item["excluded"]) == (["a (a)", "b (b)"], [])
 
 
 async def test_lost_peer_requires_confirmation_once(make_rotation):
@@ -164,8 +165,8 @@ async def test_lost_peer_requires_confirmation_once(make_rotation):
     node.lost.names = {"n-z": "laptop"}
     with pytest.raises(ConflictError, match=r"locked out.*: laptop \(n-z\)"):
         await rotation.rotate({}, fail_on_event)
-    assert (await rotation.rotate({"yes": True}, fail_on_event))["item"]["outside"] == ["laptop (n-z)"]
-    assert (await rotation.rotate({}, fail_on_event))["item"]["outside"] == []
+    assert (await rotation.rotate({"yes": True}, fail_on_event))["item"]["excluded"] == ["laptop (n-z)"]
+    assert (await rotation.rotate({}, fail_on_event))["item"]["excluded"] == []
 
 
 async def test_rotation_is_rejected_before_node_joins(make_rotation):
@@ -181,11 +182,11 @@ async def test_rotation_is_rejected_before_node_joins(make_rotation):
     assert node.secret == old_secret
 
 
-async def test_node_without_secret_exposes_no_prepare_or_commit_method(make_rotation):
-    rotation, node = make_rotation()
-    assert {"keep_secret", "take_secret"} < rotation.methods().keys()
+async def test_node_without_secret_exposes_no_prepare_or_commit_method(make_rotation, nursery):
+    _, node = make_rotation()
+    assert {"rotate", "keep_secret", "take_secret"} < build_method_table(node, nursery).keys()
     node.secret = None
-    assert rotation.methods().keys() == {"rotate"}
+    assert {"rotate", "keep_secret", "take_secret"} & build_method_table(node, nursery).keys() == {"rotate"}
 
 
 async def test_version_mismatch_aborts_before_contacting_peers(make_rotation):

@@ -29,6 +29,12 @@ class Outcome(TypedDict, total=False):
     replicated: bool | None
 
 
+class Warned(TypedDict, total=False):
+    """A resource whose model may be corrupt or incomplete."""
+
+    warning: str
+
+
 # Nodes and clusters
 
 
@@ -49,7 +55,14 @@ class Beacon(TypedDict):
     disabled_reason: str | None
 
 
-class Node(MasterLink, Outcome, total=False):
+class Discovery(TypedDict, total=False):
+    """The state of peer discovery. `isolation_warning` says why the node appears to be cut off from its cluster."""
+
+    isolation_warning: str | None
+    beacon: Beacon
+
+
+class Node(MasterLink, Discovery, Outcome, total=False):
     """A cluster node. Process, log and connection details are reported only for the connected node."""
 
     node_id: Required[str]
@@ -77,8 +90,6 @@ class Node(MasterLink, Outcome, total=False):
     log_dir: str | None
     read_only: str | None
     chaos: str | None
-    isolation_warning: str | None
-    beacon: Beacon
 
 
 class Link(TypedDict):
@@ -280,7 +291,7 @@ class Edge(TypedDict, total=False):
     is_preferred: bool
 
 
-class Instance(Outcome, total=False):
+class Instance(Outcome, Warned, total=False):
     """A placed model, or a planned one with its estimates. `request` holds the parameters that apply the plan."""
 
     instance_id: Required[str]
@@ -305,7 +316,6 @@ class Instance(Outcome, total=False):
     preset: str
     evicted: list[str]
     missing_bytes: int
-    warning: str
     needed_bytes: int
     usable_bytes: dict[str, int]
     memory: list[NodeFit]
@@ -349,7 +359,7 @@ class WaitTarget(TypedDict, total=False):
 # Models
 
 
-class ModelCopy(TypedDict, total=False):
+class ModelCopy(Warned, total=False):
     """The files of a model on one machine. `source` is the kind of store that holds them."""
 
     model: Required[str]
@@ -363,7 +373,6 @@ class ModelCopy(TypedDict, total=False):
     missing: list[str] | None
     path: str | None
     instances: list[str] | None
-    warning: str
 
 
 BaseModelName = TypedDict("BaseModelName", {"from": str}, total=False)

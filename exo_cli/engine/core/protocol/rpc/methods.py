@@ -190,7 +190,7 @@ class InstanceList(ListResult[items.Instance]):
 
 
 class PlaceParams(CommandMetadata, total=False):
-    """A model or preset to place. The keys of the placement options are accepted too.
+    """A model or preset to place. Every placement option is accepted; those that name something are listed.
 
     Attributes:
         again: Default to the keep-alive of the model's last instance, unless a user deleted it.
@@ -201,6 +201,9 @@ class PlaceParams(CommandMetadata, total=False):
     """
 
     model: str
+    engine: str | None
+    draft: str | None
+    adapter: str | None
     again: bool
     retry_hashing: bool
     capability: str

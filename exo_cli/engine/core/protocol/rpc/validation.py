@@ -1,11 +1,12 @@
 """Pydantic models derived from the TypedDicts, for validation on the node and for JSON Schemas."""
 
 import operator
+from contextlib import suppress
 from functools import cache, reduce
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints, is_typeddict
 
-from pydantic import create_model
+from pydantic import TypeAdapter, ValidationError, create_model
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 
@@ -29,3 +30,22 @@ def validate_params(params_type: Any, params: JsonObject) -> Any:
     """Drop nulls and check the declared keys. Other keys pass through. Raises ValidationError."""
     given = {key: value for key, value in params.items() if value is not None}
     return given | {key: value for key, value in to_pydantic(params_type).model_validate(given) if key in given}
+
+
+def sanitize_item(item_type: Any, item: object) -> Any:
+    """Keep the declared keys of an untrusted item, or return None if it lacks a usable value for a required one.
+
+    A missing or mistyped value becomes null where that is allowed, and is left out otherwise.
+    """
+    given, fields = item if isinstance(item, dict) else {}, {}
+    for key, adapter in _field_adapters(item_type).items():
+        for value in (given.get(key), None):
+            with suppress(ValidationError):
+                fields[key] = adapter.validate_python(value, strict=True)
+                break
+    return fields if all(key in fields for key in item_type.__required_keys__) else None
+
+
+@cache
+def _field_adapters(item_type: Any) -> dict[str, TypeAdapter[Any]]:
+    return {key: TypeAdapter(to_pydantic(hint)) for key, hint in get_type_hints(item_type).items()}
