@@ -8,6 +8,7 @@ from exo_cli.engine.core.consensus import handlers
 from exo_cli.engine.core.events import By, InstanceCreated
 from exo_cli.engine.core.protocol.commands import DeleteInstance, MergePlacements, Submission
 from exo_cli.engine.core.scheduler import partition_merge, planner, rescheduler
+from exo_cli.engine.store.adapters import card_from_adapter_config
 from tests.sim.invariants import check_all
 from tests.sim.scenario import enable_placements, make_world
 from tests.sim.workload import Clients
@@ -164,3 +165,17 @@ def test_draft_model_is_downloaded_by_rank_0_and_follows_rescheduling():
     [second] = cluster.settle()
     assert (second.draft, second.node_ids[0] == first.node_ids[0]) == (first.draft, False)
     assert cluster.nodes[0].replica.state.downloads[second.node_ids[0]]["small"].has_layers(None)
+
+
+def test_adapter_is_downloaded_by_every_rank_and_follows_rescheduling():
+    cluster = Cluster(4)
+    cluster.place(
+        min_nodes=2, nodes=("n1", "n2", "n3"), adapter=card_from_adapter_config("tuned", {"peft_type": "LORA"}, 1000)
+    )
+    [first] = cluster.settle()
+    state = cluster.nodes[0].replica.state
+    assert {node_id for node_id, models in state.downloads.items() if "tuned" in models} == set(first.node_ids)
+    cluster.isolate(first.node_ids[1])
+    [second] = cluster.settle()
+    assert (second.adapter, second.node_ids == first.node_ids) == (first.adapter, False)
+    assert all(cluster.nodes[0].replica.state.downloads[key]["tuned"].has_layers(None) for key in second.node_ids)

@@ -291,7 +291,7 @@ def explain_matching_runners(
         for shard in instance.shards:
             member = state.nodes.get(shard.node_id)
             node_name = member.facts.name if member is not None else ""
-            names = (instance.instance_id, shard.runner_id, shard.node_id, node_name, instance.model_card.model_id)
+            names = (instance.instance_id, shard.runner_id, shard.node_id, node_name, instance.served_card.model_id)
             if not any(name.startswith(prefix) for name in names) or not shard.node_id.startswith(node):
                 continue
             runner = state.runners.get(shard.runner_id)

@@ -142,15 +142,15 @@ class MigrationPolicy:
             instance_id, blocker = next(iter(blockers.items()))
             return Wait(f"waiting for {instance_id}: {blocker}")
         if any(item.reason is PendingReason.RESCHEDULING for item in pending):
-            return Wait(f"rescheduling {self.instance.model_card.model_id}")
+            return Wait(f"rescheduling {self.instance.served_card.model_id}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
         return Abort(reason, is_unplaced=not is_quarantined and self.instance.instance_id not in state.instances)
 
     def _is_equivalent(self, instance: Instance, min_context: int) -> bool:
         """Return whether an instance reads this request's tokens in the same way."""
-        card, source_card = instance.model_card, self.instance.model_card
+        cards = (instance.model_card, self.instance.model_card), (instance.served_card, self.instance.served_card)
         return (
-            (card.model_id, card.revision) == (source_card.model_id, source_card.revision)
+            all((card.model_id, card.revision) == (source.model_id, source.revision) for card, source in cards)
             and instance.engine == self.instance.engine
             and instance.context_tokens >= min_context
         )

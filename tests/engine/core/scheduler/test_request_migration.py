@@ -62,6 +62,7 @@ def test_request_follows_its_placement_to_the_replacement():
 
 def test_only_an_equivalent_replica_takes_over():
     others = make_instance("e", "c", engine="llamacpp"), make_instance("m", "c", make_card("other"))
+    others += (make_instance("a", "c").model_copy(update={"adapter": make_card("tuned")}),)
     state, policy = interrupt("node_lost", *others, make_instance("s", "c", context_tokens=8), REPLICAS[0])
     assert policy.decide(state, 0, ()) == Resume(REPLICAS[:1])
 
