@@ -92,6 +92,7 @@ def test_join_checks_listen_address_before_using_join_code(exo, closed_address):
     assert outcome.err.startswith("error: cannot listen on 192.0.2.1:7101: ")
 
 
+@pytest.mark.long
 def test_failed_init_leaves_no_secret(exo):
     outcome = exo("cluster", "init", "--listen", "192.0.2.1:7101")
     assert outcome.code == 2

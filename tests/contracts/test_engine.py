@@ -48,7 +48,9 @@ def shared_runners():
 
 
 def parametrize_engines(*engines):
-    return pytest.mark.parametrize("child", engines, indirect=True)
+    """The MLX cases take longest, and the quick tier has other tests of that engine."""
+    params = [pytest.param(engine, marks=pytest.mark.long if engine == "mlx" else ()) for engine in engines]
+    return pytest.mark.parametrize("child", params, indirect=True)
 
 
 @pytest.fixture
@@ -338,6 +340,7 @@ def test_only_repetition_penalty_counts_prompt_tokens(child):
     assert generate_text(repetition_penalty=2, max_tokens=1) == "b"
 
 
+@pytest.mark.long
 def test_engines_produce_same_output_for_same_gguf(start_runner, shared_runners):
     settings = [{}, {"repetition_penalty": 1.3}, {"frequency_penalty": 1.5, "repetition_penalty": 1.1}]
     outputs = set()

@@ -8,6 +8,8 @@ from tests.e2e.cluster import wait_until
 from tests.support.output_schemas import validate_output
 from tests.support.tiny_architectures import write_tiny_model
 
+pytestmark = pytest.mark.long
+
 SMALL = ("--prompt-tokens", 40, "--output-tokens", 5, "--concurrency", "1,3", "--runs", 1)
 
 
@@ -55,7 +57,6 @@ def test_warns_about_other_requests(home, script):
     assert "other requests" in bench(home)[-1]["warnings"][0]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("architecture", "strategy", "is_timed"),
     [("llama", "pipeline", True), ("llama", "tensor", sys.platform == "linux"), ("qwen3_moe", "tensor", False)],

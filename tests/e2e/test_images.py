@@ -7,6 +7,8 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 
+pytestmark = pytest.mark.long
+
 FINAL_IMAGE, PARTIAL_IMAGE = "UElDVFVSRQ==", "U0tFVENI"
 CHAT = {"messages": [{"role": "user", "content": "SECRET words"}]}
 IMAGE = {"prompt": "SECRET words", "n": 2}
@@ -110,7 +112,6 @@ def test_delete_terminates_only_streams_of_deleted_instance_exactly_once(home, c
     wait_until(lambda: read_final_statuses(home, 6) == ["Cancelled"] * 6, "six cancelled tasks in the log")
 
 
-@pytest.mark.long
 def test_killed_runner_fails_image_request_and_restarts(home, connection, script):
     home.place("m", script(f"image {FINAL_IMAGE}", "block"))
     [process] = home.runner_processes()

@@ -8,8 +8,9 @@ import pytest
 
 from tests.e2e.cluster import filter_alive, wait_until
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 def test_node_runs_with_150_character_home_path(new_home, script, homes_root):
     home = new_home(name="x" * (149 - len(str(homes_root))))
     assert len(str(home.path)) == 150
@@ -21,7 +22,6 @@ def test_node_runs_with_150_character_home_path(new_home, script, homes_root):
     assert filter_alive(children) == []
 
 
-@pytest.mark.long
 def test_start_reports_home_and_port_conflicts(new_home, script):
     home, other = new_home(), new_home()
     home.start()
@@ -53,7 +53,6 @@ def test_detached_node_runs_until_stopped(new_home, script):
     home.exo("node", "stop").failed(5, "no node is running")
 
 
-@pytest.mark.long
 def test_start_repairs_torn_log_and_rejects_corrupt_log(new_home):
     home = new_home()
     home.start()
@@ -80,7 +79,6 @@ def test_start_repairs_torn_log_and_rejects_corrupt_log(new_home):
     assert home.start()["phase"] == "master"
 
 
-@pytest.mark.long
 def test_restarted_node_does_not_wait_for_itself(new_home):
     home = new_home()
     for _ in range(2):
@@ -89,7 +87,6 @@ def test_restarted_node_does_not_wait_for_itself(new_home):
         home.stop()
 
 
-@pytest.mark.long
 def test_unresponsive_peer_is_reported(new_home):
     first, second = new_home(), new_home()
     first.start()

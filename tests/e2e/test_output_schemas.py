@@ -9,6 +9,8 @@ from exo_cli import schemas
 from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
 from tests.support.output_schemas import validate_output
 
+pytestmark = pytest.mark.long
+
 INITIALLY_EMPTY_COMMANDS = ("runners", "runners list", "runners why", "tasks", "tasks list")
 READ_COMMANDS = (
     *INITIALLY_EMPTY_COMMANDS, "status", "node list", "node show", "cluster show", "models", "models list --cluster",
@@ -103,7 +105,6 @@ def test_replay_modes_match_schemas(home, tmp_path):
         validate_output(result.out)
 
 
-@pytest.mark.long
 def test_cluster_commands_and_node_start_match_schemas(new_home):
     home = new_home()
     for command in (f"init --listen {home.address}", "invite", "show", "rotate"):

@@ -8,6 +8,8 @@ import pytest
 
 from tests.e2e.cluster import filter_alive, find_home_processes, free_port, wait_until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def master(new_home, script):
@@ -23,7 +25,6 @@ def clone_home(master, new_home):
     return clone
 
 
-@pytest.mark.long
 def test_clone_joining_original_exits_and_both_report_conflict(master, new_home):
     clone = clone_home(master, new_home)
     node = clone.spawn("node", "start", "--listen", clone.address, "--peer", master.address)
@@ -32,7 +33,6 @@ def test_clone_joining_original_exits_and_both_report_conflict(master, new_home)
     assert [item["state"] for item in master.nodes()] == ["alive"]
 
 
-@pytest.mark.long
 def test_clone_of_two_node_master_exits(master, new_home):
     second = new_home()
     second.start(peer=master)
@@ -43,7 +43,6 @@ def test_clone_of_two_node_master_exits(master, new_home):
     second.stop()
 
 
-@pytest.mark.long
 def test_clone_replaces_suspended_original(master, new_home, script):
     original = new_home()
     node_id = original.start(engine=script("echo"), peer=master)["node_id"]
@@ -62,7 +61,6 @@ def test_clone_replaces_suspended_original(master, new_home, script):
     clone.stop()
 
 
-@pytest.mark.long
 def test_unreachable_peer_is_reported_and_retried(new_home):
     home, port = new_home(), free_port()
     node = home.spawn("node", "start", "--listen", home.address, "--peer", f"127.0.0.1:{port}")
@@ -80,7 +78,6 @@ def test_unreachable_peer_is_reported_and_retried(new_home):
     assert home.show()["tried"] == {}
 
 
-@pytest.mark.long
 def test_node_cannot_be_its_own_peer(new_home):
     home = new_home()
     result = home.exo("node", "start", "--listen", home.address, "--peer", home.address)
@@ -89,7 +86,6 @@ def test_node_cannot_be_its_own_peer(new_home):
     wait_until(lambda: "this is the node's own address" in by_name.err, "a warning")
 
 
-@pytest.mark.long
 def test_detached_start_reports_peer_errors(master, new_home):
     clone = clone_home(master, new_home)
     argv = ("node", "start", "--detach", "--listen", clone.address, "--peer", master.address)
@@ -102,7 +98,6 @@ def test_detached_start_reports_peer_errors(master, new_home):
     isolated.exo("node", "stop").ok()
 
 
-@pytest.mark.long
 def test_joining_another_cluster_warns_about_stopped_instances(master, new_home, script):
     home = new_home()
     home.start(engine=script('token "w"'))

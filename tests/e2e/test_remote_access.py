@@ -5,6 +5,8 @@ import signal
 import psutil
 import pytest
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def home(new_home):
@@ -22,7 +24,6 @@ def test_detached_start_prints_listen_address(home):
     ]  # fmt: skip
 
 
-@pytest.mark.long
 def test_detached_start_json_includes_listen_address(new_home):
     home = new_home()
     item = home.exo("node", "start", "--detach", "--listen", home.address, "-o", "json").ok().item
@@ -30,7 +31,6 @@ def test_detached_start_json_includes_listen_address(new_home):
     assert item["listen"] == home.address
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("port_offset", [1, 2])
 def test_wrong_port_error_suggests_control_port(home, port_offset):
     host = home.address.rpartition(":")[0]
@@ -42,7 +42,6 @@ def test_wrong_port_error_suggests_control_port(home, port_offset):
     home.exo(*hint.split()[2:]).ok()
 
 
-@pytest.mark.long
 @pytest.mark.skipif(not psutil.LINUX, reason="process state is read from /proc")
 def test_suspended_node_is_reported_with_resume_hint(home):
     process = psutil.Process(int(home.start_result.out.split()[1]))

@@ -8,6 +8,8 @@ import pytest
 
 from tests.e2e.cluster import filter_by_argument, find_home_processes, wait_until
 
+pytestmark = pytest.mark.long
+
 EXIT_TIMEOUT_SECONDS = 5.0
 
 
@@ -38,7 +40,6 @@ def test_chat_starts_and_stops_temporary_node(home):
     assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
 
 
-@pytest.mark.long
 def test_concurrent_chats_share_temporary_node(home):
     first = home.spawn("chat", "hello")
     second = home.spawn("chat", "hello")
@@ -51,7 +52,6 @@ def test_concurrent_chats_share_temporary_node(home):
     wait_for_cleanup(home)
 
 
-@pytest.mark.long
 def test_killed_chat_leaves_no_processes(home):
     chat = home.spawn("chat", "hello")
     chat.wait_for_output("w1 ")
@@ -61,7 +61,6 @@ def test_killed_chat_leaves_no_processes(home):
     wait_for_cleanup(home)
 
 
-@pytest.mark.long
 def test_runner_exits_when_temporary_node_is_killed(home):
     chat = home.spawn("chat", "hello")
     chat.wait_for_output("w1 ")
@@ -71,7 +70,6 @@ def test_runner_exits_when_temporary_node_is_killed(home):
     wait_until(lambda: not find_home_processes(home), "all processes to exit", EXIT_TIMEOUT_SECONDS)
 
 
-@pytest.mark.long
 def test_cluster_join_is_rejected_during_standalone_chat(home, script):
     chat = home.spawn("chat", "hello", EXO_ENGINE=f"scripted:{script('token here', 'block')}")
     chat.wait_for_output("here")

@@ -1,7 +1,11 @@
 """`exo cluster topology` between two nodes on loopback. The cable cases are in tests/accept/topology.py."""
 
+import pytest
+
 from tests.e2e.cluster import wait_until
 from tests.support.output_schemas import validate_output
+
+pytestmark = pytest.mark.long
 
 
 def test_loopback_links_are_measured_on_request(new_home):

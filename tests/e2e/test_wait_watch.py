@@ -13,6 +13,8 @@ from exo_cli.engine.log.reader import scan_log
 from tests.e2e.cluster import wait_until
 from tests.support.output_schemas import validate_output
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def home(new_home, script):
@@ -22,7 +24,6 @@ def home(new_home, script):
     return home
 
 
-@pytest.mark.long
 def test_wait_fails_fast_with_reason_when_instance_fails(home, script):
     broken = f"scripted:{script('on load raise tensor 7 is missing')}"
     instance_id = home.exo("place", "broken", "--engine", broken, "--no-wait").ok().out.strip()

@@ -283,6 +283,7 @@ def test_outage_that_precedes_the_log_is_reported(exo, write_log, tmp_path):
     assert_runs(exo, incident["next"])
 
 
+@pytest.mark.long
 def test_incident_spans_parallel_partitions(write_log, monkeypatch):
     log = write_log(FAILOVER, LogLimits(segment_bytes=1))
     expected = replay(log)["item"]["incidents"]
@@ -292,6 +293,7 @@ def test_incident_spans_parallel_partitions(write_log, monkeypatch):
         assert describe_incidents(parallel.fold_in_parallel(source), log) == expected
 
 
+@pytest.mark.long
 def test_sidecar_restores_incidents_and_names(write_log, monkeypatch, tmp_path):
     for name, value in {"MIN_INDEXED_BYTES": 0, "QUIET_SECONDS": -60, "CHECKPOINT_INTERVAL": 1}.items():
         monkeypatch.setattr(index, name, value)

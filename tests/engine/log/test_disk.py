@@ -115,6 +115,7 @@ def assert_torn_tail_recovered(path: Path, intact_indexes: list[int], torn_at: i
 
 
 class TestTornTails:
+    @pytest.mark.long
     def test_truncation_anywhere_in_last_two_records_is_recovered(self, tmp_path):
         valid = b"".join(make_lines(4))
         ends = [sum(map(len, make_lines(4)[: n + 2])) for n in range(4)]
@@ -476,6 +477,7 @@ def spawn_writer(folder: Path, script: str) -> subprocess.Popen:
 
 
 class TestProcesses:
+    @pytest.mark.long
     def test_second_writer_is_rejected_with_lock_holder_pid(self, tmp_path):
         with spawn_writer(tmp_path, "print('open', flush=True); input()") as process:
             assert process.stdout.readline() == "open\n"
@@ -511,6 +513,7 @@ while True:
         log.close()
         assert not [entry for entry in scan_log(tmp_path) if not isinstance(entry, ScannedLine)]
 
+    @pytest.mark.long
     def test_full_disk_rolls_back_only_failed_batch(self, tmp_path):
         # RLIMIT_FSIZE acts like a full disk: a short write, then an error.
         script = """

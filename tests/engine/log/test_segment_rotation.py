@@ -76,6 +76,7 @@ def test_closed_segments_are_compressed_except_newest(folder):
     assert result["item"]["state_hash"] == hashes[-1]
 
 
+@pytest.mark.long
 def test_any_suffix_of_the_segments_replays_alone(folder):
     hashes = write_log(folder)
     while len(paths := list_segments(folder)) > 1:

@@ -165,6 +165,7 @@ def hub():
         yield hub
 
 
+@pytest.mark.long
 async def test_cancelled_download_resumes_from_partial_file(hub, tmp_path):
     hub.stall_at = 500_000
     harness = DownloadHarness(hub, tmp_path)
@@ -206,6 +207,7 @@ async def test_concurrent_downloads_of_model_are_deduplicated(hub, tmp_path):
     assert hub.served_bytes == len(WEIGHTS)
 
 
+@pytest.mark.long
 async def test_progress_counts_files_already_on_disk(hub, tmp_path):
     harness = DownloadHarness(hub, tmp_path)
     instance = make_instance("i", ("n-a",), CARD)
@@ -243,6 +245,7 @@ async def test_model_imported_on_peer_is_not_requested_from_hub(hub, tmp_path):
     assert "exo models import PATH mine" in last.error_message
 
 
+@pytest.mark.long
 async def test_node_reports_local_layers_and_downloads_rest_on_demand(hub, tmp_path):
     hub.files = SHARDED_FILES
     harness = DownloadHarness(hub, tmp_path)
@@ -268,6 +271,7 @@ async def test_node_reports_local_layers_and_downloads_rest_on_demand(hub, tmp_p
     assert harness.progress[-1].has_layers(None)
 
 
+@pytest.mark.long
 async def test_partial_model_resolves_offline_and_keeps_its_layers(hub, tmp_path):
     hub.files = SHARDED_FILES
     harness = DownloadHarness(hub, tmp_path)

@@ -124,6 +124,7 @@ async def test_concurrent_nodes_download_from_hub_once(cluster, hub):
     assert len(hub.requests) == 1 + len(REQUIRED_FILES)
 
 
+@pytest.mark.long
 async def test_concurrent_fetches_on_same_node_are_deduplicated(cluster, hub):
     cluster.join("a")
     cluster.join("b")
@@ -133,6 +134,7 @@ async def test_concurrent_fetches_on_same_node_are_deduplicated(cluster, hub):
     assert len(hub.requests) == 1 + len(REQUIRED_FILES)
 
 
+@pytest.mark.long
 async def test_partial_downloads_are_combined_across_peers(cluster, hub):
     """The hub serves only the bytes that no node has."""
     small = {name: text for name, text in REQUIRED_FILES.items() if name != WEIGHTS_FILE}
@@ -142,6 +144,7 @@ async def test_partial_downloads_are_combined_across_peers(cluster, hub):
     assert [request.byte_range for request in hub.requests] == ["bytes=700000-"]
 
 
+@pytest.mark.long
 async def test_remote_code_is_downloaded_only_from_hub(cluster, hub):
     """A hash supplied by a peer cannot be trusted for executable code."""
     code = FILES["modeling_evil.py"]
@@ -155,6 +158,7 @@ async def test_remote_code_is_downloaded_only_from_hub(cluster, hub):
     assert [request.file for request in hub.requests] == ["modeling_evil.py"]
 
 
+@pytest.mark.long
 async def test_shard_files_are_downloaded_once_and_shared_between_peers(cluster, hub):
     """Nodes a and b both need the last file, but only one downloads it from the hub."""
     hub.files = SHARDED_FILES
@@ -178,6 +182,7 @@ async def test_shard_files_are_downloaded_once_and_shared_between_peers(cluster,
     assert (read_files(cluster.folder("c")), hub.requests) == (SHARDED_FILES, [])
 
 
+@pytest.mark.long
 async def test_fetch_does_not_wait_for_peer_downloading_other_layers(cluster, hub):
     """The peer never finishes, but it already has the small files that all shards need."""
     hub.files = SHARDED_FILES
@@ -227,6 +232,7 @@ async def drop_connection(_source, _body):
 BOGUS_FILE_SIZES = {**dict.fromkeys(REQUIRED_FILES, 1 << 40), "../../../outside": 9, "": 9}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "handler",
     [
@@ -259,6 +265,7 @@ async def test_fetch_falls_back_to_hub_when_peer_is_faulty(cluster, hub, handler
     assert len(cluster.requests) < 30
 
 
+@pytest.mark.long
 async def test_fetch_abandons_stalled_peer(cluster, hub, monkeypatch):
     monkeypatch.setattr(rules, "PEER_STALL_SECONDS", 0.1)
     cluster.join("b")
@@ -307,6 +314,7 @@ async def test_uploads_share_three_quarters_of_link_speed(cluster, mock_clock, m
     assert delays == pytest.approx([seconds, 2 * seconds])
 
 
+@pytest.mark.long
 async def test_fetch_waits_for_locked_model_directory(cluster, hub):
     cluster.join_with_files("a")
     folder = cluster.join("b")

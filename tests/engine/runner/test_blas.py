@@ -40,6 +40,7 @@ def run_python(code, *arguments, env=None):
     return result.stdout.strip()
 
 
+@pytest.mark.long
 def test_concurrent_builds_produce_one_complete_library(cache):
     processes = [
         subprocess.Popen([sys.executable, "-P", "-c", BUILD_SCRIPT, str(cache)], stdout=subprocess.PIPE, text=True)

@@ -47,6 +47,7 @@ def _parameter_bytes(config):
     return sum(array.nbytes for _, array in tree_flatten(model.parameters()))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row["name"])
 def test_catalog_entry_is_consistent_with_mlx_lm(row):
     name = row["name"]

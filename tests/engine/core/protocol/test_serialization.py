@@ -169,6 +169,7 @@ def make_record() -> Record:
     return Record(index=3, term=1, at=datetime(2026, 1, 2, tzinfo=UTC), by=By(node="n-1"), event=event)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
 def test_record_round_trips(event):
     @settings(max_examples=25, deadline=None, database=None)
@@ -191,6 +192,7 @@ def test_record_round_trips(event):
     check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: message.__name__)
 def test_message_round_trips(message):
     @settings(max_examples=15, deadline=None, database=None)
@@ -289,6 +291,7 @@ def test_newer_log_format_error_includes_version():
         decode_line(append_crc(json.dumps(data).encode()))
 
 
+@pytest.mark.long
 @settings(max_examples=300, deadline=None, database=None)
 @given(JUNK)
 def test_junk_line_raises_only_bad_line_error(junk):
@@ -302,6 +305,7 @@ def test_junk_line_raises_only_bad_line_error(junk):
             decode_line(line)
 
 
+@pytest.mark.long
 @settings(max_examples=300, deadline=None, database=None)
 @given(JUNK)
 def test_junk_message_raises_only_invalid_message_error(junk):

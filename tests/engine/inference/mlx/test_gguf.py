@@ -53,6 +53,7 @@ def build_runner_argv(*arguments):
     return [sys.executable, "-P", "-m", "exo_cli.engine.runner.child", *map(str, arguments)]
 
 
+@pytest.mark.long
 def test_convert_mode_prints_single_line_error(tmp_path):
     result = subprocess.run(
         build_runner_argv("--convert", tmp_path / "none", tmp_path / "m"),
@@ -77,6 +78,7 @@ def test_probe_reports_backends_engines_and_memory():
     assert 0 < capabilities["memory"]["available_bytes"] <= capabilities["memory"]["total_bytes"]
 
 
+@pytest.mark.long
 def test_probe_reports_mlx_import_failure(tmp_path):
     (tmp_path / "mlx").mkdir()
     (tmp_path / "mlx" / "__init__.py").write_text("raise ImportError('libmlx.so: cannot open shared object file')")
@@ -90,6 +92,7 @@ def test_probe_reports_mlx_import_failure(tmp_path):
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.long
 def test_probe_finds_llamacpp_without_mlx(tmp_path):
     (tmp_path / "mlx.py").write_text("raise ImportError('no mlx')")
     env = {**os.environ, "PYTHONPATH": f"{tmp_path}:{require_llamacpp_env()['PYTHONPATH']}"}

@@ -41,12 +41,14 @@ def test_sampling_ignores_global_rng():
     assert sample_tokens(seed=7, temperature=1, count=20) == before
 
 
+@pytest.mark.long
 def test_sample_frequencies_match_probabilities():
     tokens = sample_tokens(temperature=1, count=3000)
     for token, prob in enumerate(PROBS):
         assert tokens.count(token) / len(tokens) == pytest.approx(prob, abs=0.035)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sampling", "expected"),
     [
@@ -72,6 +74,7 @@ def test_near_zero_temperature_is_greedy(temperature):
     assert sampler.sample(mx.array([[1.0, 2.0, 5.0, 4.0]]), 0)[0].item() == 2
 
 
+@pytest.mark.long
 def test_sampling_is_stable_under_rounding_noise():
     """The low bits of the logits depend on the other requests in the batch."""
     sampler = Sampler(Sampling(temperature=1), 7)

@@ -447,6 +447,7 @@ def read_last_message(process):
         return json.loads(list(process.stdout)[-1])
 
 
+@pytest.mark.long
 def test_file_size_limit_fails_permanently_and_keeps_partial_download(hub, fetch):
     limit = ("sh", "-c", 'ulimit -f 1000 && exec "$@"', "sh")
     error = read_last_message(start_download(hub, fetch.folder, *limit, stdout=subprocess.PIPE))["error"]
@@ -544,6 +545,7 @@ def test_killed_download_resumes_without_corrupt_files(hub, fetch, fork_server, 
     assert len(set(hub.requested_ranges())) > min_offsets, "too few distinct resume offsets"
 
 
+@pytest.mark.long
 def test_download_subprocess_exits_with_parent(hub, fetch):
     hub.stall_at = 1000
     with start_download(hub, fetch.folder) as process:
