@@ -13,7 +13,7 @@ from exo_cli import manual
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES
 from exo_cli.engine.core.invariants.findings import PERMANENT_KINDS
-from exo_cli.engine.core.replay.upstream import UPSTREAM_EVENT_TYPES
+from exo_cli.engine.core.replay.upstream import COUNTED_EVENT_TYPES, TRANSLATORS
 from tests.support.system_requirements import require_programs
 
 CHECKOUT = Path(__file__).parents[1]
@@ -124,7 +124,8 @@ def test_findings_page_lists_every_finding_kind():
 def test_recordings_page_lists_every_upstream_event_type():
     text = (CHECKOUT / "man/man7/exo-recordings.7").read_text()
     documented = re.findall(r'^\.BR (\w+) " \((\w+)\)"$', text, re.MULTILINE)
-    assert dict(documented) == {kind: use for kind, (use, _) in UPSTREAM_EVENT_TYPES.items()}
+    assert {kind for kind, use in documented if use == "counted"} == COUNTED_EVENT_TYPES
+    assert {kind for kind, use in documented if use != "counted"} == TRANSLATORS.keys()
 
 
 def test_scripting_help_includes_all_documented_examples(exo):

@@ -42,7 +42,7 @@
   function collectAnchors() {
     const pairs = [
       [data.first_index, data.first_at], [data.last_index, data.last_at],
-      ...data.lanes.flatMap((lane) => lane.stretches).flatMap((span) => [[span.from_index, span.from_at], [span.to_index, span.to_at]]),
+      ...data.lanes.flatMap((lane) => lane.spans).flatMap((span) => [[span.from_index, span.from_at], [span.to_index, span.to_at]]),
       ...data.incidents.flatMap((incident) => [[incident.since_index, incident.at], [incident.until_index, incident.until_at]]),
     ].map(([index, at]) => [index, Date.parse(at)]).filter(
       ([index, time]) => index !== null && index >= data.first_index && index <= data.last_index && !Number.isNaN(time),
@@ -109,7 +109,7 @@
   const allItems = []; // spans, rejections and incidents: {lane, element, records, begin, end, info}
   const markedIncidents = data.incidents.filter((incident) => incident.since_index !== null);
   const incidentLanes = [...new Set(markedIncidents.map((incident) => incident.kind))].map(
-    (kind) => ({ sort: "incidents", kind, id: kind.replaceAll("_", " "), stretches: [], refused: [] }),
+    (kind) => ({ entity_type: "incidents", kind, id: kind.replaceAll("_", " "), spans: [], rejections: [] }),
   );
   data.lanes.unshift(...incidentLanes);
   let width = 800, selected = null;
@@ -117,11 +117,11 @@
   function layOut() {
     let y = 0, previousGroup = "";
     for (const lane of data.lanes) {
-      const group = { incidents: "Incidents", node: "Nodes" }[lane.sort] || "Instances and their runners";
+      const group = { incidents: "Incidents", node: "Nodes" }[lane.entity_type] || "Instances and their runners";
       if (group !== previousGroup) {
         names.append(createSvg("text", { class: "heading", x: 0, y: y + 19 }, group));
         y += HEADING_HEIGHT;
-      } else if (lane.sort === "instance") {
+      } else if (lane.entity_type === "instance") {
         y += INSTANCE_GAP;
       }
       previousGroup = group;
@@ -136,13 +136,13 @@
     const middle = lane.y + ROW_HEIGHT / 2;
     lane.highlight = createSvg("rect", { class: "row", x: 0, y: lane.y, height: ROW_HEIGHT, width: "100%" });
     layers.rows.append(lane.highlight);
-    lane.name = createSvg("text", { class: lane.sort, x: lane.sort === "runner" && lane.of ? 16 : 0, y: middle + 4 });
+    lane.name = createSvg("text", { class: lane.entity_type, x: lane.entity_type === "runner" && lane.instance_id ? 16 : 0, y: middle + 4 });
     names.append(lane.name);
-    lane.group = createSvg("g", { id: `lane-${index}`, "data-lane": lane.kind ? null : lane.id, "data-sort": lane.sort });
+    lane.group = createSvg("g", { id: `lane-${index}`, "data-lane": lane.kind ? null : lane.id, "data-type": lane.entity_type });
     lane.items = [];
     for (const incident of markedIncidents) if (incident.kind === lane.kind) drawIncident(lane, incident, middle);
-    const height = HEIGHTS[lane.sort];
-    for (const segment of lane.stretches) {
+    const height = HEIGHTS[lane.entity_type];
+    for (const segment of lane.spans) {
       const element = createSvg("rect", {
         class: "span", y: middle - height / 2, height, rx: 2, role: "img", tabindex: -1,
         "data-status": segment.status, "data-begin": segment.begin, "data-end": segment.end,
@@ -156,7 +156,7 @@
       }
       addItem(lane, item);
     }
-    for (const rejection of lane.refused) {
+    for (const rejection of lane.rejections) {
       const element = createSvg("circle", {
         class: "rejected", cy: middle, r: 4.5, role: "img", tabindex: -1, "data-refused": rejection.index,
         "aria-label": `${lane.id}: report rejected: ${rejection.why}`,
@@ -246,7 +246,7 @@
       shape.setAttribute("width", size.toFixed(2));
     }
     const visibleWidth = Math.min(right, width) - Math.max(left, 0);
-    const texts = item.isIncident ? [item.info.title, item.info.host] : item.lane.sort === "runner" ? [item.info.status] : [];
+    const texts = item.isIncident ? [item.info.title, item.info.host] : item.lane.entity_type === "runner" ? [item.info.status] : [];
     const text = texts.find((candidate) => candidate && visibleWidth > 14 + candidate.length * 6.5);
     // Incidents of one kind can overlap; the later one is on top.
     const next = item.isIncident && item.lane.items[item.indexInLane + 1];
@@ -280,7 +280,7 @@
   function fitNames() {
     const columns = Math.floor((names.clientWidth || 240) / CHAR_WIDTH) - 1;
     for (const lane of data.lanes) {
-      const maxChars = columns - (lane.sort === "runner" && lane.of ? 2 : 0);
+      const maxChars = columns - (lane.entity_type === "runner" && lane.instance_id ? 2 : 0);
       const name = formatLaneName(lane), split = (lane.label || lane.id).length;
       const short = name.length <= maxChars ? name : `${name.slice(0, maxChars - 1)}\u2026`;
       lane.name.replaceChildren(short.slice(0, split), createSvg("tspan", {}, short.slice(split)), createSvg("title", {}, name));
@@ -409,7 +409,7 @@
 
   function renderHeader() {
     const counts = ["node", "instance", "runner"].map(
-      (sort) => pluralize(data.lanes.filter((lane) => lane.sort === sort).length, sort),
+      (type) => pluralize(data.lanes.filter((lane) => lane.entity_type === type).length, type),
     );
     const times = data.first_at ? `, ${data.first_at} to ${data.last_at}` : "";
     byId("summary").textContent =
@@ -423,8 +423,8 @@
     section.append(createHtml("h2", {}, data.findings.length ? pluralize(data.findings.length, "finding") : "No stale or inconsistent state"));
     if (data.findings.length) section.append(createHtml("ol", {}, ...data.findings.map(renderFinding)));
     const notes = [
-      data.elsewhere && `${pluralize(data.elsewhere, "finding")} outside this range`,
-      data.left_out && `The ${data.left_out.toLocaleString("en")} oldest finished spans are omitted. Use --from and --to to select a range.`,
+      data.findings_out_of_range && `${pluralize(data.findings_out_of_range, "finding")} outside this range`,
+      data.spans_omitted && `The ${data.spans_omitted.toLocaleString("en")} oldest finished spans are omitted. Use --from and --to to select a range.`,
     ];
     for (const note of notes) if (note) section.append(createHtml("p", { class: "note" }, note));
   }

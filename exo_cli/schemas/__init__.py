@@ -1,7 +1,7 @@
 """JSON Schemas for `-o json` output, one file per document kind.
 
-`protocol.rpc`, `documents` and `replay` define the documents, and `generate` renders the files. This module only reads
-the files, so commands avoid importing pydantic.
+`protocol.rpc`, `documents` and `replay.reports` define the documents, and `generate` renders the files. This module
+only reads the files, so commands avoid importing pydantic.
 """
 
 import json

@@ -13,12 +13,20 @@ from exo_cli.engine.core.placement_options import InstanceOptions, PresetOptions
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, kind_fields
 from exo_cli.engine.core.protocol.rpc.validation import to_pydantic
-from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX, documents, replay
+from exo_cli.engine.core.replay import reports
+from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX, documents
+
+
+class Replay(reports.Replay):
+    """The state after replaying a log, with any query results."""
+
+    state: state.State  # type: ignore[misc]  # the schema of the JSON object that the report holds
+
 
 ITEM_TYPES = (
     rpc.Cluster, rpc.Instance, rpc.Invitation, rpc.Model, rpc.Node, rpc.Rotation, rpc.Runner, rpc.Status, rpc.Task,
     documents.Chat, documents.Version,
-    replay.Alignment, replay.Lanes, replay.Parting, replay.Replay, replay.Rerun, replay.Trial,
+    Replay, reports.EditCheck, reports.LogComparison, reports.ReducerComparison, reports.Rerun, reports.Timeline,
 )  # fmt: skip
 LIST_TYPES = (
     rpc.Benchmark, rpc.Instance, rpc.Link, rpc.Model, rpc.ModelFit, rpc.Node, rpc.NodeModel, rpc.PlanOption, rpc.Reason,

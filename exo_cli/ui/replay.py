@@ -4,15 +4,19 @@ import json
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
-from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, UNREPORTED
+from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, UNREPORTED, FindingJson
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.core.protocol.rpc import Reason, Rule
+from exo_cli.engine.core.replay import reports
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role, Table
-from exo_cli.ui.views import Column, Item, Kind, field_formatter, format_cell
+from exo_cli.ui.views import Column, Kind, field_formatter, format_cell
 
 LOG_ALIGNMENT = Kind(
-    "Alignment",
+    "LogComparison",
     "log",
     "path",
     (
@@ -22,20 +26,16 @@ LOG_ALIGNMENT = Kind(
         Column("FIRST", field_formatter("first_index")),
         Column("LAST", field_formatter("last_index")),
         Column("TERM", field_formatter("last_term")),
-        Column(
-            "LAG",
-            lambda item: format_cell(item.get("lag")) if item.get("kept") else "put aside",
-            value_labels={"put aside": "abandoned"},
-        ),
-        Column("DIFFERS FROM", field_formatter("parts_at"), label="DIVERGES AT"),
+        Column("LAG", lambda log: format_cell(log["lag"]) if log["current"] else "abandoned"),
+        Column("DIVERGES AT", field_formatter("divergence_index")),
     ),
 )
 
 
-def format_alignment(item: Item) -> Iterator[str]:
+def format_alignment(item: reports.LogComparison) -> Iterator[str]:
     """Describe where several nodes' logs diverge, which suffixes were discarded, and which log is authoritative."""
-    history = sanitize(str(item["history"]))
-    yield f"logs match up to record {format_cell(item['agreed_upto'])}; the authoritative log is {history}"
+    history = sanitize(item["authoritative_log"])
+    yield f"logs match up to record {format_cell(item['last_common_index'])}; the authoritative log is {history}"
     if (difference := item["first_difference"]) is not None:
         yield f"first difference: record {difference['index']}"
         for record in difference["records"]:
@@ -45,10 +45,10 @@ def format_alignment(item: Item) -> Iterator[str]:
         yield from map(sanitize, _format_log_anomalies(log))
 
 
-def _format_log_anomalies(log: Item) -> Iterator[str]:
-    if log["parts_at"] is not None:
-        outcome = "were discarded" if log["fate"] == "abandoned" else "conflict with another log of the same term"
-        yield f"{log['path']}: records {log['parts_at']} to {log['last_index']} {outcome}"
+def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
+    if log["divergence_index"] is not None:
+        outcome = "were discarded" if log["divergence"] == "abandoned" else "conflict with another log of the same term"
+        yield f"{log['path']}: records {log['divergence_index']} to {log['last_index']} {outcome}"
     if (previous := log["adopted_from"]) is not None and previous.get("index", -1) >= 0:
         extent = f"up to record {previous.get('index')} of term {previous.get('term')}"
         yield f"{log['path']}: snapshot installed at record {log['base_index']}, replacing the previous log ({extent})"
@@ -65,38 +65,33 @@ MAX_UNREADY_LISTED = 3
 _NUMBER = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
 
 
-def build_replay_summary(item: Item, *, checked: bool) -> Table:
+def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
     """Build the key-value table that summarizes a replayed log."""
-    state: Item = item.get("state") or {}
-    findings = item.get("findings") or ()
-    sizes = [
-        format_count(len(state[key]), key[:-1]) for key in ("nodes", "instances", "runners", "tasks") if key in state
-    ]
-    rows = [
-        ("format", format_cell(item.get("format"))),
-        (
-            "events",
-            f"{format_cell(item.get('events'))} ({format_cell(item.get('first_index'))} "
-            f"to {format_cell(item.get('last_index'))})",
-        ),
-        ("state", ", ".join(sizes) or "-"),
-        ("state hash", format_cell(item.get("state_hash"))),
-        ("torn tail", format_cell(item.get("torn_tail"))),
-        *([] if "compared" not in item else [("its own state", _format_state_differences(item["compared"]))]),
+    state, findings, differences = item["state"], item["findings"], item.get("upstream_differences")
+    sizes = [format_count(len(state[key]), key[:-1]) for key in ("nodes", "instances", "runners", "tasks")]
+    rows = (
+        ("format", format_cell(item["format"])),
+        ("events", f"{item['events']} ({format_cell(item['first_index'])} to {item['last_index']})"),
+        ("state", ", ".join(sizes)),
+        ("state hash", item["state_hash"]),
+        ("torn tail", format_cell(item["torn_tail"])),
+        *([] if differences is None else [("upstream state", _format_state_differences(differences))]),
         ("findings", str(len(findings)) if checked or findings else "not checked (use --check)"),
         ("incidents", str(len(item["incidents"]) + item["incidents_omitted"])),
-    ]
-    return Table(("", ""), tuple(rows), value_labels={0: {"its own state": "upstream state"}})
+    )
+    return Table(("", ""), rows)
 
 
-def format_suggestions(item: Item, logs: Sequence[str]) -> Iterator[str]:
+def format_suggestions(item: reports.Replay, logs: Sequence[str]) -> Iterator[str]:
     """Suggest follow-up commands for the object that dominates the log and for instances that are not ready."""
-    if (dominant := item["notes"].get("mostly")) is not None:
-        yield sanitize(f"{dominant['events']} of {item['events']} events are about {dominant['sort']} {dominant['id']}")
+    if (dominant := item["notes"].get("dominant_entity")) is not None:
+        yield sanitize(
+            f"{dominant['events']} of {item['events']} events are about {dominant['entity_type']} {dominant['id']}"
+        )
         yield sanitize(f"  trace:  exo replay {_quote_paths(logs)} --explain {shlex.quote(dominant['id'])}")
     reported_ids = {entry["id"] for entry in item["findings"]}
     reported_ids.update(*(entry["instance_ids"] for entry in item["incidents"] if entry["status"] == "ongoing"))
-    unready = [entry for entry in _find_unready_instances(item.get("state") or {}) if entry not in reported_ids]
+    unready = [entry for entry in _find_unready_instances(item["state"]) if entry not in reported_ids]
     for instance_id in unready[:MAX_UNREADY_LISTED]:
         yield sanitize(f"instance {instance_id} is not ready")
         yield sanitize(f"  why:    exo replay {_quote_paths(logs)} --why {shlex.quote(instance_id)}")
@@ -105,7 +100,7 @@ def format_suggestions(item: Item, logs: Sequence[str]) -> Iterator[str]:
         yield f"and {n_more} more {'is' if n_more == 1 else 'are'} not ready"
 
 
-def _find_unready_instances(state: Item) -> Iterator[str]:
+def _find_unready_instances(state: JsonObject) -> Iterator[str]:
     """Yield the IDs of instances with at least one runner that is not serving."""
     # Imported lazily: it loads pydantic, which would slow down `exo runners`, another user of this module.
     from exo_cli.engine.core.runners import SERVING
@@ -117,7 +112,7 @@ def _find_unready_instances(state: Item) -> Iterator[str]:
             yield instance_id
 
 
-def _format_state_differences(differences: Sequence[Item]) -> str:
+def _format_state_differences(differences: Sequence[reports.StateDifference]) -> str:
     descriptions = [
         f"{diff['path']} is {format_cell(diff['theirs'])} upstream, {format_cell(diff['ours'])} in replay"
         for diff in differences
@@ -129,14 +124,13 @@ def _format_state_differences(differences: Sequence[Item]) -> str:
     )
 
 
-def format_findings(findings: Sequence[Item], logs: Sequence[str], history: str | None = None) -> Iterator[str]:
+def format_findings(findings: Sequence[FindingJson], logs: Sequence[str], history: str | None = None) -> Iterator[str]:
     """Describe each finding with its record range, cause, trace command and remedy.
 
     `history` is the log, among `logs`, that the findings come from.
     """
     for finding in findings:
-        until = finding["until_index"]
-        until = "" if until is None or until == finding["since_index"] else f" until {until}"
+        until = "" if finding["until_index"] in {None, finding["since_index"]} else f" until {finding['until_index']}"
         if finding["id"] == LOG_ENTITY_ID:
             event_args = f"--events --from {max(0, finding['since_index'] - 5)} --to {finding['since_index'] + 5}"
             trace_args = f"{_quote_paths(logs if history is None else [history])} {event_args}"
@@ -153,34 +147,37 @@ def _quote_paths(logs: Sequence[str]) -> str:
     return " ".join(map(shlex.quote, logs))
 
 
-def _format_onset(finding: Item) -> str:
+def _format_onset(finding: FindingJson) -> str:
     # An unreported failure has no record; its index is the node's log position at the time.
     return f"{'after' if finding['kind'] == UNREPORTED else 'since'} record {finding['since_index']}"
 
 
-def format_remedy(finding: Item) -> Iterator[str]:
+def format_remedy(finding: FindingJson) -> Iterator[str]:
     """Yield a finding's remedy and, if no command fixes it, a command to investigate it."""
     yield f"  remedy: {finding['remedy']}"
     if finding.get("look"):
         yield f"  check:  {finding['look']}"
 
 
-def format_reducer_divergence(item: Item) -> Iterator[str]:
+def format_reducer_divergence(item: reports.ReducerDivergence) -> Iterator[str]:
     """Describe where a custom reducer diverges from the built-in one, with state diffs there and at the end."""
-    if item["parts_at"] is None:
+    if item["diverging_record"] is None:
         yield f"{format_count(item['records'], 'record')}, no difference"
         return
     yield "reducers diverge at:"
-    yield format_event_row(item["parts_at"])
-    for heading, key in (("after that record:", "there"), ("at the end:", "at_end")):
+    yield format_event_row(item["diverging_record"])
+    for heading, differences in (
+        ("after that record:", item["first_differences"]),
+        ("at the end:", item["final_differences"]),
+    ):
         yield heading
-        for diff in item[key]:
+        for diff in differences:
             yield sanitize(
                 f"  {diff['path']}: {format_cell(diff['ours'])} (built-in), {format_cell(diff['theirs'])} (custom)"
             )
 
 
-def format_event_row(row: Item) -> str:
+def format_event_row(row: reports.EventRow) -> str:
     """Format a log event as one line: index, time, description, origin and cause."""
     timestamp = f"{row['at']}  " if row.get("at") else ""
     origin = f"  ({row['by']}{' for ' + str(row['client']) if row.get('client') else ''})" if row.get("by") else ""
@@ -188,20 +185,20 @@ def format_event_row(row: Item) -> str:
     return sanitize(f"{format_cell(row.get('index')):>8}  {timestamp}{format_cell(row.get('what'))}{origin}{cause}")
 
 
-def format_finding(finding: Item) -> str:
+def format_finding(finding: FindingJson) -> str:
     """Format a finding as one indented line."""
     return sanitize(f"  {finding['kind']} {finding['id']}, {_format_onset(finding)}: {finding['why']}")
 
 
-def format_event_trace(trace: Item) -> list[str]:
+def format_event_trace(trace: reports.History) -> list[str]:
     """Format an object's event trace, followed by its final state, findings and process output."""
-    resumes_at = trace["left_out_before"]
-    after_gap = [] if resumes_at is None else [entry for entry in trace["moments"] if entry["index"] >= resumes_at]
-    lines = list(_format_trace_events(trace["moments"][: len(trace["moments"]) - len(after_gap)]))
-    if trace["left_out"]:
-        lines += [f"          ... {trace['left_out']} events omitted", *_format_trace_events(after_gap)]
-    lines += map(_format_journal_entry, trace["refused"])
-    lines += ["", sanitize(f"{trace.get('name', trace['id'])}: {trace['now']}")]
+    resumes_at = trace["resume_index"]
+    after_gap = [] if resumes_at is None else [entry for entry in trace["records"] if entry["index"] >= resumes_at]
+    lines = list(_format_trace_events(trace["records"][: len(trace["records"]) - len(after_gap)]))
+    if trace["records_omitted"]:
+        lines += [f"          ... {trace['records_omitted']} events omitted", *_format_trace_events(after_gap)]
+    lines += map(_format_journal_entry, trace["journal"])
+    lines += ["", sanitize(f"{trace['name']}: {trace['final_state']}")]
     for entry in trace["findings"]:
         lines.append(sanitize(f"finding: {entry['kind']}, {_format_onset(entry)}: {entry['why']}"))
         lines += [sanitize(line) for line in format_remedy(entry)]
@@ -210,9 +207,9 @@ def format_event_trace(trace: Item) -> list[str]:
     return lines
 
 
-def _format_trace_events(events: Sequence[Item]) -> Iterator[str]:
+def _format_trace_events(events: Sequence[reports.EventRow]) -> Iterator[str]:
     """Yield one line per event, collapsing each repeating sequence into a single line."""
-    patterns = [(_NUMBER.sub("N", str(event["what"])), event.get("by"), event.get("client")) for event in events]
+    patterns = [(_NUMBER.sub("N", event["what"]), event.get("by"), event.get("client")) for event in events]
     start = 0
     while start < len(events):
         period, repeats = _find_repetition(patterns, start)
@@ -235,9 +232,9 @@ def _find_repetition(patterns: Sequence[object], start: int) -> tuple[int, int]:
     return best
 
 
-def _collapse_repetition(events: Sequence[Item], period: int, repeats: int) -> Item:
+def _collapse_repetition(events: Sequence[reports.EventRow], period: int, repeats: int) -> reports.EventRow:
     """Summarize a repeating sequence as one event, using the descriptions from its last cycle."""
-    descriptions = [str(entry["what"]) for entry in events[-period:]]
+    descriptions = [entry["what"] for entry in events[-period:]]
     subjects = {entry.partition(": ")[0] for entry in descriptions}
     if len(subjects) == 1:
         descriptions[1:] = [entry.partition(": ")[2] for entry in descriptions[1:]]
@@ -245,7 +242,7 @@ def _collapse_repetition(events: Sequence[Item], period: int, repeats: int) -> I
     return {**events[0], "what": summary, "cause": None}
 
 
-def _format_journal_entry(entry: Item) -> str:
+def _format_journal_entry(entry: JsonObject) -> str:
     outcome = "failed" if entry["kind"] == "failed" else "rejected"
     return sanitize(
         f"{outcome:>8}  {format_cell(entry.get('at'))}  "
@@ -261,7 +258,7 @@ PLANNER_REASON = Kind(
 )
 
 
-def format_planner_reasons(reasons: Sequence[Item]) -> list[str]:
+def format_planner_reasons(reasons: Sequence[Reason]) -> list[str]:
     """List each runner's planner rules in order, followed by the runner's next action or blocker."""
     lines: list[str] = []
     for reason in reasons:
@@ -275,14 +272,14 @@ def format_planner_reasons(reasons: Sequence[Item]) -> list[str]:
     return [sanitize(line) for line in lines]
 
 
-def _describe_next_action(rules: Sequence[Item]) -> str:
+def _describe_next_action(rules: Sequence[Rule]) -> str:
     """Return the reason of the first rule that fires, or else of the first rule that is blocked."""
     actions = (rule["why"] for rule in rules if rule["acts"])
     blockers = (rule["why"] for rule in rules if re.search("waits for|to clear the failure", rule["why"]))
     return next(actions, None) or next(blockers, "nothing to do")
 
 
-def build_statistics_tables(statistics: Item, labels: Mapping[str, str]) -> list[Table]:
+def build_statistics_tables(statistics: reports.Statistics, labels: Mapping[str, str]) -> list[Table]:
     """Build tables of event counts by type, node and hour, and of the objects with the most events.
 
     On a terminal, `labels` replace IDs.
@@ -291,14 +288,9 @@ def build_statistics_tables(statistics: Item, labels: Mapping[str, str]) -> list
         (format_cell(entry["type"]), format_cell(entry["events"]), format_bytes(entry["bytes"]))
         for entry in statistics["types"]
     ]
+    keys: Final = ("entity_type", "id", "type", "events", "peak_per_minute", "first_index", "last_index")
     busiest = [
-        (
-            "flood" if entry["flood"] else "",
-            *(
-                format_cell(entry[key])
-                for key in ("sort", "id", "type", "events", "most_in_minute", "first_index", "last_index")
-            ),
-        )
+        ("flood" if entry["flood"] else "", *(format_cell(entry[key]) for key in keys))
         for entry in statistics["busiest"]
     ]
     breakdowns = (("NODE", statistics["nodes"]), ("HOUR", statistics["hours"]))
@@ -314,26 +306,25 @@ def build_statistics_tables(statistics: Item, labels: Mapping[str, str]) -> list
             if counts
         ),
         Table(
-            ("", "SORT", "ID", "TYPE", "EVENTS", "IN A MINUTE", "FIRST", "LAST"),
+            ("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST"),
             tuple(busiest),
-            labels=("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST"),
             value_labels={2: labels},
             roles=dict.fromkeys((1, 6, 7), Role.OPTIONAL),
         ),
     ]
 
 
-def format_floods(statistics: Item, logs: Sequence[str]) -> Iterator[str]:
+def format_floods(statistics: reports.Statistics, logs: Sequence[str]) -> Iterator[str]:
     """Describe each object that floods the log with events, with a command to trace it."""
     for entry in statistics["busiest"]:
         if entry["flood"]:
-            peak = "" if entry["most_in_minute"] is None else f", up to {entry['most_in_minute']} per minute"
-            yield sanitize(f"flood {entry['sort']} {entry['id']}: {entry['events']} {entry['type']}{peak}")
+            peak = "" if entry["peak_per_minute"] is None else f", up to {entry['peak_per_minute']} per minute"
+            yield sanitize(f"flood {entry['entity_type']} {entry['id']}: {entry['events']} {entry['type']}{peak}")
             yield sanitize(f"  trace:  exo replay {_quote_paths(logs)} --explain {shlex.quote(entry['id'])}")
             yield ""
 
 
-def format_rerun(item: Item) -> Iterator[str]:
+def format_rerun(item: reports.Rerun) -> Iterator[str]:
     """Report that a rerun matched its recording, or show the first input whose effects differ."""
     if (difference := item["difference"]) is None:
         yield f"{format_count(item['inputs'], 'input')}, no difference"
@@ -344,7 +335,7 @@ def format_rerun(item: Item) -> Iterator[str]:
     for value in difference["changes"]:
         yield f"effects.{value['path']}"
         yield f"  recorded {_format_truncated(value['recorded'])}"
-        yield f"  now      {_format_truncated(value['now'])}"
+        yield f"  actual   {_format_truncated(value['actual'])}"
     if difference["more_changes"]:
         yield f"... and {difference['more_changes']} more"
 

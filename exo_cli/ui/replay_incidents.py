@@ -2,16 +2,17 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
+from exo_cli.engine.core.replay.reports import Cause, Incident
 from exo_cli.ui.console import sanitize
-from exo_cli.ui.views import Item
 
 MAX_LISTED = 20
 MAX_RELATED_LISTED = 3
 
 
-def format_incident_list(incidents: Sequence[Item], n_omitted: int = 0, limit: int = MAX_LISTED) -> Iterator[str]:
+def format_incident_list(incidents: Sequence[Incident], n_omitted: int = 0, limit: int = MAX_LISTED) -> Iterator[str]:
     """List up to `limit` incidents under a heading, preferring ongoing and recent ones. Ends with a blank line."""
     if not incidents:
         return
@@ -24,25 +25,24 @@ def format_incident_list(incidents: Sequence[Item], n_omitted: int = 0, limit: i
         yield ""
 
 
-def format_incident_count(incidents: Sequence[Item], n_omitted: int = 0) -> str:
+def format_incident_count(incidents: Sequence[Incident], n_omitted: int = 0) -> str:
     """Summarize incidents, e.g. `3 incidents, 1 ongoing`."""
     n_ongoing = sum(incident["status"] == "ongoing" for incident in incidents)
     return f"{format_count(len(incidents) + n_omitted, 'incident')}, {n_ongoing or 'none'} ongoing"
 
 
-def _format_incident(incident: Item) -> Iterator[str]:
+def _format_incident(incident: Incident) -> Iterator[str]:
     yield "  ".join(filter(None, (format_start(incident), format_title(incident), format_outcome(incident, "[{}]"))))
-    for key in ("cause", "effect", "next", "remedy"):
-        if incident[key]:
-            yield f"  {f'{key}:':<8}{incident[key]}"
+    keys: Final = ("cause", "effect", "next", "remedy")
+    yield from (f"  {f'{key}:':<8}{incident[key]}" for key in keys if incident[key])
 
 
-def format_start(incident: Item) -> str:
+def format_start(incident: Incident) -> str:
     """Format an incident's start time to the second, or its record if the time is unknown."""
     return re.sub(r"\.\d+", "", incident["at"]) if incident["at"] else f"record {incident['since_index']}"
 
 
-def format_title(incident: Item) -> str:
+def format_title(incident: Incident) -> str:
     """Format an incident's kind, host and models, e.g. `node lost: studio (qwen3-4b)`."""
     if incident["kind"] == "master_changed":
         return f"master changed from {incident['host']}"
@@ -52,7 +52,7 @@ def format_title(incident: Item) -> str:
     return f"{incident['kind'].replace('_', ' ')}{times}{f': {subject}' if subject else ''}"
 
 
-def format_outcome(incident: Item, template: str = "{}") -> str:
+def format_outcome(incident: Incident, template: str = "{}") -> str:
     """Format `ongoing` or the time to recovery. Return an empty string if the incident has neither."""
     seconds = incident["recovery_seconds"]
     delay = f"at record {incident['until_index']}" if seconds is None else f"after {format_elapsed(seconds)}"
@@ -60,9 +60,9 @@ def format_outcome(incident: Item, template: str = "{}") -> str:
     return template.format(outcome) if outcome else ""
 
 
-def format_causes(causes: Sequence[Item]) -> Iterator[str]:
+def format_causes(causes: Sequence[Cause]) -> Iterator[str]:
     """State each cause in one line, followed by the latest related incidents."""
-    incidents: list[Item] = []
+    incidents: list[Incident] = []
     for cause in causes:
         hosts = ", ".join(cause["hosts"])
         subject = " on ".join(filter(None, (cause["model"], hosts)))
@@ -73,6 +73,6 @@ def format_causes(causes: Sequence[Item]) -> Iterator[str]:
     yield from format_related_incidents(incidents)
 
 
-def format_related_incidents(incidents: Sequence[Item]) -> Iterator[str]:
+def format_related_incidents(incidents: Sequence[Incident]) -> Iterator[str]:
     """List the latest incidents of a queried entity, without suggesting the query again."""
-    return format_incident_list([{**incident, "next": None} for incident in incidents], limit=MAX_RELATED_LISTED)
+    return format_incident_list([{**incident, "next": ""} for incident in incidents], limit=MAX_RELATED_LISTED)

@@ -9,29 +9,29 @@ from dataclasses import dataclass
 from importlib.resources import files
 from itertools import pairwise
 from string import Template
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
-from exo_cli.engine.core.invariants.findings import get_exclusive_end
+from exo_cli.engine.core.invariants.findings import FindingJson, FindingRange, get_exclusive_end
+from exo_cli.engine.core.replay.reports import Lane, Span, Timeline
 from exo_cli.ui import replay_incidents
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.replay import format_finding, format_remedy
 from exo_cli.ui.table import fit_to_width
-from exo_cli.ui.views import Item
 
 
 @dataclass(frozen=True, slots=True)
 class SpanSegment:
     """The records [begin, end) of a status span, with the kinds of finding that apply throughout."""
 
-    span: Item
+    span: Span
     begin: int
     end: int
     finding_kinds: tuple[str, ...]
 
 
-def split_lane(lanes: Item, lane: Item) -> Iterator[SpanSegment]:
+def split_lane(timeline: Timeline, lane: Lane) -> Iterator[SpanSegment]:
     """Clip a lane's spans to the timeline's range and split them wherever a finding starts or ends."""
-    first, range_end = lanes["first_index"], lanes["last_index"] + 1
+    first, range_end = timeline["first_index"], timeline["last_index"] + 1
     for span in lane["spans"]:
         begin = max(span["from_index"], first)
         end = range_end if span["to_index"] is None else min(span["to_index"], range_end)
@@ -49,14 +49,14 @@ def split_lane(lanes: Item, lane: Item) -> Iterator[SpanSegment]:
             yield SpanSegment(span, left, right, tuple(dict.fromkeys(kinds)))
 
 
-def select_visible_findings(lanes: Item, findings: Sequence[Item]) -> list[Item]:
+def select_visible_findings(timeline: Timeline) -> list[FindingJson]:
     """Return the findings that overlap the timeline's record range."""
-    first, last = lanes["first_index"], lanes["last_index"]
-    finding_ranges = [(finding, *_finding_range(finding)) for finding in findings]
+    first, last = timeline["first_index"], timeline["last_index"]
+    finding_ranges = [(finding, *_finding_range(finding)) for finding in timeline["findings"]]
     return [finding for finding, since, until in finding_ranges if since <= last and (until is None or until > first)]
 
 
-def _finding_range(finding: Item) -> tuple[int, int | None]:
+def _finding_range(finding: FindingRange) -> tuple[int, int | None]:
     """Return a finding's half-open record range. The end is None if the finding is unresolved."""
     since = finding["since_index"]
     return since, get_exclusive_end(since, finding["until_index"])
@@ -66,7 +66,7 @@ def _finding_range(finding: Item) -> tuple[int, int | None]:
 PAGE_MARKER: Final = b"<!doctype html><!-- a page of exo replay -->"
 
 
-def render_html_timeline(name: str, lanes: Item, findings: Sequence[Item]) -> str:
+def render_html_timeline(name: str, timeline: Timeline) -> str:
     """Render the timeline as a self-contained ASCII HTML page titled `name`.
 
     Log content is embedded only as JSON data. The Content Security Policy blocks network requests and allows only the
@@ -78,7 +78,7 @@ def render_html_timeline(name: str, lanes: Item, findings: Sequence[Item]) -> st
         "form-action 'none'"
     )
     title = html.escape(sanitize(name)).encode("ascii", "xmlcharrefreplace").decode()
-    payload = _format_embedded_json(_sanitize_strings(_build_page_data(lanes, findings)))
+    payload = _format_embedded_json(_sanitize_strings(_build_page_data(timeline)))
     return Template(_read_asset("replay.html")).substitute(
         policy=policy, title=title, style=style, script=script, data=payload
     )
@@ -92,22 +92,20 @@ def _csp_hash(text: str) -> str:
     return "sha256-" + base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
 
 
-def _build_page_data(lanes: Item, findings: Sequence[Item]) -> dict[str, object]:
-    in_range = select_visible_findings(lanes, findings)
-    incidents = lanes.get("incidents", ())
-    finding_keys = ("kind", "id", "since_index", "until_index", "why", "remedy", "look")
+def _build_page_data(timeline: Timeline) -> dict[str, object]:
+    in_range, incidents = select_visible_findings(timeline), timeline["incidents"]
     return {
-        **{key: lanes[key] for key in ("first_index", "last_index", "first_at", "last_at", "left_out")},
+        **timeline,
         "lanes": [
             {
-                **{key: lane[key] for key in ("sort", "id", "of", "refused")},
+                **lane,
                 "label": _get_lane_name(lane),
-                "stretches": [_segment_to_dict(entry) for entry in split_lane(lanes, lane)],
+                "spans": [_segment_to_dict(segment) for segment in split_lane(timeline, lane)],
             }
-            for lane in lanes["lanes"]
+            for lane in timeline["lanes"]
         ],
-        "findings": [{key: entry.get(key) for key in finding_keys} for entry in in_range],
-        "headline": replay_incidents.format_incident_count(incidents, lanes.get("incidents_omitted", 0)),
+        "findings": in_range,
+        "headline": replay_incidents.format_incident_count(incidents, timeline["incidents_omitted"]),
         "incidents": [
             {
                 **incident,
@@ -117,18 +115,17 @@ def _build_page_data(lanes: Item, findings: Sequence[Item]) -> dict[str, object]
             }
             for incident in incidents
         ],
-        "elsewhere": len(findings) - len(in_range),
+        "findings_out_of_range": len(timeline["findings"]) - len(in_range),
     }
 
 
-def _get_lane_name(lane: Item) -> str | None:
+def _get_lane_name(lane: Lane) -> str | None:
     """Return the model of an instance's lane, or the host of any other, if known."""
-    return lane.get("model" if lane["sort"] == "instance" else "host")
+    return lane.get("model") if lane["entity_type"] == "instance" else lane.get("host")
 
 
 def _segment_to_dict(segment: SpanSegment) -> dict[str, object]:
-    span = {key: segment.span[key] for key in ("status", "from_index", "to_index", "from_at", "to_at", "row", "error")}
-    return {"begin": segment.begin, "end": segment.end, "stale": segment.finding_kinds, **span}
+    return {**segment.span, "begin": segment.begin, "end": segment.end, "stale": segment.finding_kinds}
 
 
 def _sanitize_strings(value: object) -> object:
@@ -136,9 +133,9 @@ def _sanitize_strings(value: object) -> object:
     if isinstance(value, str):
         return sanitize(value)
     if isinstance(value, dict):
-        return {key: _sanitize_strings(child) for key, child in cast("dict[str, object]", value).items()}
+        return {key: _sanitize_strings(child) for key, child in value.items()}
     if isinstance(value, list | tuple):
-        return [_sanitize_strings(child) for child in cast("Sequence[object]", value)]
+        return [_sanitize_strings(child) for child in value]
     return value
 
 
@@ -178,39 +175,37 @@ STATUS_GLYPHS: Final[Mapping[str, Glyph]] = {
 _OTHER_GLYPH, _STALE_GLYPH, _REJECTED_GLYPH = Glyph("?", "0"), Glyph(STALE, "7;31"), Glyph(REJECTED, "1;33")
 
 
-def render_text_timeline(lanes: Item, findings: Sequence[Item], *, width: int, color: bool) -> Iterator[str]:
+def render_text_timeline(timeline: Timeline, *, width: int, color: bool) -> Iterator[str]:
     """Yield the terminal timeline: one row per lane, the axis, the legend, incidents, findings and omissions."""
-    names = [_format_lane_label(lane) for lane in lanes["lanes"]]
+    names = [_format_lane_label(lane) for lane in timeline["lanes"]]
     label_width = min(max((len(label) for label in names), default=0), max(8, width // 3))
     columns = max(_MIN_COLUMNS, width - label_width - len(_GAP))
-    rows = [_rasterize_lane(lanes, lane, columns) for lane in lanes["lanes"]]
+    rows = [_rasterize_lane(timeline, lane, columns) for lane in timeline["lanes"]]
     for name, row in zip(names, rows, strict=True):
         yield (fit_to_width(name, label_width) + _GAP + _render_glyphs(row, color=color)).rstrip()
-    for line in _render_axis(lanes, columns):
+    for line in _render_axis(timeline, columns):
         yield f"{' ' * label_width}{_GAP}{line}"
     if rows:
         yield ""
         yield from _render_legend(rows, width, color=color)
-    if incidents := list(
-        replay_incidents.format_incident_list(lanes.get("incidents", ()), lanes.get("incidents_omitted", 0))
-    ):
+    if incidents := list(replay_incidents.format_incident_list(timeline["incidents"], timeline["incidents_omitted"])):
         yield from ("", *incidents[:-1])
-    yield from _render_footer(lanes, findings)
+    yield from _render_footer(timeline)
 
 
-def _format_lane_label(lane: Item) -> str:
-    indent = "  " if lane["sort"] == "runner" and lane["of"] else ""
+def _format_lane_label(lane: Lane) -> str:
+    indent = "  " if lane["entity_type"] == "runner" and lane["instance_id"] else ""
     name = _get_lane_name(lane)
-    words = ("node", name or lane["id"]) if lane["sort"] == "node" else (name, lane["id"])
+    words = ("node", name or lane["id"]) if lane["entity_type"] == "node" else (name, lane["id"])
     return indent + sanitize(" ".join(filter(None, words)))
 
 
-def _rasterize_lane(lanes: Item, lane: Item, columns: int) -> list[Glyph | None]:
+def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph | None]:
     """Choose each column's glyph: findings and failures first, otherwise the status that covers most of it."""
-    first, records = lanes["first_index"], lanes["last_index"] - lanes["first_index"] + 1
+    first, records = timeline["first_index"], timeline["last_index"] - timeline["first_index"] + 1
     best_priority: list[tuple[bool, bool, float]] = [(False, False, 0.0)] * columns
     row: list[Glyph | None] = [None] * columns
-    for segment in split_lane(lanes, lane):
+    for segment in split_lane(timeline, lane):
         left, right = ((edge - first) * columns / records for edge in (segment.begin, segment.end))
         status = segment.span["status"]
         for column in range(int(left), min(columns, int(right) + (right > int(right)))):
@@ -221,7 +216,7 @@ def _rasterize_lane(lanes: Item, lane: Item, columns: int) -> list[Glyph | None]
                 # Alternate with the status letter so that the stale status remains readable.
                 glyph = STATUS_GLYPHS.get(status, _OTHER_GLYPH)
                 row[column] = _STALE_GLYPH if segment.finding_kinds and (column - int(left)) % 2 == 0 else glyph
-    for rejection in lane["refused"]:
+    for rejection in lane["rejections"]:
         row[min(columns - 1, max(0, int((rejection["index"] - first) * columns / records)))] = _REJECTED_GLYPH
     return row
 
@@ -239,10 +234,10 @@ def _render_glyphs(row: Sequence[Glyph | None], *, color: bool) -> str:
     return "".join(pieces) + ("\x1b[0m" if current else "")
 
 
-def _render_axis(lanes: Item, columns: int) -> Iterator[str]:
+def _render_axis(timeline: Timeline, columns: int) -> Iterator[str]:
     yield "|" + "-" * (columns - 2) + "|"
-    for begin, end in (("first_index", "last_index"), ("first_at", "last_at")):
-        left, right = (sanitize(str(lanes[name])) if lanes[name] is not None else "" for name in (begin, end))
+    for ends in ((timeline["first_index"], timeline["last_index"]), (timeline["first_at"], timeline["last_at"])):
+        left, right = ("" if end is None else sanitize(str(end)) for end in ends)
         if left or right:
             yield f"{left}{right:>{max(len(right) + 1, columns - len(left))}}"
 
@@ -268,15 +263,15 @@ def _render_legend(rows: Sequence[Sequence[Glyph | None]], width: int, *, color:
     yield line
 
 
-def _render_footer(lanes: Item, findings: Sequence[Item]) -> Iterator[str]:
-    in_range = select_visible_findings(lanes, findings)
+def _render_footer(timeline: Timeline) -> Iterator[str]:
+    in_range = select_visible_findings(timeline)
     if in_range:
         yield f"\nfindings: {len(in_range)}"
     for finding in in_range:
         until = "" if finding["until_index"] is None else f", until {finding['until_index']}"
         yield format_finding(finding) + until
         yield from (sanitize(f"  {line}") for line in format_remedy(finding))
-    if out_of_range := len(findings) - len(in_range):
+    if out_of_range := len(timeline["findings"]) - len(in_range):
         yield f"\nfindings outside this range: {out_of_range}"
-    if lanes["left_out"]:
-        yield f"\nomitted: the {lanes['left_out']} oldest finished spans (use --from and --to to select a range)"
+    if n_omitted := timeline["spans_omitted"]:
+        yield f"\nomitted: the {n_omitted} oldest finished spans (use --from and --to to select a range)"

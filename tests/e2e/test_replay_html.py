@@ -33,7 +33,7 @@ class RenderedTimeline(HTMLParser):
     def handle_starttag(self, tag, attrs):
         attributes = dict(attrs)
         if "data-lane" in attributes:
-            self.lanes[attributes["data-lane"]] = (attributes["data-sort"], [])
+            self.lanes[attributes["data-lane"]] = (attributes["data-type"], [])
         elif "data-begin" in attributes or "data-refused" in attributes:
             self.lanes[next(reversed(self.lanes))][1].append(attributes)
         elif "data-finding" in attributes:
@@ -149,10 +149,17 @@ def test_html_in_names_is_escaped(render_page, tmp_path):
         "findings": [finding],
         **times,
     }
-    lane = {"sort": "node", "id": name, "of": name, "spans": [span], "refused": [{"index": 0, "why": name}]}
+    lane = {
+        "entity_type": "node",
+        "id": name,
+        "instance_id": name,
+        "spans": [span],
+        "rejections": [{"index": 0, "why": name}],
+    }
     page = tmp_path / "page.html"
-    lanes = {"first_index": 0, "last_index": 9, "left_out": 1, **times, "lanes": [lane]}
-    page.write_text(replay_timeline.render_html_timeline(name, lanes, [finding]))
+    lanes = {"first_index": 0, "last_index": 9, "spans_omitted": 1, **times, "lanes": [lane]}
+    diagnosis = {"findings": [finding], "incidents": [], "incidents_omitted": 0}
+    page.write_text(replay_timeline.render_html_timeline(name, lanes | diagnosis))
     timeline = render_page(page)
     assert (timeline.images, timeline.rejection_marks) == (0, 1)
     assert timeline.get_lane_ids("node") == timeline.findings == [name]
@@ -219,7 +226,7 @@ def test_content_security_policy_blocks_injected_content(open_page, export_html)
     )
     page = open_page(file)
     assert page.evaluate("document.body.id") == ""
-    assert page.evaluate("document.querySelectorAll('[data-sort=node]').length") == 2
+    assert page.evaluate("document.querySelectorAll('[data-type=node]').length") == 2
     violations = [entry["entry"]["text"] for entry in page.problems if isinstance(entry, dict)]
     assert len(violations) == 2
     assert all("Content Security Policy" in entry for entry in violations)

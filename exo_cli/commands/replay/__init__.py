@@ -1,18 +1,19 @@
 """The `exo replay` command. Its options select a mode, whose module is imported lazily."""
 
 import errno
+import inspect
 import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import typer
 
 from exo_cli.api import Host, normalize_model_name
-from exo_cli.commands.replay import options
-from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat, select_mode
+from exo_cli.commands.replay.options import ReplayArgs, ReplayOptions, select_mode
 from exo_cli.config.settings import implicit_options, is_option_set
 from exo_cli.ui.console import Console
 
@@ -61,37 +62,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
 @app.command()
-def replay(
-    ctx: typer.Context,
-    logs: options.Logs = None,
-    at: options.At = None,
-    first: options.First = None,
-    last: options.Last = None,
-    show: options.Show = None,
-    explain: options.Explain = None,
-    why: options.Why = None,
-    node: options.Node = None,
-    events: options.Events = False,
-    filters: options.Filters = None,
-    follow: options.Follow = False,
-    stats: options.Stats = False,
-    step: options.Step = False,
-    without: options.Without = None,
-    added: options.With = None,
-    shrink: options.Shrink = None,
-    bisect: options.Bisect = None,
-    reducer: options.Reducer = None,
-    export: options.Export = None,
-    redact: options.Redact = False,
-    rerun: options.Rerun = False,
-    timeline: options.Timeline = False,
-    html: options.Html = None,
-    check: options.Check = False,
-    strict: options.Strict = False,
-    skip_bad: options.SkipBad = False,
-    skip_unknown: options.SkipUnknown = False,
-    output: options.Output = ReplayFormat.TEXT,
-) -> None:
+def replay(ctx: typer.Context, **values: Any) -> None:
     """Replay an event log to inspect and debug cluster state.
 
     Without options, list the incidents (lost nodes, crashes, failed downloads) with their cause, effect and time to
@@ -100,14 +71,11 @@ def replay(
     model names work wherever an ID does. The log is never modified. Upstream exo logs (events.bin, events.bin.zst or
     the JSON from /events) are also supported.
     """
-    values = dict(locals())
-    host = Host.of(values.pop("ctx"))
-    values |= {name: tuple(values[name] or ()) for name in ("filters", "without", "added")}
+    host = Host.of(ctx)
     for name in ("why", "explain", "node"):
         if values[name]:
-            values[name] = _normalize_subject(host, values[name], use_presets=not logs and name != "node")
-    values["logs"] = tuple(logs or (str(host.paths.log),))
-    values["output"] = host.resolve_format(output, is_given=is_option_set(ctx, "output"))
+            values[name] = _normalize_subject(host, values[name], use_presets=not values["logs"] and name != "node")
+    values["output"] = host.resolve_format(values["output"], is_given=is_option_set(ctx, "output"))
     args = ReplayArgs(host=host, implicit_options=frozenset(implicit_options(ctx)), **values)
     module, _, function = select_mode(args).handler.partition(":")
     try:
@@ -120,3 +88,7 @@ def replay(
 
         raise log_read_error(str(error.filename), error) from None
     raise typer.Exit(code)
+
+
+_PARAMETERS = [inspect.signature(replay).parameters["ctx"], *inspect.signature(ReplayOptions).parameters.values()]
+replay.__signature__ = inspect.Signature(_PARAMETERS)  # type: ignore[attr-defined]  # typer reads it

@@ -1,10 +1,10 @@
 """Debugging modes of `exo replay`: edit, shrink, bisect, rerun and reducer comparison."""
 
 from contextlib import suppress
+from typing import Final
 
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.commands.replay.report import warn_of_torn_tail
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.replay import debug_modes
@@ -18,14 +18,14 @@ from exo_cli.ui.console import sanitize
 def run_reducer_diff(args: ReplayArgs) -> int:
     """Print the first record at which a custom reducer diverges, and the resulting state differences."""
     console = args.host.console
-    result: Message = compare_reducer(args.path, args.reducer or "", SkipPolicy(args.skip_bad, args.skip_unknown))
-    warn_of_torn_tail(args.host, result["item"])
+    result = compare_reducer(args.path, args.reducer or "", SkipPolicy(args.skip_bad, args.skip_unknown))
+    warn_of_torn_tail(args.host, result["item"]["torn_tail"])
     if args.output is ReplayFormat.TEXT:
         for line in replay.format_reducer_divergence(Names(result["item"]["hosts"]).substitute_prose(result["item"])):
             console.data(line)
     else:
-        args.print_json(views.item_document("Parting", result["revision"], result["item"]))
-    return int(result["exit_code"])
+        args.print_json(views.item_document("ReducerComparison", result["revision"], result["item"]))
+    return result["exit_code"]
 
 
 def run_rerun(args: ReplayArgs) -> int:
@@ -33,8 +33,8 @@ def run_rerun(args: ReplayArgs) -> int:
     console = args.host.console
     if args.path == str(args.host.paths.log):
         raise UsageError("--rerun requires a recording from exo node start --record", "exo replay FILE --rerun")
-    result: Message = rerun_recording(args.path)
-    item: Message = result["item"]
+    result = rerun_recording(args.path)
+    item = result["item"]
     if item["torn_tail"]:
         console.info(f"warning: the recording ends in the middle of a line ({item['torn_tail']})")
     if args.output is ReplayFormat.TEXT:
@@ -42,7 +42,7 @@ def run_rerun(args: ReplayArgs) -> int:
             console.data(sanitize(line))
     else:
         args.print_json(views.item_document("Rerun", None, item))
-    return int(result["exit_code"])
+    return result["exit_code"]
 
 
 def run_shrink(args: ReplayArgs) -> int:
@@ -62,17 +62,18 @@ def run_bisect(args: ReplayArgs) -> int:
 def run_edit(args: ReplayArgs) -> int:
     """Apply --with and --without, then print the removed, new and remaining findings."""
     console = args.host.console
-    result: Message = debug_modes.check_edited_log(
-        args.path, args.without, [_parse_insertion(spec) for spec in args.added]
+    result = debug_modes.check_edited_log(
+        args.path, args.without or (), [_parse_insertion(spec) for spec in args.added or ()]
     )
     if args.output is ReplayFormat.TEXT:
-        for name in ("vanished", "new", "findings"):
+        keys: Final = ("removed", "new", "findings")
+        for name in keys:
             console.data(f"{name}: {len(result[name])}")
             for finding in Names(result["hosts"]).substitute_prose(result[name]):
                 console.data(replay.format_finding(finding))
     else:
-        args.print_json(views.item_document("Trial", None, result))
-    return 1 if result["grave"] else 0
+        args.print_json(views.item_document("EditCheck", None, result))
+    return 1 if result["fails_check"] else 0
 
 
 def _parse_insertion(text: str) -> tuple[int, str]:

@@ -2,7 +2,6 @@
 
 from exo_cli.commands.replay.options import ReplayArgs
 from exo_cli.commands.replay.report import warn_of_torn_tail
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.replay.export import export_log
 from exo_cli.engine.replay.source import SkipPolicy
@@ -12,9 +11,9 @@ def run_export(args: ReplayArgs) -> int:
     """Export the log and report the number of events written."""
     file = args.export or ""
     skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown)
-    item: Message = export_log(
+    n_events, torn_tail = export_log(
         args.path, file, redact=args.redact, first=args.first, last=args.last, skip_policy=skip_policy
     )
-    warn_of_torn_tail(args.host, item)
-    args.host.console.info(f"{format_count(item['events'], 'event')} written to {'stdout' if file == '-' else file}")
+    warn_of_torn_tail(args.host, torn_tail)
+    args.host.console.info(f"{format_count(n_events, 'event')} written to {'stdout' if file == '-' else file}")
     return 0

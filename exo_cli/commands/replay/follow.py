@@ -2,7 +2,7 @@
 
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.commands.replay.report import print_event
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.engine.core.invariants.findings import FindingJson
 from exo_cli.engine.replay import follow as replay_follow
 from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.ui import replay as ui_replay
@@ -11,20 +11,19 @@ from exo_cli.ui.console import sanitize
 
 def run_follow(args: ReplayArgs) -> int:
     """Print new events, and findings as they start and resolve, until interrupted."""
-    host, output = args.host, ReplayFormat.TEXT if args.output is ReplayFormat.TEXT else ReplayFormat.JSONL
+    host = args.host
 
-    def print_finding(finding: Message) -> None:
-        if output is ReplayFormat.JSONL:
+    def print_finding(finding: FindingJson) -> None:
+        if args.output is not ReplayFormat.TEXT:
             host.console.json_line({"finding": finding})
             return
         # A single-record finding is never resolved, so it is printed once, with its remedy.
         state = "finding" if finding["until_index"] in {None, finding["since_index"]} else "over"
         host.console.prose(f"{state:>8}{ui_replay.format_finding(query.names.substitute_prose(finding))}")
         if state == "finding":
-            for line in ui_replay.format_remedy(finding):
-                host.console.prose(sanitize(line))
+            args.print_lines(map(sanitize, ui_replay.format_remedy(finding)))
 
-    query = ReplayQuery(filters=args.filters, first=args.first)
-    query.on_event = lambda row: print_event(host, row, output, query.names)
+    query = ReplayQuery(filters=args.filters or (), first=args.first)
+    query.on_event = lambda row: print_event(args, row, query.names)
     replay_follow.follow_log(args.path, query, print_finding)
     return 0

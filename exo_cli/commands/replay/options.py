@@ -1,14 +1,19 @@
 """Option definitions and mode selection for `exo replay`."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from enum import StrEnum
-from typing import Annotated, Final, NamedTuple
+from itertools import chain
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import typer
 
 from exo_cli.api import Host
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.replay.reports import Result
+from exo_cli.ui import views
+
+_ReportT = TypeVar("_ReportT", bound=Mapping[str, object])
 
 
 class ReplayFormat(StrEnum):
@@ -19,132 +24,122 @@ class ReplayFormat(StrEnum):
     JSONL = "jsonl"
 
 
-Logs = Annotated[
-    list[str] | None,
-    typer.Argument(
-        metavar="LOG",
-        help="Log file, log directory, node home, upstream exo URL (http://HOST:PORT), or - for "
-        "stdin. Multiple logs are compared, and support only --check and --explain.",
-        show_default="the local node's log",
-    ),
-]
-At = Annotated[
-    str | None, typer.Option(metavar="INDEX|TIME", help="Stop at this record or time; -1 is the last record.")
-]
-First = Annotated[int | None, typer.Option("--from", metavar="INDEX", help="First record to include.")]
-Last = Annotated[int | None, typer.Option("--to", metavar="INDEX", help="Last record to include.")]
-Show = Annotated[
-    str | None, typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.HOST.facts).")
-]
-Explain = Annotated[
-    str | None,
-    typer.Option(metavar="ID", help="Show the history of a host, model, instance, runner or task, by name or ID."),
-]
-Why = Annotated[
-    str | None,
-    typer.Option(
-        "--why",
-        metavar="ID",
-        help="Show why a model, host, instance or runner is not serving, by name or ID.",
-    ),
-]
-Node = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Limit --why to runners on this node.")]
-Events = Annotated[bool, typer.Option("--events", help="Print events, one per line.")]
-Filters = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--filter",
-        metavar="KEY=VALUE",
-        help="Filter events by type, id, node, client or term. Repeat a KEY to match any of its values.",
-    ),
-]
-Follow = Annotated[bool, typer.Option("--follow", "-f", help="Stream new events and findings.")]
-Stats = Annotated[bool, typer.Option("--stats", help="Count events by type, node and hour, and detect floods.")]
-Step = Annotated[bool, typer.Option("--step", help="Step through events and state interactively.")]
-Without = Annotated[
-    list[int] | None, typer.Option("--without", metavar="INDEX", help="Check the log with this record removed.")
-]
-With = Annotated[
-    list[str] | None,
-    typer.Option("--with", metavar="INDEX=FILE", help="Check the log with the event in FILE inserted before INDEX."),
-]
-Shrink = Annotated[
-    str | None,
-    typer.Option(metavar="FINDING", help="Print a minimal test that reproduces a finding (KIND:ID)."),
-]
-Bisect = Annotated[
-    str | None,
-    typer.Option(metavar="CONDITION", help="Find the first record where 'PATH op VALUE' holds or a finding starts."),
-]
-Reducer = Annotated[
-    str | None,
-    typer.Option(metavar="MODULE:FUNCTION", help="Show where a custom reducer diverges from the built-in one."),
-]
-Export = Annotated[str | None, typer.Option(metavar="FILE", help="Export events to FILE in the native log format.")]
-Redact = Annotated[
-    bool, typer.Option("--redact", help="With --export, anonymize IDs and remove hosts, addresses and text.")
-]
-Rerun = Annotated[
-    bool, typer.Option("--rerun", help="Rerun a recording from node start --record and report differences.")
-]
-Timeline = Annotated[bool, typer.Option("--timeline", help="Show node, instance and runner status over time.")]
-Html = Annotated[str | None, typer.Option("--html", metavar="FILE", help="Write the timeline to FILE as an HTML page.")]
-Check = Annotated[
-    bool, typer.Option("--check", help="Check for stale or inconsistent state; exit with 1 if any is found.")
-]
-Strict = Annotated[bool, typer.Option("--strict", help="Treat a truncated final record as an error.")]
-SkipBad = Annotated[bool, typer.Option("--skip-bad", help="Skip corrupt records.")]
-SkipUnknown = Annotated[bool, typer.Option("--skip-unknown", help="Skip unknown events.")]
-Output = Annotated[ReplayFormat, typer.Option("--output", "-o", help="Output format.")]
-
-
 @dataclass(frozen=True)
-class ReplayArgs:
-    """Parsed `exo replay` arguments. Option fields are named after the command's parameters."""
+class ReplayOptions:
+    """The parameters of `exo replay`."""
+
+    logs: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="LOG",
+            help="Log file, log directory, node home, upstream exo URL (http://HOST:PORT), or - for "
+            "stdin. Multiple logs are compared, and support only --check and --explain.",
+            show_default="the local node's log",
+        ),
+    ] = None
+    at: Annotated[
+        str | None, typer.Option(metavar="INDEX|TIME", help="Stop at this record or time; -1 is the last record.")
+    ] = None
+    first: Annotated[int | None, typer.Option("--from", metavar="INDEX", help="First record to include.")] = None
+    last: Annotated[int | None, typer.Option("--to", metavar="INDEX", help="Last record to include.")] = None
+    show: Annotated[
+        str | None,
+        typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.HOST.facts)."),
+    ] = None
+    explain: Annotated[
+        str | None,
+        typer.Option(metavar="ID", help="Show the history of a host, model, instance, runner or task, by name or ID."),
+    ] = None
+    why: Annotated[
+        str | None,
+        typer.Option(
+            "--why",
+            metavar="ID",
+            help="Show why a model, host, instance or runner is not serving, by name or ID.",
+        ),
+    ] = None
+    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Limit --why to runners on this node.")] = (
+        None
+    )
+    events: Annotated[bool, typer.Option("--events", help="Print events, one per line.")] = False
+    filters: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--filter",
+            metavar="KEY=VALUE",
+            help="Filter events by type, id, node, client or term. Repeat a KEY to match any of its values.",
+        ),
+    ] = None
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events and findings.")] = False
+    stats: Annotated[bool, typer.Option("--stats", help="Count events by type, node and hour, and detect floods.")] = (
+        False
+    )
+    step: Annotated[bool, typer.Option("--step", help="Step through events and state interactively.")] = False
+    without: Annotated[
+        list[int] | None, typer.Option("--without", metavar="INDEX", help="Check the log with this record removed.")
+    ] = None
+    added: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--with", metavar="INDEX=FILE", help="Check the log with the event in FILE inserted before INDEX."
+        ),
+    ] = None
+    shrink: Annotated[
+        str | None,
+        typer.Option(metavar="FINDING", help="Print a minimal test that reproduces a finding (KIND:ID)."),
+    ] = None
+    bisect: Annotated[
+        str | None,
+        typer.Option(
+            metavar="CONDITION", help="Find the first record where 'PATH op VALUE' holds or a finding starts."
+        ),
+    ] = None
+    reducer: Annotated[
+        str | None,
+        typer.Option(metavar="MODULE:FUNCTION", help="Show where a custom reducer diverges from the built-in one."),
+    ] = None
+    export: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Export events to FILE in the native log format.")
+    ] = None
+    redact: Annotated[
+        bool, typer.Option("--redact", help="With --export, anonymize IDs and remove hosts, addresses and text.")
+    ] = False
+    rerun: Annotated[
+        bool, typer.Option("--rerun", help="Rerun a recording from node start --record and report differences.")
+    ] = False
+    timeline: Annotated[bool, typer.Option("--timeline", help="Show node, instance and runner status over time.")] = (
+        False
+    )
+    html: Annotated[
+        str | None, typer.Option("--html", metavar="FILE", help="Write the timeline to FILE as an HTML page.")
+    ] = None
+    check: Annotated[
+        bool, typer.Option("--check", help="Check for stale or inconsistent state; exit with 1 if any is found.")
+    ] = False
+    strict: Annotated[bool, typer.Option("--strict", help="Treat a truncated final record as an error.")] = False
+    skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Skip corrupt records.")] = False
+    skip_unknown: Annotated[bool, typer.Option("--skip-unknown", help="Skip unknown events.")] = False
+    output: Annotated[ReplayFormat, typer.Option("--output", "-o", help="Output format.")] = ReplayFormat.TEXT
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplayArgs(ReplayOptions):
+    """Parsed arguments. `implicit_options` were not on the command line, and are ignored by a mode that lacks them."""
 
     host: Host
-    logs: tuple[str, ...]
-    at: str | None = None
-    first: int | None = None
-    last: int | None = None
-    show: str | None = None
-    explain: str | None = None
-    why: str | None = None
-    node: str | None = None
-    events: bool = False
-    filters: tuple[str, ...] = ()
-    follow: bool = False
-    stats: bool = False
-    step: bool = False
-    without: tuple[int, ...] = ()
-    added: tuple[str, ...] = ()
-    shrink: str | None = None
-    bisect: str | None = None
-    reducer: str | None = None
-    export: str | None = None
-    redact: bool = False
-    rerun: bool = False
-    timeline: bool = False
-    html: str | None = None
-    check: bool = False
-    strict: bool = False
-    skip_bad: bool = False
-    skip_unknown: bool = False
-    output: ReplayFormat = ReplayFormat.TEXT
     implicit_options: frozenset[str] = frozenset()
-    """Options not given on the command line. They are ignored if the selected mode does not accept them."""
+
+    @property
+    def paths(self) -> list[str]:
+        """The logs to read."""
+        return self.logs or [str(self.host.paths.log)]
 
     @property
     def path(self) -> str:
         """The path of the single log. Raises UsageError if several were given."""
-        if len(self.logs) > 1:
+        if len(self.paths) > 1:
             raise UsageError("this option accepts only one log", "exo replay --help")
-        return self.logs[0]
-
-    @property
-    def strictness_kwargs(self) -> dict[str, bool]:
-        """The strict and skip options, as keyword arguments for `replay`."""
-        return {"strict": self.strict, "skip_bad": self.skip_bad, "skip_unknown": self.skip_unknown}
+        return self.paths[0]
 
     @property
     def prints_events(self) -> bool:
@@ -156,10 +151,18 @@ class ReplayArgs:
         console = self.host.console
         (console.json_line if self.output is ReplayFormat.JSONL else console.document)(value)
 
-    def is_set(self, name: str) -> bool:
-        """Return whether an option differs from its default."""
-        default = next(field.default for field in fields(self) if field.name == name)
-        return bool(getattr(self, name) != default)
+    def print_report(self, kind: str, result: Result[_ReportT], print_text: Callable[[_ReportT], object]) -> int:
+        """Print a report as text or as a JSON document of `kind`, and return its exit code."""
+        if self.output is ReplayFormat.TEXT:
+            print_text(result["item"])
+        else:
+            self.print_json(views.item_document(kind, result["revision"], result["item"]))
+        return result["exit_code"]
+
+    def print_lines(self, *groups: Iterable[str]) -> None:
+        """Print lines of prose."""
+        for line in chain(*groups):
+            self.host.console.prose(line)
 
     @property
     def stop_point(self) -> int | str | None:
@@ -171,7 +174,7 @@ class ReplayArgs:
 
 
 _SKIP_OPTIONS: Final = ("skip_bad", "skip_unknown")
-_FLAG_NAMES: Final = {"first": "--from", "last": "--to", "filters": "--filter", "added": "--with", "output": "--output"}
+_FLAG_NAMES: Final = {"first": "--from", "last": "--to", "filters": "--filter", "added": "--with"}
 
 
 class ReplayMode(NamedTuple):
@@ -217,11 +220,11 @@ def select_mode(args: ReplayArgs) -> ReplayMode:
     Raises:
         UsageError: the options select two modes, or the mode does not accept one of them.
     """
-    names = [field.name for field in fields(ReplayArgs) if field.name not in {"host", "logs", "implicit_options"}]
-    non_default = [name for name in names if args.is_set(name)]
+    values = ((field, getattr(args, field.name)) for field in fields(ReplayOptions) if field.name != "logs")
+    non_default = [field.name for field, value in values if value not in (field.default, [])]
     active_options = [name for name in non_default if name not in args.implicit_options] or non_default
     matching_modes = [mode for mode in MODES if any(name in active_options for name in mode.selected_by)]
-    mode = matching_modes[0] if matching_modes else COMPARE_MODE if len(args.logs) > 1 else REPORT_MODE
+    mode = matching_modes[0] if matching_modes else COMPARE_MODE if len(args.paths) > 1 else REPORT_MODE
     unsupported = [name for name in active_options if name not in (*mode.selected_by, *mode.accepts)]
     if not unsupported:
         if mode is REPORT_MODE:

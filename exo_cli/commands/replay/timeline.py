@@ -2,15 +2,15 @@
 
 import os
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
-from exo_cli.commands.replay.report import fill_in_log_path, warn_of_torn_tail
-from exo_cli.engine.client.endpoint import Message
+from exo_cli.commands.replay.report import replay_log
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.replay.cursor import LogCursor
 from exo_cli.engine.log.reader import check_outside_log_dir
-from exo_cli.engine.replay import debug_modes, replay
+from exo_cli.engine.replay import debug_modes
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.query import ReplayQuery, resolve_negative_indexes
 from exo_cli.engine.replay.source import STANDARD_INPUT, is_url
@@ -24,7 +24,7 @@ from exo_cli.ui.screen import Screen
 _OTHER_FILE_HINT = "exo replay LOG --html other.html"
 
 
-def validate_html_target(file: str, logs: tuple[str, ...]) -> None:
+def validate_html_target(file: str, logs: Sequence[str]) -> None:
     """Check that the HTML page may be written to `file`, so the command can fail before reading a large log.
 
     Raises:
@@ -46,7 +46,7 @@ def validate_html_target(file: str, logs: tuple[str, ...]) -> None:
         raise write_error(target, error.strerror or str(error)) from None
 
 
-def save_html(page: str, file: str, logs: tuple[str, ...]) -> None:
+def save_html(page: str, file: str, logs: Sequence[str]) -> None:
     """Validate the target and write the HTML page atomically."""
     validate_html_target(file, logs)
     with open_atomic(Path(file), replace=True) as stream:
@@ -139,25 +139,12 @@ def run_timeline(args: ReplayArgs) -> int:
     _validate_output_options(args)
     path = args.path
     if args.html is not None and args.html != STANDARD_OUTPUT:
-        validate_html_target(args.html, args.logs)
+        validate_html_target(args.html, args.paths)
     query = ReplayQuery(timeline=True, first=args.first, last=args.last)
-    result: Message = replay(
-        path,
-        at=args.stop_point,
-        check=args.check,
-        query=query,
-        cache=args.host.paths.sidecars,
-        **args.strictness_kwargs,
-    )
-    item: Message = result["item"]
-    warn_of_torn_tail(args.host, item)
-    fill_in_log_path(args, item, path)
-    lanes: Message = item["lanes"] | {
-        "incidents": [incident for incident in item["incidents"] if _is_in_range(incident, query)],
-        "incidents_omitted": item["incidents_omitted"],
-    }
-    names = Names(item["hosts"])
-    named_lanes, named_findings = names.substitute_prose(lanes), names.substitute_prose(item["findings"])
+    result = replay_log(args, query)
+    item = result["item"]
+    timeline = query.build_timeline(item, path)
+    named_timeline = query.names.substitute_prose(timeline)
     end = item["last_index"] if query.last is None else query.last
     if query.first is not None and query.first > min(end, item["last_index"]):
         raise NotFoundError(
@@ -165,21 +152,17 @@ def run_timeline(args: ReplayArgs) -> int:
             f"exo replay {shlex.quote(path)}",
         )
     if args.html is not None:
-        _output_html(
-            args, args.html, replay_timeline.render_html_timeline(_get_display_name(path), named_lanes, named_findings)
-        )
+        _output_html(args, args.html, replay_timeline.render_html_timeline(_get_display_name(path), named_timeline))
     if args.timeline and args.output is ReplayFormat.TEXT:
-        _print_timeline(args, named_lanes, named_findings)
+        console = args.host.console
+        width, color = (
+            console.columns or replay_timeline.PIPE_COLUMNS,
+            should_use_color(console.out, console.color, os.environ),
+        )
+        args.print_lines(replay_timeline.render_text_timeline(named_timeline, width=width, color=color))
     elif args.timeline:
-        args.print_json(views.item_document("Lanes", result["revision"], lanes | {"findings": item["findings"]}))
-    return int(result["exit_code"])
-
-
-def _is_in_range(incident: Message, query: ReplayQuery) -> bool:
-    since, until = incident["since_index"], incident["until_index"]
-    if since is None:
-        return query.first is None and query.last is None
-    return (query.last is None or since <= query.last) and (until is None or until >= (query.first or 0))
+        args.print_json(views.item_document("Timeline", result["revision"], timeline))
+    return result["exit_code"]
 
 
 def _validate_output_options(args: ReplayArgs) -> None:
@@ -202,17 +185,5 @@ def _output_html(args: ReplayArgs, file: str, page: str) -> None:
     if file == STANDARD_OUTPUT:
         args.host.console.text(page)
         return
-    save_html(page, file, args.logs)
+    save_html(page, file, args.paths)
     args.host.console.info(f"timeline written to {file}; open it in a browser")
-
-
-def _print_timeline(args: ReplayArgs, lanes: Message, findings: list[Message]) -> None:
-    console = args.host.console
-    lines = replay_timeline.render_text_timeline(
-        lanes,
-        findings,
-        width=console.columns or replay_timeline.PIPE_COLUMNS,
-        color=should_use_color(console.out, console.color, os.environ),
-    )
-    for line in lines:
-        console.prose(line)

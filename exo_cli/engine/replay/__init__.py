@@ -13,6 +13,7 @@ import zstandard
 from exo_cli.engine.core.errors import ExitCode, NotFoundError
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.reports import Replay, Result, StateDifference
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
 from exo_cli.engine.core.state import load
 from exo_cli.engine.replay.abandoned import make_lookup_error
@@ -39,7 +40,7 @@ def replay(
     skip_unknown: bool = False,
     query: ReplayQuery | None = None,
     cache: Path | None = None,
-) -> dict[str, object]:
+) -> Result[Replay]:
     """Replay a log and return its state, incidents, findings, query results and exit code.
 
     `at` stops the replay at a timestamp or index (negative counts from the end). `cache` is the directory for the
@@ -64,7 +65,7 @@ def replay(
         final_state_only = query.needs_final_state_only(at) and not (check or skip_bad or skip_unknown)
         if final_state_only and (fold := fold_in_parallel(source)) is not None:
             query.attach(fold, at)
-            return _build_result(fold, fold.result(), query, path, _choose_exit_code(fold, check=False, strict=strict))
+            return _build_result(fold, query.build_report(fold.result(), path), check=False, strict=strict)
         if source.remote is not None and at is None and source.remote.index >= 0:
             at = source.remote.index  # the log may have grown since the state was fetched
         # Entity histories and timelines both include findings.
@@ -78,14 +79,14 @@ def replay(
         raise _make_missing_record_error(path, fold, stop_index)
     if query.stop_index is not None and fold.state.index > query.stop_index:
         raise _make_missing_record_error(path, fold, query.stop_index)
-    item, code = fold.result(), _choose_exit_code(fold, check, strict)
+    result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
     if source.remote is not None and fold.state.index == source.remote.index:
-        item["compared"] = _diff_remote_state(fold, source.remote)
-        code = ExitCode.DIFFERS if item["compared"] else code
-    return _build_result(fold, item, query, path, code)
+        result["item"]["upstream_differences"] = differences = _diff_remote_state(fold, source.remote)
+        result["exit_code"] = ExitCode.DIFFERS if differences else result["exit_code"]
+    return result
 
 
-def _diff_remote_state(fold: LogFold, remote: UpstreamClient) -> list[dict[str, object]]:
+def _diff_remote_state(fold: LogFold, remote: UpstreamClient) -> list[StateDifference]:
     """Return the differences between the replayed state and the state an upstream server reports."""
     try:
         return diff_upstream_state(fold.state, remote.state)
@@ -95,7 +96,7 @@ def _diff_remote_state(fold: LogFold, remote: UpstreamClient) -> list[dict[str, 
 
 def _replay_from_sidecar(
     source: LogSource, sidecar: Sidecar, path: str, at: int | str | None, query: ReplayQuery, *, strict: bool
-) -> dict[str, object]:
+) -> Result[Replay]:
     """Replay a log from the nearest checkpoint in its sidecar index."""
     fold = LogFold()
     stop_index = query.attach(fold, at)
@@ -105,20 +106,13 @@ def _replay_from_sidecar(
         raise NotFoundError(f"the log {path} has no record at {at}", f"exo replay {shlex.quote(path)}")
     fold.resume(load(checkpoint.state), checkpoint.metadata, checkpoint.incidents)
     query.load_history(sidecar, fold)
-    fold_native_log(fold, source, SkipPolicy(skip_bad=False, skip_unknown=False), locate_checkpoint(source, checkpoint))
+    fold_native_log(fold, source, SkipPolicy(), locate_checkpoint(source, checkpoint))
     if stop_index is not None and fold.state.index != stop_index:
         raise _make_missing_record_error(path, fold, stop_index)
     item = fold.result()
     if query.explain is not None:
-        item |= {name: sidecar.get(name) for name in ("findings", "notes")}
-    return _build_result(fold, item, query, path, _choose_exit_code(fold, check=False, strict=strict))
-
-
-def _build_result(
-    fold: LogFold, item: dict[str, object], query: ReplayQuery, path: str, exit_code: ExitCode
-) -> dict[str, object]:
-    query_results = query.collect_results(fold, item, path)
-    return {"revision": fold.state.index, "item": item | query_results, "exit_code": int(exit_code)}
+        item["findings"], item["notes"] = sidecar.get("findings"), sidecar.get("notes")
+    return _build_result(fold, query.build_report(item, path), check=False, strict=strict)
 
 
 def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundError:
@@ -130,12 +124,11 @@ def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundErr
     return make_lookup_error(f"the log {path} has no record {at}; the last record is {fold.state.index}", path)
 
 
-def _choose_exit_code(fold: LogFold, check: bool, strict: bool) -> ExitCode:
-    """Return the exit code, in order of precedence: torn tail (if strict), state divergence, findings."""
+def _build_result(fold: LogFold, item: Replay, *, check: bool, strict: bool) -> Result[Replay]:
     if strict and fold.torn_tail is not None:
-        return ExitCode.BAD_DATA
-    if fold.diverged:
-        return ExitCode.DIVERGED
-    if check and fold.findings.fails_check:
-        return ExitCode.FAILED
-    return ExitCode.OK
+        code = ExitCode.BAD_DATA
+    elif fold.diverged:
+        code = ExitCode.DIVERGED
+    else:
+        code = ExitCode.FAILED if check and fold.findings.fails_check else ExitCode.OK
+    return {"revision": fold.state.index, "item": item, "exit_code": code}

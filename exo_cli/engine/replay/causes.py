@@ -1,18 +1,20 @@
 """Answer `exo replay --why`: the reason that an instance is not serving, or was deleted."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, cast
 
 from exo_cli.engine.core.desired_state import describe_pending, placement_instances
 from exo_cli.engine.core.events import DeleteReason, DownloadKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.protocol.rpc import Reason
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import InstanceInfo
+from exo_cli.engine.core.replay.reports import Cause, Incident
 from exo_cli.engine.core.replay.signals import is_serving, summarize_error
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
-from exo_cli.engine.replay.incident_report import Item, incident_mentions
+from exo_cli.engine.replay.incident_report import incident_mentions
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 
@@ -27,7 +29,9 @@ _DELETE_REASONS: Final[Mapping[str, str]] = {
 }
 
 
-def explain_causes(fold: LogFold, query: str, node: str, incidents: Sequence[Item]) -> tuple[list[Item], list[Item]]:
+def explain_causes(
+    fold: LogFold, query: str, node: str, incidents: Sequence[Incident]
+) -> tuple[list[Cause], list[Reason]]:
     """Return a cause for each instance that matches `query`, and the planner's verdicts for its runners on `node`.
 
     A deleted instance is included if no placed one matches, or if its outage is ongoing. A host without any instance
@@ -35,12 +39,12 @@ def explain_causes(fold: LogFold, query: str, node: str, incidents: Sequence[Ite
     """
     names, tracker = Names.of_fold(fold), fold.incidents
     matches = _match_runners(fold, names, query, node)
-    causes: list[Item] = []
-    verdicts: list[Item] = []
+    causes: list[Cause] = []
+    verdicts: list[Reason] = []
     for instance_id, instance in fold.state.instances.items():
         if instance_id in matches:
-            rows = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
-            rows = [row for row in rows if row["runner_id"] in instance.runner_ids]
+            all_rows = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
+            rows = [row for row in cast("list[Reason]", all_rows) if row["runner_id"] in instance.runner_ids]
             verdicts += [row for row in rows if row["runner_id"] in matches[instance_id]]
             problem = next(_iter_problems(fold, instance, rows), None)
             status, cause = ("ready", "every runner is serving") if problem is None else ("not ready", problem)
@@ -86,7 +90,7 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
     return exact if exact or is_host else by_prefix
 
 
-def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Item]) -> Iterator[str]:
+def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]) -> Iterator[str]:
     """Yield the reasons that an instance is not serving, root causes first."""
     state = fold.state
     yield from (f"node {node_id} was lost" for node_id in instance.node_ids if node_id not in state.nodes)
@@ -112,7 +116,7 @@ def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Item]) 
     yield f"deadlock: {statuses}" if any(row["stuck"] for row in verdicts) else statuses
 
 
-def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence[Item]) -> str:
+def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence[Incident]) -> str:
     assert info.deleted is not None
     reason = _DELETE_REASONS.get(info.delete_reason, info.delete_reason)
     if info.delete_reason == DeleteReason.NODE_LOST:
@@ -124,8 +128,8 @@ def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence
 
 
 def _make_cause(
-    instance_id: str, info: InstanceInfo, status: str, cause: str, names: Names, incidents: Sequence[Item]
-) -> Item:
+    instance_id: str, info: InstanceInfo, status: str, cause: str, names: Names, incidents: Sequence[Incident]
+) -> Cause:
     return {
         "id": instance_id,
         "model": shorten_model_name(info.model_id),
@@ -136,7 +140,7 @@ def _make_cause(
     }
 
 
-def _make_host_cause(node_id: str, fold: LogFold, names: Names, incidents: Sequence[Item]) -> Item:
+def _make_host_cause(node_id: str, fold: LogFold, names: Names, incidents: Sequence[Incident]) -> Cause:
     is_member = node_id in fold.state.nodes
     return {
         "id": node_id,

@@ -18,8 +18,7 @@ def main(path: str) -> None:
 
     LogSource.on_progress = exit_if_orphaned
     item = replay(path, check=True)["item"]
-    assert isinstance(item, dict)
-    json.dump({name: item[name] for name in ("findings", "notes")}, sys.stdout)
+    json.dump({"findings": item["findings"], "notes": item["notes"]}, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ import os
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from typing import Any, cast
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, UsageError
 from exo_cli.engine.core.events import Record, TermStarted
@@ -23,6 +22,7 @@ from exo_cli.engine.core.replay.log_diff import (
     UnreportedFailures,
     align_by_index,
 )
+from exo_cli.engine.core.replay.reports import LogComparison, Replay, Result
 from exo_cli.engine.core.state import load
 from exo_cli.engine.log.reader import ScannedLine, TornTail
 from exo_cli.engine.log.upstream import RawUpstreamEvent
@@ -37,7 +37,7 @@ from exo_cli.engine.system.files import quote_path
 MAX_JOURNAL_FAILURES = 10_000
 
 
-def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) -> dict[str, object]:
+def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) -> Result[LogComparison]:
     """Return a comparison of the logs, the authoritative history, findings and an exit code.
 
     The exit code is 10 if current logs diverge. With `check`, the history's invariants are checked and findings give
@@ -47,7 +47,7 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         UsageError: a log is repeated or is a pipe, or native and upstream logs are mixed.
         NotFoundError, BadDataError: see `replay`.
     """
-    if len(set(map(_resolve_path, paths))) < len(paths):
+    if len(set(map(os.path.realpath, paths))) < len(paths):
         raise UsageError("the same log was given more than once", "exo replay --help")
     if any(map(is_pipe, paths)):
         raise UsageError("cannot compare a pipe: each log must be read twice", "exo replay --help")
@@ -61,20 +61,27 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         diff = LogDiff([*current_logs, *(LogSummary(str(directory), is_current=False) for directory in abandoned_dirs)])
         unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
         logs = [
-            _iter_comparable_records(summary, source, skip_policy)
+            _iter_upstream_records(source) if source.is_upstream else _iter_native_records(summary, source, skip_policy)
             for summary, source in zip(diff.logs, sources, strict=True)
         ]
         for row in align_by_index(logs):
             unreported.observe(row, diff.observe(row))
     authoritative = diff.authoritative_log
-    result = replay(
-        authoritative.path, check=check, skip_bad=skip_policy.skip_bad, skip_unknown=skip_policy.skip_unknown
-    )
-    history = cast("dict[str, Any]", result["item"])
+    result = replay(authoritative.path, check=check, **skip_policy._asdict())
+    history = result["item"]
     findings = [finding.to_dict() for finding in unreported.iter_findings(load(history["state"]))]
-    item = diff.to_dict() | {"history": authoritative.path, "findings": [*findings, *history["findings"]]}
-    item |= {
-        name: history[name] for name in ("events", "state_hash", "notes", "hosts", "incidents", "incidents_omitted")
+    item: LogComparison = {
+        "logs": [log.to_dict(authoritative.last_index) for log in diff.logs],
+        "last_common_index": diff.last_common_index,
+        "first_difference": diff.first_difference,
+        "authoritative_log": authoritative.path,
+        "findings": [*findings, *history["findings"]],
+        "events": history["events"],
+        "state_hash": history["state_hash"],
+        "notes": history["notes"],
+        "hosts": history["hosts"],
+        "incidents": history["incidents"],
+        "incidents_omitted": history["incidents_omitted"],
     }
     if result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}:
         code = result["exit_code"]
@@ -87,36 +94,19 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
 
 def explain_across_logs(
     paths: Sequence[str], entity_id: str, *, check: bool, skip_policy: SkipPolicy
-) -> dict[str, object]:
-    """Return an entity's history from the authoritative log, with related entries from every node's journal.
+) -> tuple[Result[Replay], str]:
+    """Return an entity's history, with entries from every node's journal, and the authoritative log that it is from.
 
     Raises the same errors as `compare_logs` and `replay`.
     """
-    comparison = cast("dict[str, Any]", compare_logs(paths, check=False, skip_policy=skip_policy)["item"])
-    authoritative_path = str(comparison["history"])
+    comparison = compare_logs(paths, check=False, skip_policy=skip_policy)["item"]
+    authoritative_path = comparison["authoritative_log"]
     query = ReplayQuery(explain=entity_id, peer_logs=tuple(path for path in paths if path != authoritative_path))
-    result = replay(
-        authoritative_path,
-        check=check,
-        query=query,
-        skip_bad=skip_policy.skip_bad,
-        skip_unknown=skip_policy.skip_unknown,
-    )
-    history = cast("dict[str, Any]", result["item"])["story"]
+    result = replay(authoritative_path, check=check, query=query, **skip_policy._asdict())
+    history = result["item"]["history"]
     unreported = (finding for finding in comparison["findings"] if finding["kind"] == UNREPORTED)
     history["findings"] += [finding for finding in unreported if finding_mentions(finding, history["id"])]
-    return result | {"path": authoritative_path}
-
-
-def _resolve_path(path: str) -> str:
-    return os.path.realpath(path)
-
-
-def _iter_comparable_records(
-    summary: LogSummary, source: LogSource, skip_policy: SkipPolicy
-) -> Iterator[ComparableRecord]:
-    """Iterate over a log's records, copying its header metadata into `summary`."""
-    return _iter_upstream_records(source) if source.is_upstream else _iter_native_records(summary, source, skip_policy)
+    return result, authoritative_path
 
 
 def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: SkipPolicy) -> Iterator[ComparableRecord]:
@@ -136,13 +126,9 @@ def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: Sk
 
 def _init_summary_from_header(summary: LogSummary, header: SegmentHeader) -> None:
     if summary.node_id is None:
-        summary.node_id, summary.base_index = header.node_id, header.base_index
-        summary.adopted_from, summary.last_index, summary.last_term = (
-            header.adopted_from,
-            header.base_index,
-            header.base_term,
-        )
-        summary.cluster_id = header.cluster_id
+        summary.node_id, summary.cluster_id = header.node_id, header.cluster_id
+        summary.base_index, summary.adopted_from = header.base_index, header.adopted_from
+        summary.last_index, summary.last_term = header.base_index, header.base_term
 
 
 def _iter_upstream_records(source: LogSource) -> Iterator[ComparableRecord]:

@@ -15,10 +15,11 @@ from pydantic import TypeAdapter, ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError, NotFoundError, UsageError
 from exo_cli.engine.core.events import Event
-from exo_cli.engine.core.invariants.findings import Finding, get_finding_key
+from exo_cli.engine.core.invariants.findings import Finding
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.log_editing import InMemoryLog, evaluate_edit, find_first_index, minimize_events
 from exo_cli.engine.core.replay.recording import (
@@ -29,6 +30,7 @@ from exo_cli.engine.core.replay.recording import (
     decode_step,
 )
 from exo_cli.engine.core.replay.reducer_diff import Reducer, ReducerDiff
+from exo_cli.engine.core.replay.reports import EditCheck, InputDifference, ReducerComparison, Rerun, Result
 from exo_cli.engine.core.replay.upstream import UpstreamTranslator
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.sources import open_source, open_stream_source
@@ -40,7 +42,7 @@ from exo_cli.engine.system.installation import upgrade_command
 _REDUCER_EXAMPLE = "exo replay LOG --reducer exo_cli.engine.core.reducer:apply"
 
 
-def compare_reducer(path: str, name: str, lenient: SkipPolicy) -> dict[str, object]:
+def compare_reducer(path: str, name: str, lenient: SkipPolicy) -> Result[ReducerComparison]:
     """Find where the reducer `MODULE:FUNCTION` diverges from the built-in one. Return the report and exit code.
 
     Raises:
@@ -67,9 +69,13 @@ def compare_reducer(path: str, name: str, lenient: SkipPolicy) -> dict[str, obje
         fold = create_fold(source)
         fold.add_observer(observe)
         fold_source(fold, source, lenient)
-    item = comparison.to_dict(fold.state) | {"torn_tail": fold.torn_tail, "hosts": fold.incidents.host_names}
+    item: ReducerComparison = {
+        **comparison.to_dict(fold.state),
+        "torn_tail": fold.torn_tail,
+        "hosts": fold.incidents.host_names,
+    }
     code = ExitCode.OK if comparison.event is None else ExitCode.DIFFERS
-    return {"revision": fold.state.index, "item": item, "exit_code": int(code)}
+    return {"revision": fold.state.index, "item": item, "exit_code": code}
 
 
 def _format_exception(error: BaseException) -> str:
@@ -111,7 +117,7 @@ class _Line(NamedTuple):
     is_complete: bool
 
 
-def rerun_recording(path: str) -> dict[str, object]:
+def rerun_recording(path: str) -> Result[Rerun]:
     """Replay a recording, and return the input count, first difference and exit code (10 if effects differ).
 
     Raises:
@@ -132,7 +138,7 @@ def rerun_recording(path: str) -> dict[str, object]:
             raise _bad_line_error(name, 1, error) from None
         replayer = RecordingReplayer(header, state)
         difference, torn_tail = _replay_steps(replayer, lines, name)
-    item: dict[str, object] = {
+    item: Rerun = {
         "path": name,
         "format": f"{header.kind}/{header.format}",
         "version": header.version,
@@ -141,7 +147,7 @@ def rerun_recording(path: str) -> dict[str, object]:
         "difference": None if difference is None else _serialize_difference(difference),
         "torn_tail": torn_tail,
     }
-    return {"item": item, "exit_code": ExitCode.OK if difference is None else ExitCode.DIFFERS}
+    return {"revision": None, "item": item, "exit_code": ExitCode.OK if difference is None else ExitCode.DIFFERS}
 
 
 def _replay_steps(
@@ -182,15 +188,15 @@ def _bad_line_error(name: str, number: int, error: BadLineError) -> BadDataError
     return BadDataError(f"{name}: line {number} is invalid: {error}", hint, details=details)
 
 
-def _serialize_difference(difference: StepDifference) -> dict[str, object]:
+def _serialize_difference(difference: StepDifference) -> InputDifference:
     changes = difference.changes[:MAX_REPORTED_CHANGES]
     return {
         "input": difference.number,
         "line": difference.number + 1,
-        "type": difference.step.input["type"],
+        "type": str(difference.step.input["type"]),
         "fields": {name: value for name, value in difference.step.input.items() if name != "type"},
         "at": format_rfc3339(difference.step.at),
-        "changes": [{"path": path, "recorded": recorded, "now": actual} for path, recorded, actual in changes],
+        "changes": [{"path": path, "recorded": recorded, "actual": actual} for path, recorded, actual in changes],
         "more_changes": len(difference.changes) - len(changes),
     }
 
@@ -245,7 +251,7 @@ def load_log_with_names(path: str, *, skip_bad: bool = False, skip_unknown: bool
     return log, Names.of_fold(fold)
 
 
-def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[int, str]]) -> dict[str, object]:
+def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[int, str]]) -> EditCheck:
     """Check a log with some events removed or inserted, and report how its findings change.
 
     `without` lists the indexes to remove. `added` pairs an index with an event file to insert before it.
@@ -265,21 +271,22 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
             )
     edited = log.apply_edits(without, [(index, _load_event(Path(file))) for index, file in added])
     result = evaluate_edit(log, edited)
-    return {
+    item: EditCheck = {
         "findings": [finding.to_dict() for finding in result.findings.sorted_by_index()],
-        "vanished": [finding.to_dict() for finding in result.vanished],
+        "removed": [finding.to_dict() for finding in result.vanished],
         "new": [finding.to_dict() for finding in result.new],
-        "hosts": names.hosts,
-        "grave": result.findings.fails_check,
+        "hosts": dict(names.hosts),
+        "fails_check": result.findings.fails_check,
     }
+    return cast("EditCheck", add_aliases("EditCheck", item))  # released programs call this function
 
 
 def _load_event(file: Path) -> Event:
     """Load an event from a JSON file in the native or upstream exo format."""
     try:
         value = json.loads(_read_event_file(file))
-        if isinstance(value, dict) and "type" not in value and len(cast("dict[str, object]", value)) == 1:
-            [(kind, fields)] = cast("dict[str, dict[str, object]]", value).items()
+        if isinstance(value, dict) and "type" not in value and len(value) == 1:
+            [(kind, fields)] = value.items()
             event = UpstreamTranslator().translate(kind, fields)
             if event is None:
                 raise ValueError(f"{kind} does not affect the state")
@@ -311,11 +318,7 @@ def shrink_log(path: str, query: str) -> tuple[Finding, list[IndexedEvent], str]
         UsageError: Several findings match.
     """
     log, names = load_log_with_names(path)
-    matches = [
-        candidate
-        for candidate in log.check_invariants(log.placed).sorted_by_index()
-        if _matches_finding(candidate, query, names)
-    ]
+    matches = _match_findings(log, query, names)
     if not matches:
         raise NotFoundError(f"no finding matches {query!a}", f"exo replay {quote_path(path)} --check")
     if len(matches) > 1:
@@ -333,9 +336,12 @@ def parse_timestamp(text: str | None) -> datetime | None:
     return None if text is None else datetime.fromisoformat(text)
 
 
-def _matches_finding(finding: Finding, query: str, names: Names) -> bool:
-    kind, name = get_finding_key(finding)
-    return query in {kind, name} or names.matches_id(query.removeprefix(f"{kind}:"), name)
+def _match_findings(log: InMemoryLog, query: str, names: Names) -> list[Finding]:
+    return [
+        finding
+        for finding in log.check_invariants(log.placed).sorted_by_index()
+        if query in {finding.kind, finding.id} or names.matches_id(query.removeprefix(f"{finding.kind}:"), finding.id)
+    ]
 
 
 def _render_test(finding: Finding, log: InMemoryLog, indexed_events: Sequence[IndexedEvent]) -> str:
@@ -366,11 +372,7 @@ def bisect_log(path: str, query: str) -> int:
     if (predicate := _parse_predicate(query, names)) is not None:
         index = find_first_index(log, predicate)
     else:
-        matches = [
-            candidate
-            for candidate in log.check_invariants(log.placed).sorted_by_index()
-            if _matches_finding(candidate, query, names)
-        ]
+        matches = _match_findings(log, query, names)
         index = min((candidate.since_index for candidate in matches), default=None)
     if index is None:
         raise NotFoundError(f"{query!a} never matches in the log", f"exo replay {quote_path(path)} --check")

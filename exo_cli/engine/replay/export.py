@@ -28,6 +28,7 @@ from exo_cli.engine.core.protocol.log_format import (
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
 from exo_cli.engine.core.replay.history import UNKNOWN_AUTHOR, IndexedEvent
 from exo_cli.engine.core.replay.redaction import Redactor
+from exo_cli.engine.core.replay.reports import TornTail
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
@@ -43,10 +44,10 @@ _DEFAULT_HEADER = SegmentHeader(
 
 def export_log(
     path: str, file: str, *, redact: bool, first: int | None = None, last: int | None = None, skip_policy: SkipPolicy
-) -> dict[str, object]:
+) -> tuple[int, TornTail | None]:
     """Write records `first` to `last` (negative counts from the end) to a new file.
 
-    Return the number of "events" written and the omitted "torn_tail", if any.
+    Return the number of events written and the omitted torn tail, if any.
 
     Raises:
         UsageError: the file already exists.
@@ -64,7 +65,7 @@ def export_log(
         fold_source(fold, source, skip_policy)
         if not writer.n_records:
             raise BadDataError(f"{path} has no records in the requested range", f"exo replay {shlex.quote(path)}")
-    return {"events": writer.n_records, "torn_tail": fold.torn_tail}
+    return writer.n_records, fold.torn_tail
 
 
 @contextmanager

@@ -7,11 +7,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError, UsageError
-from exo_cli.engine.core.invariants.findings import Finding
+from exo_cli.engine.core.invariants.findings import Finding, FindingJson
 from exo_cli.engine.core.protocol.log_format import BadLineError
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.log.reader import list_segments, tail_log
-from exo_cli.engine.replay.journal import Row
 from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.engine.replay.source import LogSource, is_pipe, is_url, read_last_index
 
@@ -23,7 +22,7 @@ BACKLOG_RECORDS = 10
 def follow_log(
     path: str,
     query: ReplayQuery,
-    on_finding: Callable[[Row], None],
+    on_finding: Callable[[FindingJson], None],
     *,
     wait: Callable[[], None] = lambda: time.sleep(POLL_SECONDS),
 ) -> None:
@@ -79,11 +78,11 @@ def _on_idle(fold: LogFold, reporter: "_FindingReporter", wait: Callable[[], Non
 class _FindingReporter:
     """Report each finding when it starts and when it is resolved. Single-record findings are reported once."""
 
-    def __init__(self, fold: LogFold, head_index: int, on_finding: Callable[[Row], None]) -> None:
+    def __init__(self, fold: LogFold, head_index: int, on_finding: Callable[[FindingJson], None]) -> None:
         """Subscribe to a fold's findings, ignoring those resolved before `head_index`."""
         self._is_caught_up = False
         self._fold, self._head_index, self._on_finding = fold, head_index, on_finding
-        self._pending: list[Row] = []
+        self._pending: list[FindingJson] = []
         fold.findings.on_change = self._enqueue_finding
 
     def _enqueue_finding(self, finding: Finding) -> None:

@@ -2,11 +2,11 @@
 
 import shlex
 from collections.abc import Iterator
-from typing import Any
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.replay import reports
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import MAX_REQUESTS, RUNNER_KINDS, Incident, Outage, Position
 from exo_cli.engine.core.replay.signals import summarize_error
@@ -19,27 +19,25 @@ MAX_REJECTIONS = 20
 REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
 
-Item = dict[str, Any]
 
-
-def describe_incidents(fold: LogFold, path: str) -> list[Item]:
+def describe_incidents(fold: LogFold, path: str) -> list[reports.Incident]:
     """Return the incidents of a replayed log, and the rejected placements in its journal, oldest first."""
     names = Names.of_fold(fold)
     incidents = sorted(fold.incidents.incidents, key=lambda incident: incident.start.index)
     items = [_describe_incident(incident, fold, names) for incident in incidents]
     for rejection in _describe_rejections(fold, path, names):
-        later = (number for number, item in enumerate(items) if (item["at"] or "") > rejection["at"])
+        later = (number for number, item in enumerate(items) if (item["at"] or "") > (rejection["at"] or ""))
         items.insert(next(later, len(items)), rejection)
     return items
 
 
-def incident_mentions(incident: Item, entity_id: str) -> bool:
+def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:
     """Return whether an incident involves a node, model, instance, runner or request."""
-    lists = (incident[key] for key in ("model_ids", "instance_ids", "task_ids"))
-    return entity_id in (incident["node_id"], incident["runner_id"]) or any(entity_id in ids for ids in lists)
+    subjects = (incident["node_id"], incident["runner_id"])
+    return entity_id in (*subjects, *incident["model_ids"], *incident["instance_ids"], *incident["task_ids"])
 
 
-def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> Item:
+def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> reports.Incident:
     start, end, outages = incident.start, incident.end, incident.outages
     model_ids = list(dict.fromkeys(filter(None, [incident.model_id, *(outage.model_id for outage in outages)])))
     has_recovered = end not in {None, start} and not (outages and all(item.status == "deleted" for item in outages))
@@ -140,9 +138,9 @@ def _suggest_remedy(incident: Incident, fold: LogFold) -> str | None:
     return None
 
 
-def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[Item]:
+def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[reports.Incident]:
     """Describe the latest placements that did not fit. They changed no state, so they have no record."""
-    items: dict[str, Item] = {}
+    items: dict[str, reports.Incident] = {}
     until = (format_rfc3339(fold.last_at) or "") if fold.is_done else None
     for entry in read_journal_entries(path, "refused"):
         at = entry.get("at")
@@ -151,21 +149,20 @@ def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[Item]:
         if until is not None and at > until:
             continue
         cause = names.substitute(summarize_error(str(entry.get("reason")).partition("\n")[0]))
-        previous = items.pop(cause, {"count": 0})
+        previous = items.pop(cause, None)
         items[cause] = {
             "kind": "placement_rejected",
             "status": "ended",
             "at": at,
-            **dict.fromkeys(("since_index", "until_index", "until_at", "recovery_seconds", "host", "node_id")),
-            **{key: [] for key in ("models", "model_ids", "instance_ids", "task_ids")},
-            "runner_id": None,
+            "since_index": None, "until_index": None, "until_at": None, "recovery_seconds": None, "host": None,
+            "node_id": None, "models": [], "model_ids": [], "instance_ids": [], "task_ids": [], "runner_id": None,
             "migrated": 0,
-            "count": previous["count"] + 1,
+            "count": previous["count"] + 1 if previous else 1,
             "cause": cause,
             "effect": "the model was not placed",
             "next": f"{REPLAY_COMMAND} --show nodes",
             "remedy": None,
-        }
+        }  # fmt: skip
         if len(items) > MAX_REJECTIONS:
             del items[next(iter(items))]
     return list(items.values())

@@ -26,12 +26,13 @@ from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.history import EntityKey, IndexedEvent, build_event_row, iter_related_entities
 from exo_cli.engine.core.replay.incidents import IncidentTracker
+from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import ScannedLine, ScanPosition
 from exo_cli.engine.replay.source import LogSource, SkipPolicy
 
 # Increment whenever the stored content changes: fold metadata, rendered text or invariant rules.
-VERSION = 7
+VERSION = 8
 BLOCK_ROWS = 256
 MAX_SIDECARS = 8
 _RECORD_MAX = (1 << 63) - 1  # SQLite's largest integer
@@ -120,7 +121,7 @@ class Sidecar:
         )
         self._db.execute("INSERT INTO checkpoint VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
 
-    def add_block(self, first_record: int, rows: list[dict[str, object]]) -> None:
+    def add_block(self, first_record: int, rows: list[EventRow]) -> None:
         """Store the event rows of up to BLOCK_ROWS consecutive records."""
         self._db.execute("INSERT INTO block VALUES (?, ?)", (first_record, self._compress_json(rows)))
 
@@ -166,9 +167,9 @@ class Sidecar:
             postings.setdefault((entity_type, name), array("q")).frombytes(data)
         return postings
 
-    def read_rows(self, records: Iterable[int]) -> Iterator[dict[str, object]]:
+    def read_rows(self, records: Iterable[int]) -> Iterator[EventRow]:
         """Yield the event rows for ascending record indexes."""
-        first, rows = -1, list[dict[str, object]]()
+        first, rows = -1, list[EventRow]()
         for record in records:
             if not first <= record < first + len(rows):
                 where = "WHERE first_record <= ? ORDER BY first_record DESC LIMIT 1"
@@ -212,7 +213,7 @@ class _Indexer:
 
     def __init__(self, sidecar: Sidecar) -> None:
         self.sidecar = sidecar
-        self.rows: list[dict[str, object]] = []
+        self.rows: list[EventRow] = []
         self.postings: dict[EntityKey, array[int]] = {}
         self.latest_time = ""
         self.n_postings = 0
@@ -236,7 +237,7 @@ class _Indexer:
 
     def flush_rows(self) -> None:
         if self.rows:
-            self.sidecar.add_block(int(str(self.rows[0]["index"])), self.rows)
+            self.sidecar.add_block(self.rows[0]["index"], self.rows)
             self.rows = []
 
     def flush_postings(self) -> None:
@@ -307,7 +308,11 @@ def _open_if_current(sidecar_path: Path, fingerprint: str) -> Sidecar | None:
 def _build_sidecar(source: LogSource, temp_path: Path, fingerprint: str) -> bool:
     """Index a log while a subprocess checks its invariants. Return whether both succeeded."""
     command = [sys.executable, "-P", "-m", "exo_cli.engine.replay.check_worker", source.path]
-    with closing(Sidecar(temp_path)) as sidecar, _spawn_check_worker(command) as worker:
+    # Discard stderr: the indexing pass encounters the same corruption.
+    with (
+        closing(Sidecar(temp_path)) as sidecar,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as worker,
+    ):
         try:
             sidecar.create_schema()
             _index_log(source, sidecar)
@@ -325,15 +330,10 @@ def _build_sidecar(source: LogSource, temp_path: Path, fingerprint: str) -> bool
     return True
 
 
-def _spawn_check_worker(command: list[str]) -> "subprocess.Popen[bytes]":
-    # Discard stderr: the indexing pass encounters the same corruption.
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-
-
 def _index_log(source: LogSource, sidecar: Sidecar) -> None:
     fold, indexer, last = LogFold(), _Indexer(sidecar), None
     fold.add_observer(indexer.observe)
-    for entry in source.iter_lines(SkipPolicy(skip_bad=False, skip_unknown=False)):
+    for entry in source.iter_lines(SkipPolicy()):
         if type(entry) is ScannedLine:
             if last is not None and isinstance(entry.line, SegmentFooter):
                 indexer.save_checkpoint(fold, last)  # a replay that stops here must not see the closing's hash check

@@ -4,11 +4,11 @@ import json
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from pathlib import Path
-from typing import cast
 
 from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
+from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.log.reader import ScannedLine
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, find_node_home
 
@@ -21,10 +21,8 @@ _ID_FIELDS = ("id", "instance", "reason", "why", "address")
 _RUNNER_FAILED = re.compile(r"(\S+): \w+ -> RunnerFailed.*\(attempt ([0-9]+)\)", re.DOTALL)
 _DOWNLOAD_FAILED = re.compile(r"(\S+) on (\S+): DownloadFailed")
 
-Row = dict[str, object]
 
-
-def read_journal_entries(path: str, *kinds: str) -> Iterator[Row]:
+def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
     """Yield entries of the given kinds from the journal next to a log, oldest first, skipping malformed lines."""
     home, may_match = find_node_home(path), re.compile("|".join(map(re.escape, kinds))).search
     for file in (home / "state" / "journal" / filename for filename in _JOURNAL_FILES) if home else ():
@@ -32,7 +30,7 @@ def read_journal_entries(path: str, *kinds: str) -> Iterator[Row]:
             for line in filter(may_match, lines):
                 with suppress(ValueError, RecursionError):
                     entry = json.loads(line)
-                    if isinstance(entry, dict) and cast("Row", entry).get("kind") in kinds:
+                    if isinstance(entry, dict) and entry.get("kind") in kinds:
                         yield entry
 
 
@@ -46,8 +44,8 @@ def read_node_id(path: str) -> str | None:
 
 
 def iter_unlogged_entries(
-    path: str, entity_ids: Collection[str], event_rows: Sequence[Row], complete_from_index: int
-) -> Iterator[Row]:
+    path: str, entity_ids: Collection[str], event_rows: Sequence[EventRow], complete_from_index: int
+) -> Iterator[JsonObject]:
     """Yield the journal's rejections and unreported failures for the given entities.
 
     If the log's own node is one of them, include all its failures. `event_rows` is the logged history, complete from
@@ -77,10 +75,10 @@ def iter_unlogged_entries(
             }
 
 
-def _parse_logged_failures(event_rows: Sequence[Row]) -> set[tuple[str, str]]:
+def _parse_logged_failures(event_rows: Sequence[EventRow]) -> set[tuple[str, str]]:
     """Extract the ID and attempt of each failure from the text of `history.describe_event`."""
     logged_failures: set[tuple[str, str]] = set()
-    for description in (str(event_row["what"]) for event_row in event_rows):
+    for description in (event_row["what"] for event_row in event_rows):
         if match := _RUNNER_FAILED.match(description):
             logged_failures.add((match[1], match[2]))
         elif match := _DOWNLOAD_FAILED.match(description):
@@ -91,10 +89,9 @@ def _parse_logged_failures(event_rows: Sequence[Row]) -> set[tuple[str, str]]:
 def tail_runner_log(path: str, runner_id: str) -> list[str]:
     """Return the last lines of a runner's output, or an empty list if it is unavailable."""
     home = find_node_home(path)
-    file = Path("/nonexistent") if home is None else home / "state" / "runners" / f"{runner_id}.log"
-    if instance_id_from_runner_id(runner_id) == "" or "/" in runner_id:
+    if home is None or instance_id_from_runner_id(runner_id) == "" or "/" in runner_id:
         return []
-    with suppress(OSError), file.open("rb") as stream:
+    with suppress(OSError), (home / "state" / "runners" / f"{runner_id}.log").open("rb") as stream:
         stream.seek(max(0, stream.seek(0, 2) - _TAIL_BYTES))
         return stream.read().decode(errors="replace").splitlines()[-RUNNER_TAIL_LINES:]
     return []

@@ -12,7 +12,7 @@ from exo_cli.engine.store.catalogue import is_model_alias, resolve_short_name, s
 NAMED_TYPES = ("node", "model", "download")
 _WORD = re.compile(r"[\w./@-]*\w")
 # Output fields that are prose. Others, such as suggested commands, must keep their IDs.
-_PROSE_KEYS = frozenset({"what", "why", "now", "by", "reason"})
+_PROSE_KEYS = frozenset({"what", "why", "final_state", "by", "reason"})
 _T = TypeVar("_T")
 
 

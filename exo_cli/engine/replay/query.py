@@ -7,6 +7,7 @@ from typing import cast
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
+from exo_cli.engine.core.invariants.findings import FindingJson
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
 from exo_cli.engine.core.replay.history import (
     EntityHistory,
@@ -16,6 +17,7 @@ from exo_cli.engine.core.replay.history import (
     describe_final_state,
     iter_related_entities,
 )
+from exo_cli.engine.core.replay.reports import EventRow, FoldResult, History, Incident, Replay, Timeline
 from exo_cli.engine.core.replay.statistics import LogStatistics
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import State
@@ -23,7 +25,7 @@ from exo_cli.engine.replay.abandoned import make_lookup_error
 from exo_cli.engine.replay.causes import explain_causes
 from exo_cli.engine.replay.incident_report import describe_incidents, incident_mentions
 from exo_cli.engine.replay.index import Sidecar
-from exo_cli.engine.replay.journal import Row, iter_unlogged_entries, read_journal_entries, tail_runner_log
+from exo_cli.engine.replay.journal import iter_unlogged_entries, read_journal_entries, tail_runner_log
 from exo_cli.engine.replay.names import NAMED_TYPES, Names
 from exo_cli.engine.replay.source import is_pipe, read_last_index
 from exo_cli.engine.store.catalogue import shorten_model_name
@@ -46,12 +48,13 @@ class ReplayQuery:
     node: str | None = None
     stats: bool = False
     timeline: bool = False
-    filters: tuple[str, ...] = ()
+    filters: Sequence[str] = ()
     first: int | None = None
     last: int | None = None
-    on_event: Callable[[Row], None] | None = None
+    on_event: Callable[[EventRow], None] | None = None
     peer_logs: tuple[str, ...] = ()
     names: Names = field(default_factory=lambda: Names({}), init=False)
+    _fold: LogFold = field(default_factory=LogFold, init=False)
     _history: EntityHistory | None = field(default=None, init=False)
     _last_match_before_range: int | None = field(default=None, init=False)
     _statistics: LogStatistics | None = field(default=None, init=False)
@@ -71,7 +74,7 @@ class ReplayQuery:
     def attach(self, fold: LogFold, at: int | str | None) -> int | None:
         """Register observers and a stop point on a fold. Return the index it must reach, if any."""
         stop_index = self._set_stop_point(fold, at)
-        self.names = Names.of_fold(fold)
+        self._fold, self.names = fold, Names.of_fold(fold)
         if self.explain is not None:
             self._history = EntityHistory(self.explain)
             fold.add_observer(self._collect_history)
@@ -177,13 +180,15 @@ class ReplayQuery:
                 else:
                     self._last_match_before_range = max(record, self._last_match_before_range or 0)
         for record in sorted(entities_by_index):
-            self._history.add_row(entities_by_index[record], {"index": record})
+            self._history.add_row(entities_by_index[record], cast("EventRow", {"index": record}))
         self._history.fill_rows(sidecar.read_rows)
 
-    def collect_results(self, fold: LogFold, item: Row, path: str) -> Row:
-        """Return the query results to merge into the replay output."""
-        names, incidents = Names.of_fold(fold), describe_incidents(fold, path)
-        results: Row = {"incidents": incidents, "incidents_omitted": fold.incidents.n_omitted, "hosts": names.hosts}
+    def build_report(self, result: FoldResult, path: str) -> Replay:
+        """Add the incidents and the query's answers to the result of the attached fold. Raises NotFoundError."""
+        fold, incidents = self._fold, describe_incidents(self._fold, path)
+        results = cast("Replay", result)
+        results["incidents"], results["incidents_omitted"] = incidents, fold.incidents.n_omitted
+        results["hosts"] = fold.incidents.host_names
         if self._history is not None:
             if not self._history.entities and self._last_match_before_range is not None:
                 raise NotFoundError(
@@ -191,9 +196,7 @@ class ReplayQuery:
                     f"it last appears in record {self._last_match_before_range}",
                     f"exo replay {quote_path(path)} --explain {quote_path(self._history.id_prefix)}",
                 )
-            results["story"] = _build_history_report(
-                self._history, fold, item | results, (path, *self.peer_logs), self.first or 0
-            )
+            results["history"] = _build_history(self._history, fold, results, (path, *self.peer_logs), self.first or 0)
         if self.why is not None:
             results["causes"], results["why"] = explain_causes(fold, self.why, self.node or "", incidents)
             if not results["causes"]:
@@ -202,14 +205,23 @@ class ReplayQuery:
                 raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", self.why))
         if self._statistics is not None:
             results["statistics"] = self._statistics.to_dict()
-        if self.timeline:
-            findings = cast("list[Row]", item["findings"])
-            timeline = self._timeline.to_dict(findings, read_journal_entries(path, "refused"), fold.state)
-            for lane in cast("list[dict[str, str | None]]", timeline["lanes"]):
-                lane["host"] = lane["node_id"] and names.format_host(lane["node_id"])
-                lane["model"] = lane["model_id"] and shorten_model_name(lane["model_id"])
-            results["lanes"] = timeline
         return results
+
+    def build_timeline(self, report: Replay, path: str) -> Timeline:
+        """Return the timeline of a finished replay, with the incidents in its range."""
+        timeline = self._timeline.to_dict(report["findings"], read_journal_entries(path, "refused"), self._fold.state)
+        for lane in timeline["lanes"]:
+            lane["host"] = lane["node_id"] and self.names.format_host(lane["node_id"])
+            lane["model"] = lane["model_id"] and shorten_model_name(lane["model_id"])
+        timeline["incidents"] = list(filter(self._overlaps_range, report["incidents"]))
+        timeline["incidents_omitted"] = report["incidents_omitted"]
+        return timeline
+
+    def _overlaps_range(self, incident: Incident) -> bool:
+        since, until = incident["since_index"], incident["until_index"]
+        if since is None:
+            return self.first is None and self.last is None
+        return (self.last is None or since <= self.last) and (until is None or until >= (self.first or 0))
 
 
 def make_no_timestamps_error() -> UsageError:
@@ -254,7 +266,7 @@ def _parse_filter(text: str) -> tuple[str, str]:
     return key, value
 
 
-def _build_history_report(history: EntityHistory, fold: LogFold, item: Row, paths: Sequence[str], first: int) -> Row:
+def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: Sequence[str], first: int) -> History:
     query, names = history.id_prefix, Names.of_fold(fold)
     named = [entity for entity in history.entities if names.matches(query, entity)]
     entities = [entity for entity in named if entity[1] == query] or named or list(history.entities)
@@ -270,24 +282,23 @@ def _build_history_report(history: EntityHistory, fold: LogFold, item: Row, path
         lines = "".join(f"\n  {entity_id}" for entity_id in list(entity_ids)[:20])
         raise UsageError(f"{history.id_prefix!a} is ambiguous{lines}", "exo replay LOG --explain ID", code="ambiguous")
     [entity_id] = entity_ids
-    findings = [finding for finding in cast("list[Row]", item["findings"]) if finding_mentions(finding, entity_id)]
+    findings = [finding for finding in item["findings"] if finding_mentions(finding, entity_id)]
     event_rows, related_ids = history.get_rows(entity_id), _expand_with_runner_ids(fold.state, entity_id)
     complete_from_index = max(first, history.resume_index or 0)
+    had_shutdown = any(
+        row["what"].startswith(f"{entity_id}: ") and "-> RunnerShutdown" in row["what"] for row in event_rows
+    )
     return {
         "id": entity_id,
         "name": names.substitute(entity_id),
-        "sorts": [entity_type for entity_type, _ in entities],
-        "moments": event_rows,
-        "left_out": history.n_omitted,
-        "left_out_before": history.resume_index,
-        "now": describe_final_state(
-            fold.state,
-            entities[0],
-            had_shutdown=any(_is_shutdown_row(event_row, entity_id) for event_row in event_rows),
-        ),
+        "entity_types": [entity_type for entity_type, _ in entities],
+        "records": event_rows,
+        "records_omitted": history.n_omitted,
+        "resume_index": history.resume_index,
+        "final_state": describe_final_state(fold.state, entities[0], had_shutdown=had_shutdown),
         "findings": findings,
-        "incidents": [entry for entry in cast("list[Row]", item["incidents"]) if incident_mentions(entry, entity_id)],
-        "refused": [
+        "incidents": [entry for entry in item["incidents"] if incident_mentions(entry, entity_id)],
+        "journal": [
             entry
             for path in paths
             for entry in iter_unlogged_entries(path, related_ids, event_rows, complete_from_index)
@@ -296,9 +307,9 @@ def _build_history_report(history: EntityHistory, fold: LogFold, item: Row, path
     }
 
 
-def finding_mentions(finding: Row, entity_id: str) -> bool:
+def finding_mentions(finding: FindingJson, entity_id: str) -> bool:
     """Return whether a finding is about an entity or one of its runners, or mentions its ID."""
-    subject = str(finding["id"])
+    subject = finding["id"]
     return entity_id in (subject, instance_id_from_runner_id(subject)) or entity_id in extract_ids(
         f"{subject} {finding['why']}"
     )
@@ -315,7 +326,3 @@ def _expand_with_runner_ids(state: State, entity_id: str) -> set[str]:
             if entity_id in (shard.node_id, instance_id_from_runner_id(shard.runner_id))
         ),
     }
-
-
-def _is_shutdown_row(event_row: Row, runner_id: str) -> bool:
-    return str(event_row["what"]).startswith(f"{runner_id}: ") and "-> RunnerShutdown" in str(event_row["what"])

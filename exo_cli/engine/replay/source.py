@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from http.client import HTTPException, HTTPResponse
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, NamedTuple, TypeVar, assert_never, cast
+from typing import BinaryIO, ClassVar, NamedTuple, TypeVar, cast
 from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
@@ -18,7 +18,7 @@ from pydantic import ValidationError
 from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageError, format_validation_error
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
-from exo_cli.engine.core.replay.upstream import UnknownKindError, get_last_applied_index
+from exo_cli.engine.core.replay.upstream import Fields, UnknownKindError, get_last_applied_index
 from exo_cli.engine.log.reader import (
     ScanItem,
     ScannedLine,
@@ -39,10 +39,6 @@ from exo_cli.engine.log.sources import (
 from exo_cli.engine.log.upstream import RawUpstreamEvent, read_upstream_events
 from exo_cli.engine.system.files import quote_path
 from exo_cli.engine.system.text import Utf8Reader
-
-if TYPE_CHECKING:
-    from exo_cli.engine.core.replay.upstream import Fields
-
 
 # Applies to each read, since downloading a large log can take longer.
 READ_TIMEOUT_SECONDS = 20.0
@@ -80,7 +76,9 @@ class UpstreamClient:
         with _translate_network_errors(self.url), self._get("/state") as response:
             body = response.read(STATE_LIMIT_BYTES)
         try:
-            self.state: Fields = cast("Fields", _require_object(json.loads(body)))
+            self.state: Fields = json.loads(body)
+            if not isinstance(self.state, dict):
+                raise ValueError("expected a JSON object")
             self.index = get_last_applied_index(self.state)
         except (ValueError, RecursionError) as error:
             raise self.make_bad_response_error("/state", str(error).splitlines()[0]) from None
@@ -106,7 +104,7 @@ class UpstreamClient:
         """Build the error for a response that does not match upstream exo's API."""
         return BadDataError(
             f"{self.url}{path} did not return a valid upstream exo response: {reason}",
-            f"curl {self._shell_quote_url(path)}",
+            f"curl {shlex.quote(self.url + path)}",
         )
 
     def _get(self, path: str) -> HTTPResponse:
@@ -117,9 +115,6 @@ class UpstreamClient:
             error.close()
             raise self.make_bad_response_error(path, f"HTTP {error.code}") from None
 
-    def _shell_quote_url(self, path: str) -> str:
-        return shlex.quote(self.url + path)
-
 
 @contextmanager
 def _translate_network_errors(url: str) -> Iterator[None]:
@@ -129,12 +124,6 @@ def _translate_network_errors(url: str) -> Iterator[None]:
     except (OSError, HTTPException, ValueError) as error:
         reason = str(error.reason if isinstance(error, URLError) else error) or type(error).__name__
         raise UnavailableError(f"cannot reach {url}: {reason}", f"curl {shlex.quote(url)}/state") from None
-
-
-def _require_object(value: Any) -> Any:
-    if not isinstance(value, dict):
-        raise ValueError("expected a JSON object")
-    return value
 
 
 STANDARD_INPUT = "-"
@@ -151,8 +140,8 @@ _EVENT_LISTING = re.compile(rb'\s*\{\s*"index": ')
 class SkipPolicy(NamedTuple):
     """Whether to skip corrupt records and unknown events instead of failing."""
 
-    skip_bad: bool
-    skip_unknown: bool
+    skip_bad: bool = False
+    skip_unknown: bool = False
 
 
 _EntryT = TypeVar("_EntryT", ScanItem, RawUpstreamEvent | TornTail)
@@ -366,7 +355,7 @@ def fold_native_log(
     """Feed a native log to a fold, from `start` if given. Return whether any entry was read."""
     feed, has_entries = fold.feed, False
     for entry in source.iter_lines(skip_policy, start):
-        if type(entry) is not ScannedLine:
+        if not isinstance(entry, ScannedLine):
             _feed_scan_result(fold, entry)
             continue
         has_entries = True
@@ -412,16 +401,12 @@ def _make_bad_event_error(name: str, fold: LogFold, entry: RawUpstreamEvent, err
     )
 
 
-def _feed_scan_result(fold: LogFold, entry: ScanItem) -> None:
+def _feed_scan_result(fold: LogFold, entry: TornTail | SkippedLine) -> None:
     match entry:
         case TornTail():
             fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
         case SkippedLine():
             fold.skip_line(unknown=entry.unknown)
-        case ScannedLine():
-            fold.feed(entry.line, entry.size)
-        case _:
-            assert_never(entry)
 
 
 def _make_bad_line_error(entry: ScannedLine, error: BadLineError) -> BadDataError:

@@ -19,11 +19,12 @@ def make_entry(index, description, by="a"):
 def format_trace_lines(*descriptions, resumes_at=None):
     trace = {
         "id": "x",
-        "moments": [make_entry(index, description) for index, description in enumerate(descriptions)],
-        "left_out": 0 if resumes_at is None else 7,
-        "left_out_before": resumes_at,
-        "refused": [],
-        "now": "there",
+        "records": [make_entry(index, description) for index, description in enumerate(descriptions)],
+        "records_omitted": 0 if resumes_at is None else 7,
+        "name": "x",
+        "resume_index": resumes_at,
+        "journal": [],
+        "final_state": "there",
         "findings": [],
         "output": [],
     }
@@ -72,8 +73,8 @@ def test_flood_trace_is_collapsed_in_text_and_complete_in_json(exo, flood_log):
     assert "450 times, up to record 900: org/llama on b: DownloadOngoing, " in first
     assert "then DownloadFailed, 0 of 9 bytes: 404" in first
     assert last == "b/org/llama: it is DownloadFailed: 404"
-    trace = json.loads(exo("replay", flood_log, "--explain", "b/org/llama", "-o", "json").out)["item"]["story"]
-    assert len(trace["moments"]) == 900
+    trace = json.loads(exo("replay", flood_log, "--explain", "b/org/llama", "-o", "json").out)["item"]["history"]
+    assert len(trace["records"]) == 900
 
 
 def test_runner_status_after_shutdown_is_marked_as_revived(exo, tmp_path):

@@ -62,7 +62,9 @@ def make_page(name="a log", reason="w", lane="r", error=None):
     span = {**make_span("Ready", 0), "from_at": None, "to_at": None, "row": row, "error": error or reason}
     finding = {"kind": "k", "id": lane, "since_index": 1, "until_index": None, "why": reason, "remedy": reason}
     span["findings"] = [finding]
-    return render_html_timeline(name, make_timeline(make_lane(span, name=lane, parent=lane, rejected=[1])), [finding])
+    return render_html_timeline(
+        name, make_timeline(make_lane(span, name=lane, parent=lane, rejected=[1]), findings=[finding])
+    )
 
 
 BASELINE_TAGS = [tag for tag, _ in ParsedPage(make_page()).elements]
@@ -78,7 +80,7 @@ def test_hostile_log_text_cannot_inject_markup(text):
     data, script = parsed.text("script")
     assert script == ParsedPage(make_page()).text("script")[1]
     [lane] = json.loads(data)["lanes"]
-    assert lane["id"] == lane["of"] == lane["stretches"][0]["row"]["what"] == sanitize(text)
+    assert lane["id"] == lane["instance_id"] == lane["spans"][0]["row"]["what"] == sanitize(text)
     assert parsed.text("title")[0] == parsed.text("h1")[0] == sanitize(text)
 
 
@@ -115,7 +117,7 @@ def test_page_embeds_spans_and_findings(exo):
     stale = [
         (lane["id"], item["status"], item["begin"], item["end"], item["stale"])
         for lane in data["lanes"]
-        for item in lane["stretches"]
+        for item in lane["spans"]
         if item["stale"]
     ]
     runner = "runner-795e8229451abd81"

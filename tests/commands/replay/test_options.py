@@ -15,6 +15,7 @@ from exo_cli.commands.replay.options import (
     REPORT_MODE,
     ReplayArgs,
     ReplayFormat,
+    ReplayOptions,
     select_mode,
 )
 from exo_cli.engine.core.errors import UsageError
@@ -32,11 +33,11 @@ OPTION_VALUES = {
     "output": ReplayFormat.JSON,
     **dict.fromkeys(("at", "show", "explain", "why", "node", "shrink", "bisect", "reducer", "export", "html"), "x"),
 }
-OPTION_NAMES = [field.name for field in fields(ReplayArgs) if field.name not in {"host", "logs", "implicit_options"}]
+OPTION_NAMES = [field.name for field in fields(ReplayOptions) if field.name != "logs"]
 
 
 def make_args(*names, logs=("a",)):
-    return ReplayArgs(HOST, logs, **{name: OPTION_VALUES.get(name, True) for name in names})
+    return ReplayArgs(logs, host=HOST, **{name: OPTION_VALUES.get(name, True) for name in names})
 
 
 def test_every_option_belongs_to_a_mode():

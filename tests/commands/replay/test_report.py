@@ -64,7 +64,7 @@ def test_json_and_jsonl_outputs_agree(exo, args, monkeypatch):
     document = json.loads(exo("replay", STALE, *args, "-o", "json").out)
     lines = [json.loads(line) for line in exo("replay", STALE, *args, "-o", "jsonl").out.splitlines()]
     if "--events" in args or "--filter" in args:
-        entries = document["item"]["moments"]
+        entries = document["item"]["records"]
         assert entries
         assert lines[: len(entries)] == entries
     else:
@@ -119,7 +119,7 @@ def test_edited_replay_exits_0_only_if_findings_are_resolved(exo, tmp_path):
         json.dumps({"RunnerStatusUpdated": {"runner_id": RUNNER, "runner_status": {"RunnerShutdown": {}}}})
     )
     outcome = exo("replay", STALE, "--with", f"97={event}")
-    assert (outcome.code, outcome.out.splitlines()[0]) == (0, "vanished: 1")
+    assert (outcome.code, outcome.out.splitlines()[0]) == (0, "removed: 1")
     assert exo("replay", STALE, "--without", "73").code == 1
     assert exo("replay", STALE, "--with", "97").code == 2
 
@@ -161,7 +161,7 @@ def test_check_reports_entity_that_dominates_the_log(exo, tmp_path):
     assert "3005 of 3078 events are about download " in outcome.out
     assert "flood.bin --explain " in outcome.out
     item = json.loads(exo("replay", str(tmp_path / "flood.bin"), "--check", "-o", "json").out)["item"]
-    assert item["notes"]["mostly"]["events"] == 3005
+    assert item["notes"]["dominant_entity"]["events"] == 3005
     assert "are about" not in exo("replay", CLEAN, "--check").out
 
 

@@ -74,7 +74,7 @@ def test_changed_planner_rule_reports_the_diverging_input(exo, write_recording, 
     assert rest[0] == f"  last_index: {fields['last_index']}"
     assert rest[1] == "effects.actions"
     assert rest[2].startswith('  recorded [{"instance_id": ')
-    assert rest[3] == "  now      nothing"
+    assert rest[3] == "  actual   nothing"
     json_outcome = exo("replay", write_recording(*lines), "--rerun", "-o", "json")
     assert json_outcome.code == 10
     difference = json.loads(json_outcome.out)["item"]["difference"]

@@ -17,11 +17,18 @@ def make_span(status, begin, end=None, *findings):
 
 def make_lane(*spans, kind="runner", name="r", parent=None, rejected=()):
     marks = [{"index": index, "why": "late"} for index in rejected]
-    return {"sort": kind, "id": name, "of": parent, "spans": spans, "refused": marks}
+    return {"entity_type": kind, "id": name, "instance_id": parent, "spans": spans, "rejections": marks}
 
 
 def make_timeline(*rows, first=0, last=9, **overrides):
-    defaults = {"first_at": None, "last_at": None, "left_out": 0}
+    defaults = {
+        "first_at": None,
+        "last_at": None,
+        "spans_omitted": 0,
+        "findings": [],
+        "incidents": [],
+        "incidents_omitted": 0,
+    }
     return {"first_index": first, "last_index": last, "lanes": list(rows), **defaults, **overrides}
 
 
@@ -65,8 +72,8 @@ def test_spans_split_at_finding_boundaries(span, expected):
     ],
 )
 def test_lane_renders_as_status_glyphs(lane, row):
-    name = "node r" if lane["sort"] == "node" else "r"
-    first, *_ = replay_timeline.render_text_timeline(make_timeline(lane), (), width=len(name) + 22, color=False)
+    name = "node r" if lane["entity_type"] == "node" else "r"
+    first, *_ = replay_timeline.render_text_timeline(make_timeline(lane), width=len(name) + 22, color=False)
     assert first == f"{name}  {row}"
 
 
@@ -79,22 +86,20 @@ def test_lane_renders_as_status_glyphs(lane, row):
     ],
 )
 def test_shared_column_prefers_findings_then_failures_then_longest_span(spans, glyph):
-    first, *_ = replay_timeline.render_text_timeline(
-        make_timeline(make_lane(*spans), last=1999), (), width=23, color=False
-    )
+    first, *_ = replay_timeline.render_text_timeline(make_timeline(make_lane(*spans), last=1999), width=23, color=False)
     assert first[3] == glyph
 
 
 def test_runner_labels_are_indented_and_sanitized():
     timeline = make_timeline(make_lane(kind="instance", name="i"), make_lane(name="\x1b[2J\u202er", parent="i"))
-    lines = list(replay_timeline.render_text_timeline(timeline, (), width=60, color=False))
+    lines = list(replay_timeline.render_text_timeline(timeline, width=60, color=False))
     assert lines[:2] == ["i", "  \\x1b[2J\\u202er"]
 
 
 def test_timeline_has_ansi_escapes_only_with_color():
     timeline = make_timeline(make_lane(make_span("Ready", 0, None, make_finding(5))))
     plain, colored = (
-        "\n".join(replay_timeline.render_text_timeline(timeline, (), width=40, color=color)) for color in (False, True)
+        "\n".join(replay_timeline.render_text_timeline(timeline, width=40, color=color)) for color in (False, True)
     )
     assert "\x1b" not in plain
     assert "\x1b[32mrrr" in colored
@@ -107,13 +112,12 @@ def test_timeline_shows_axis_legend_findings_and_omissions():
     out_of_range = {**STALE_SINCE_4, "since_index": 20}
     timeline = make_timeline(
         make_lane(make_span("Ready", 0, None, make_finding(4))),
-        left_out=3,
+        spans_omitted=3,
+        findings=[STALE_SINCE_4, resolved, out_of_range],
         first_at="2026-01-01T00:00:00Z",
         last_at="then",
     )
-    lines = list(
-        replay_timeline.render_text_timeline(timeline, [STALE_SINCE_4, resolved, out_of_range], width=40, color=False)
-    )
+    lines = list(replay_timeline.render_text_timeline(timeline, width=40, color=False))
     assert lines[2] == "   0" + " " * 35 + "9"
     assert lines[3].split() == ["2026-01-01T00:00:00Z", "then"]
     assert "r Ready  ! stale" in lines
@@ -128,14 +132,14 @@ def test_timeline_shows_axis_legend_findings_and_omissions():
     ("since", "until", "is_visible"), [(0, 2, False), (0, 6, True), (9, None, True), (10, None, False), (5, 5, True)]
 )
 def test_only_findings_in_range_are_visible(since, until, is_visible):
-    assert bool(select_visible_findings(make_timeline(first=5), [make_finding(since, until)])) is is_visible
+    assert bool(select_visible_findings(make_timeline(first=5, findings=[make_finding(since, until)]))) is is_visible
 
 
 def test_timeline_fits_requested_width():
     spans = [make_span(name, index, index + 1) for index, name in enumerate(replay_timeline.STATUS_GLYPHS)]
     timeline = make_timeline(*(make_lane(*spans, name="n" * size) for size in (3, 300)), last=11)
     for width in (20, 40, 80, 100, 200):
-        lines = list(replay_timeline.render_text_timeline(timeline, (), width=width, color=False))
+        lines = list(replay_timeline.render_text_timeline(timeline, width=width, color=False))
         assert max(map(len, lines)) <= width
 
 
@@ -153,7 +157,7 @@ def test_timeline_command_renders_recorded_log(exo):
 def test_range_options_clip_timeline_json(exo):
     outcome = exo("replay", STALE, "--timeline", "--from", "-23", "--to", "90", "-o", "json")
     document = json.loads(outcome.out)
-    assert document["kind"] == "Lanes"
+    assert (document["kind"], document["type"]) == ("Lanes", "Timeline")
     assert (document["item"]["first_index"], document["item"]["last_index"]) == (74, 90)
     assert [finding["id"] for finding in document["item"]["findings"]] == ["runner-2217beaddbc496cb"]
     assert json.loads(exo("replay", STALE, "--timeline", "--at", "50", "-o", "json").out)["item"]["last_index"] == 50

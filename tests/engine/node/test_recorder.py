@@ -158,7 +158,7 @@ def test_step_exception_is_recorded_as_last_line(file, monkeypatch):
     difference = rerun_recording(str(file))["item"]["difference"]
     assert difference["input"] == len(steps)
     assert ("raised", "AssertionError: a rule is broken", None) in [
-        (change["path"], change["recorded"], change["now"]) for change in difference["changes"]
+        (change["path"], change["recorded"], change["actual"]) for change in difference["changes"]
     ]
 
 

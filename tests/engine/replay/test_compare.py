@@ -96,12 +96,12 @@ def test_lagging_logs_do_not_diverge(write_home):
         write_home("a", records), write_home("b", records[:6]), write_home("c", records[4:8], base=records[:4])
     )
     assert exit_code == 0
-    assert (item["agreed_upto"], item["first_difference"]) == (8, None)
+    assert (item["last_common_index"], item["first_difference"]) == (8, None)
     assert [log["lag"] for log in item["logs"]] == [0, 3, 1]
     assert [(log["node"], log["base_index"], log["first_index"]) for log in item["logs"]] == [
         ("a", -1, 0), ("b", -1, 0), ("c", 3, 4),
     ]  # fmt: skip
-    assert item["history"].endswith("/a")
+    assert item["authoritative_log"].endswith("/a")
 
 
 def test_higher_term_wins_at_divergence(write_home):
@@ -113,13 +113,13 @@ def test_higher_term_wins_at_divergence(write_home):
     item, exit_code = run_compare(write_home("a", records), write_home("b", newer), write_home("c", newer[:5]))
     assert exit_code == 10
     a, b, c = item["logs"]
-    assert (a["parts_at"], a["fate"], a["last_index"]) == (6, "abandoned", 8)
-    assert b["parts_at"] is None
-    assert c["parts_at"] is None
-    assert item["agreed_upto"] == 5
+    assert (a["divergence_index"], a["divergence"], a["last_index"]) == (6, "abandoned", 8)
+    assert b["divergence_index"] is None
+    assert c["divergence_index"] is None
+    assert item["last_common_index"] == 5
     difference = item["first_difference"]
     assert (difference["index"], [record["term"] for record in difference["records"]]) == (6, [1, 2])
-    assert item["history"].endswith("/b")
+    assert item["authoritative_log"].endswith("/b")
 
 
 def test_same_term_conflict_is_contested_and_majority_wins(write_home):
@@ -129,7 +129,7 @@ def test_same_term_conflict_is_contested_and_majority_wins(write_home):
     )
     item, exit_code = run_compare(write_home("a", minority), write_home("b", majority), write_home("c", majority))
     assert exit_code == 10
-    assert [log["fate"] for log in item["logs"]] == ["contested", None, None]
+    assert [log["divergence"] for log in item["logs"]] == ["contested", None, None]
 
 
 def test_abandoned_records_are_listed_without_divergence(write_home):
@@ -140,7 +140,7 @@ def test_abandoned_records_are_listed_without_divergence(write_home):
     assert (exit_code, item["first_difference"]) == (0, None)
     _, b, abandoned = item["logs"]
     assert b["adopted_from"] == {"index": 7, "term": 1}
-    assert (abandoned["kept"], abandoned["parts_at"], abandoned["last_index"], abandoned["fate"]) == (
+    assert (abandoned["current"], abandoned["divergence_index"], abandoned["last_index"], abandoned["divergence"]) == (
         False,
         5,
         7,
@@ -192,8 +192,8 @@ REJECTION_ENTRY = {"kind": "refused", "code": "no_master", "reason": "runner i-0
 
 
 def explain(paths, name):
-    trace = explain_across_logs(paths, name, check=False, skip_policy=SkipPolicy(skip_bad=False, skip_unknown=False))
-    return trace["item"]["story"]
+    trace, _ = explain_across_logs(paths, name, check=False, skip_policy=SkipPolicy(skip_bad=False, skip_unknown=False))
+    return trace["item"]["history"]
 
 
 def test_node_trace_includes_only_its_own_failures(write_home):
@@ -203,14 +203,14 @@ def test_node_trace_includes_only_its_own_failures(write_home):
     ]
     for name in ("c", "i-0", "i"):
         trace = explain(paths, name)
-        assert [entry["reason"] for entry in trace["refused"]] == [
+        assert [entry["reason"] for entry in trace["journal"]] == [
             "i-0 (attempt 1) failed: killed by signal 9",
             "runner i-0 cannot be reported: no master",
         ], name
         assert [entry["kind"] for entry in trace["findings"]] == ["unreported"], name
     for name in ("a", "b"):
         trace = explain(paths, name)
-        assert (trace["refused"], trace["findings"]) == ([], []), name
+        assert (trace["journal"], trace["findings"]) == ([], []), name
 
 
 def test_logged_failures_are_not_listed_as_unreported(write_home):
@@ -223,7 +223,7 @@ def test_logged_failures_are_not_listed_as_unreported(write_home):
     trace = explain(
         [write_home("a", records), write_home("c", records, journal=[FAILURE_ENTRY, logged, unlogged])], "c"
     )
-    assert [entry["reason"] for entry in trace["refused"]] == ["c/org/other failed: 404"]
+    assert [entry["reason"] for entry in trace["journal"]] == ["c/org/other failed: 404"]
 
 
 def test_failure_in_omitted_rows_is_not_listed_as_unreported(write_home, monkeypatch):
@@ -233,9 +233,9 @@ def test_failure_in_omitted_rows_is_not_listed_as_unreported(write_home, monkeyp
     )
     later = {**FAILURE_ENTRY, "index": len(records) - 1, "attempt": 2}
     trace = explain([write_home("a", records), write_home("c", records, journal=[FAILURE_ENTRY, later])], "c")
-    assert trace["left_out"] > 0
-    assert trace["moments"][10]["index"] == trace["left_out_before"]
-    assert [entry["attempt"] for entry in trace["refused"]] == [2]
+    assert trace["records_omitted"] > 0
+    assert trace["records"][10]["index"] == trace["resume_index"]
+    assert [entry["attempt"] for entry in trace["journal"]] == [2]
 
 
 def test_failure_logged_by_another_node_is_not_a_finding(write_home):

@@ -44,14 +44,14 @@ def log_path(tmp_path, monkeypatch):
 
 def test_builtin_reducer_matches_itself(log_path):
     result = compare_reducer(log_path, "exo_cli.engine.core.reducer:apply", STRICT)
-    assert (result["exit_code"], result["item"]["parts_at"]) == (0, None)
+    assert (result["exit_code"], result["item"]["diverging_record"]) == (0, None)
 
 
 def test_custom_reducer_diverges_at_orphaning_delete(log_path):
     # According to the recordings' README.md, record 74 deletes the stale runner's instance.
     result = compare_reducer(log_path, "some_reducer:Custom.drop_orphans", STRICT)
-    assert (result["exit_code"], result["item"]["parts_at"]["index"]) == (10, 74)
-    assert "runners.runner-2217beaddbc496cb" in [change["path"] for change in result["item"]["at_end"]]
+    assert (result["exit_code"], result["item"]["diverging_record"]["index"]) == (10, 74)
+    assert "runners.runner-2217beaddbc496cb" in [change["path"] for change in result["item"]["final_differences"]]
 
 
 def test_reducer_exception_is_reported_with_record_index(log_path):

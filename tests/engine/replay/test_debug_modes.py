@@ -44,13 +44,13 @@ def test_inserting_shutdown_resolves_stale_runner(tmp_path, event):
     file = tmp_path / "event.json"
     file.write_text(json.dumps(event))
     result = check_edited_log(recording_path("stale-after-crash.bin"), [], [(97, str(file))])
-    assert [finding["id"] for finding in result["vanished"]] == ["runner-2217beaddbc496cb"]
-    assert (result["findings"], result["new"], result["grave"]) == ([], [], False)
+    assert [finding["id"] for finding in result["removed"]] == ["runner-2217beaddbc496cb"]
+    assert (result["findings"], result["new"], result["fails_check"]) == ([], [], False)
 
 
 def test_dropping_records_removes_or_adds_findings():
     result = check_edited_log(recording_path("late-status.bin"), [46], [])
-    assert (len(result["vanished"]), result["findings"]) == (1, [])
+    assert (len(result["removed"]), result["findings"]) == (1, [])
     # Dropping the shutdowns leaves two stale runners.
     result = check_edited_log(recording_path("clean.bin"), [74, 75, 76, 77], [])
     assert [finding["kind"] for finding in result["new"]] == ["stale_runner"] * 2
@@ -134,7 +134,7 @@ def deadlocked_log(tmp_path):
 def test_deadlock_supports_bisect_edit_and_shrink(deadlocked_log):
     assert bisect_log(deadlocked_log, "no_progress") == 74
     result = check_edited_log(deadlocked_log, [74], [])
-    assert ([entry["kind"] for entry in result["vanished"]], result["findings"]) == (["no_progress"], [])
+    assert ([entry["kind"] for entry in result["removed"]], result["findings"]) == (["no_progress"], [])
     finding, minimal, _ = shrink_log(deadlocked_log, DEADLOCK_FINDING)
     assert (finding.since_index, len(minimal) <= 6) == (74, True)
     [reported] = replay(deadlocked_log, check=True)["item"]["findings"]

@@ -28,7 +28,7 @@ KIND_WITH_COMMAND_ID = "orphan_task"  # its upstream remedy cites a command ID, 
 
 def run_export(path, file, **options):
     options = {"redact": False, "skip_policy": STRICT, **options}
-    return export_log(str(path), str(file), **options)["events"]
+    return export_log(str(path), str(file), **options)[0]
 
 
 def get_hash_and_findings(path, **options):

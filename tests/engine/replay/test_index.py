@@ -93,7 +93,7 @@ def test_indexed_explain_includes_findings(faulty_log, tmp_path):
     for finding in findings[:5]:
         result = replay_or_error(faulty_log, tmp_path, explain=finding["id"])
         assert result == replay_or_error(faulty_log, None, explain=finding["id"])
-        assert result["item"]["story"]["findings"] == [finding]
+        assert result["item"]["history"]["findings"] == [finding]
 
 
 def test_index_handles_log_ending_on_checkpoint(tmp_path):

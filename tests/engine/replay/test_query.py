@@ -79,11 +79,11 @@ def log(tmp_path):
 
 
 def explain(path, entity_id, **options):
-    return replay(path, query=ReplayQuery(explain=entity_id, **options))["item"]["story"]
+    return replay(path, query=ReplayQuery(explain=entity_id, **options))["item"]["history"]
 
 
 def get_indexes(trace):
-    return [row["index"] for row in trace["moments"]]
+    return [row["index"] for row in trace["records"]]
 
 
 @pytest.mark.parametrize(
@@ -101,16 +101,16 @@ def get_indexes(trace):
 def test_trace_includes_all_related_events(log, entity_id, expected, now):
     trace = explain(log, entity_id)
     assert (trace["id"], get_indexes(trace)) == (entity_id, expected)
-    assert trace["now"] == now
+    assert trace["final_state"] == now
 
 
 def test_stale_runner_trace_covers_its_lifecycle():
     trace = explain(str(RECORDINGS / "stale-after-crash.bin"), "runner-2217")
-    descriptions = {row["index"]: row["what"] for row in trace["moments"]}
+    descriptions = {row["index"]: row["what"] for row in trace["records"]}
     assert "instance-3898d190f9ebdacc" in descriptions[8]
     assert descriptions[72].endswith("RunnerRunning -> RunnerFailed: Terminated (signal 9)")
     assert descriptions[74] == "instance instance-3898d190f9ebdacc deleted"
-    assert trace["now"].endswith("no RunnerShutdown was logged")
+    assert trace["final_state"].endswith("no RunnerShutdown was logged")
     assert [row["kind"] for row in trace["findings"]] == ["stale_runner"]
 
 
@@ -128,7 +128,7 @@ def test_trace_includes_journal_rejections_and_runner_output(tmp_path):
     (home / "state/runners/i-1.log").write_text("".join(f"line {n}\n" for n in range(30)))
     for path in (home, home / "data/log", home / "data/log" / f"{0:020}.log"):
         trace = explain(str(path), "i-1")
-        assert [row["reason"] for row in trace["refused"]] == ["RunnerIdle of i-1 is too late"]
+        assert [row["reason"] for row in trace["journal"]] == ["RunnerIdle of i-1 is too late"]
         assert (trace["output"][0], trace["output"][-1]) == ("line 20", "line 29")
 
 

@@ -55,7 +55,7 @@ def make_responses(name, n_extra=0, **overrides):
 def test_remote_events_fold_to_remote_state(name):
     with serve_responses(make_responses(name)) as url:
         result = replay(url, check=True)
-        assert result["item"]["compared"] == []
+        assert result["item"]["upstream_differences"] == []
         assert summarize_findings(result) == EXPECTED[name]
         assert result["exit_code"] == (1 if EXPECTED[name] else 0)
         assert replay(f"{url}/")["exit_code"] == 0
@@ -64,14 +64,14 @@ def test_remote_events_fold_to_remote_state(name):
 def test_events_newer_than_remote_state_are_ignored():
     with serve_responses(make_responses("clean.bin", n_extra=5)) as url:
         result = replay(url)
-        assert (result["revision"], result["item"]["compared"]) == (77, [])
-        assert "compared" not in replay(url, at=80)["item"]
+        assert (result["revision"], result["item"]["upstream_differences"]) == (77, [])
+        assert "upstream_differences" not in replay(url, at=80)["item"]
 
 
 def test_remote_state_mismatch_is_reported():
     with serve_responses(make_responses("stale-after-crash.bin", runners={})) as url:
         result = replay(url, check=True)
-        [difference] = result["item"]["compared"]
+        [difference] = result["item"]["upstream_differences"]
         assert result["exit_code"] == 10
         assert difference["path"] == "runners.runner-2217beaddbc496cb"
         assert (difference["ours"][0], difference["theirs"]) == ("RunnerFailed", None)

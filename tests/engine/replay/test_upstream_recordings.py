@@ -18,7 +18,7 @@ import zstandard
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.protocol.log_format import append_crc
-from exo_cli.engine.core.replay.upstream import UPSTREAM_EVENT_TYPES, UnknownKindError, UpstreamTranslator
+from exo_cli.engine.core.replay.upstream import COUNTED_EVENT_TYPES, TRANSLATORS, UnknownKindError, UpstreamTranslator
 from exo_cli.engine.replay import replay
 
 RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
@@ -173,10 +173,10 @@ def test_result_is_independent_of_input_encoding(name, form, tmp_path, monkeypat
 
 
 def test_every_upstream_event_type_is_known():
-    assert len(UPSTREAM_EVENT_TYPES) == 23, "22 of version 0.3.70, and RunnerDeleted of older logs"
+    assert len({*COUNTED_EVENT_TYPES, *TRANSLATORS}) == 23, "22 of version 0.3.70, and RunnerDeleted of older logs"
     translator = UpstreamTranslator()
-    for kind, (handling, _) in UPSTREAM_EVENT_TYPES.items():
-        if handling == "counted":
+    for kind in (*COUNTED_EVENT_TYPES, *TRANSLATORS):
+        if kind in COUNTED_EVENT_TYPES:
             assert translator.translate(kind, {}) is None
             assert translator.counters[f"{kind}_events"] == 1
         else:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TypedDict
 
 MAX_RESOLVED_FINDINGS = 1000
 # The entity ID of findings about the log itself.
@@ -21,6 +22,24 @@ PERMANENT_KINDS = frozenset(
 )
 
 Key = tuple[str, str]
+
+
+class FindingRange(TypedDict):
+    """The records over which an entity violates an invariant."""
+
+    kind: str
+    id: str
+    since_index: int
+    until_index: int | None
+
+
+class FindingJson(FindingRange):
+    """An invariant violation in a log. `look` is a command for inspecting it."""
+
+    events: list[int]
+    why: str
+    remedy: str
+    look: str | None
 
 
 @dataclass(slots=True)
@@ -46,7 +65,7 @@ class Finding:
         until = get_exclusive_end(self.since_index, self.until_index)
         return self.since_index <= index and (until is None or index < until)
 
-    def to_dict(self) -> dict[str, object]:
+    def to_dict(self) -> FindingJson:
         """Serialize the finding for `exo replay` output."""
         return {
             "kind": self.kind,

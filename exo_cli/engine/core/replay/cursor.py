@@ -9,17 +9,17 @@ from dataclasses import dataclass, field
 from exo_cli.engine.core.invariants.findings import Finding
 from exo_cli.engine.core.replay.history import build_event_row, iter_related_entities
 from exo_cli.engine.core.replay.log_editing import InMemoryLog
+from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.core.state import State
 
 CHECKPOINT_INTERVAL = 512
-Item = dict[str, object]
 
 
 @dataclass(frozen=True, slots=True)
 class CursorView:
     """The selected record with its surrounding rows, resulting state, related entities and active findings."""
 
-    rows: list[Item]
+    rows: list[EventRow]
     selected_row: int
     state: State
     related_ids: frozenset[str]
@@ -49,7 +49,7 @@ class LogCursor:
     def view_at(self, position: int, context_rows: int) -> CursorView:
         """Return the view at a position, with up to `context_rows` rows on each side."""
         first, last = max(0, position - context_rows), min(len(self) - 1, position + context_rows)
-        state, state_after, rows = self._restore_state_before(first), State(), list[Item]()
+        state, state_after, rows = self._restore_state_before(first), State(), list[EventRow]()
         related_ids: frozenset[str] = frozenset()
         for row_position in range(first, last + 1):
             entry = self.log.placed[row_position]
@@ -74,7 +74,7 @@ class LogCursor:
         """
         state, matches = self.log.base.copy(), list[int]()
         for candidate, entry in enumerate(self.log.placed):
-            description = str(build_event_row(state, entry)["what"])
+            description = build_event_row(state, entry)["what"]
             if text in entry.event.model_dump_json() or text in description or text in display(description):
                 matches.append(candidate)
             state = self.log.apply_event(state, entry)

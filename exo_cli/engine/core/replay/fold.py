@@ -4,18 +4,24 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 
 from exo_cli.engine.core.events import Event, Record, RunnerStatusUpdated
 from exo_cli.engine.core.invariants.checker import InvariantChecker
 from exo_cli.engine.core.invariants.deadlock import check_deadlocks
-from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, Finding, Findings, get_finding_key
+from exo_cli.engine.core.invariants.findings import (
+    LOG_ENTITY_ID,
+    Finding,
+    FindingJson,
+    Findings,
+)
 from exo_cli.engine.core.invariants.safety import check_record_order, make_gap_finding, make_log_finding
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.reducer import apply, fold_event
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.incidents import IncidentTracker
+from exo_cli.engine.core.replay.reports import FoldResult, Notes, TornTail
 from exo_cli.engine.core.replay.signals import SIGNAL_EXTRACTORS, SignalSink, iter_snapshot_signals
 from exo_cli.engine.core.replay.upstream import Fields, UpstreamTranslator
 from exo_cli.engine.core.runners import RunnerShutdown
@@ -48,7 +54,7 @@ class LogFold:
         self.events = 0
         self.first_index: int | None = None
         self.is_done = False
-        self.torn_tail: dict[str, object] | None = None
+        self.torn_tail: TornTail | None = None
         self.diverged = False
         self._check = check
         self._checker: InvariantChecker | None = None
@@ -140,8 +146,8 @@ class LogFold:
             self._checker.advance_time(self.state, at)
             check_deadlocks(self.findings, self.state, at, timed=self.timed)
 
-    def result(self) -> dict[str, object]:
-        """Finish the checks and return the item of the `Replay` JSON document."""
+    def result(self) -> FoldResult:
+        """Finish the checks and return the result."""
         if self._check:
             self._checker = self._checker or self._create_checker()
             self._checker.finish(self.state)
@@ -155,16 +161,14 @@ class LogFold:
             "torn_tail": self.torn_tail,
             "state": self.state.dump(),
             "findings": [self._serialize_finding(finding) for finding in self.findings.sorted_by_index()],
-            "notes": self._build_notes(),
+            "notes": cast("Notes", self._build_notes()),
         }
 
-    def _serialize_finding(self, finding: Finding) -> dict[str, object]:
-        is_native = self.timed or finding.id == LOG_ENTITY_ID
-        return (
-            finding.to_dict()
-            if is_native
-            else finding.to_dict() | self._translator.suggest_remedy(*get_finding_key(finding))
-        )
+    def _serialize_finding(self, finding: Finding) -> FindingJson:
+        if not self.timed and finding.id != LOG_ENTITY_ID:
+            remedy, inspect_command = self._translator.suggest_remedy(finding.kind, finding.id)
+            finding = replace(finding, remedy=remedy, look=inspect_command)
+        return finding.to_dict()
 
     def _apply_record(self, record: Record) -> None:
         state, index = self.state, record.index
@@ -297,7 +301,7 @@ class LogFold:
             "finished_tasks": sum(
                 task.task_status not in {*ACTIVE_TASK_STATUSES, TaskStatus.CANCELLED} for task in generation_tasks
             ),
-            "findings_left_out": self.findings.n_omitted,
+            "findings_omitted": self.findings.n_omitted,
         }
         return notes | {name: count for name, count in counts.items() if count} | self._dominant_entity_note()
 
@@ -307,7 +311,7 @@ class LogFold:
         if longest is None or longest[1] < max(DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE * self.events):
             return {}
         (kind, entity_id), events = longest
-        return {"mostly": {"sort": kind, "id": entity_id, "events": events}}
+        return {"dominant_entity": {"entity_type": kind, "id": entity_id, "events": events}}
 
 
 UPSTREAM_FORMAT = "exo-explore/events"

@@ -6,7 +6,6 @@ Functions that take an event expect the state before it is applied.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import cast
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.events import (
@@ -41,6 +40,7 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import get_task_runner_id
@@ -281,9 +281,7 @@ class EntityHistory:
     id_prefix: str
     entities: dict[EntityKey, None] = field(default_factory=dict[EntityKey, None])
     n_omitted: int = 0
-    _rows: list[tuple[frozenset[str], dict[str, object]]] = field(
-        default_factory=list[tuple[frozenset[str], dict[str, object]]]
-    )
+    _rows: list[tuple[frozenset[str], EventRow]] = field(default_factory=list)
 
     def observe(self, state: State, entry: IndexedEvent) -> None:
         """Record an event if it relates to a matching entity. `state` is the state before the event."""
@@ -293,7 +291,7 @@ class EntityHistory:
         if matches:
             self.add_row(matches, build_event_row(state, entry))
 
-    def add_row(self, entities: Sequence[EntityKey], event_row: dict[str, object]) -> None:
+    def add_row(self, entities: Sequence[EntityKey], event_row: EventRow) -> None:
         """Append an event row with the matching entities it relates to."""
         self.entities.update(dict.fromkeys(entities))
         self._rows.append((frozenset(entity_id for _, entity_id in entities), event_row))
@@ -301,28 +299,28 @@ class EntityHistory:
             self.n_omitted += MAX_HISTORY_ROWS // 4
             del self._rows[MAX_HISTORY_ROWS // 4 : MAX_HISTORY_ROWS // 2]
 
-    def fill_rows(self, load_rows: Callable[[Iterable[int]], Iterable[dict[str, object]]]) -> None:
+    def fill_rows(self, load_rows: Callable[[Iterable[int]], Iterable[EventRow]]) -> None:
         """Replace index-only placeholder rows with the full rows from `load_rows`."""
-        indexes = [cast("int", event_row["index"]) for _, event_row in self._rows]
+        indexes = [event_row["index"] for _, event_row in self._rows]
         id_sets = [entity_ids for entity_ids, _ in self._rows]
         self._rows = list(zip(id_sets, load_rows(indexes), strict=True))
 
     @property
     def resume_index(self) -> int | None:
         """The index of the first record after the omitted rows, or None if none were omitted."""
-        return cast("int", self._rows[MAX_HISTORY_ROWS // 4][1]["index"]) if self.n_omitted else None
+        return self._rows[MAX_HISTORY_ROWS // 4][1]["index"] if self.n_omitted else None
 
     @property
     def best_matches(self) -> list[EntityKey]:
         """The entities whose ID equals the prefix, or all prefix matches if there are none."""
         return [entity for entity in self.entities if entity[1] == self.id_prefix] or list(self.entities)
 
-    def get_rows(self, entity_id: str) -> list[dict[str, object]]:
+    def get_rows(self, entity_id: str) -> list[EventRow]:
         """Return the event rows for one entity ID."""
         return [event_row for entity_ids, event_row in self._rows if entity_id in entity_ids]
 
 
-def build_event_row(state: State, entry: IndexedEvent) -> dict[str, object]:
+def build_event_row(state: State, entry: IndexedEvent) -> EventRow:
     """Build the output row for an event. The "what" key holds its description."""
     by = entry.by
     return {

@@ -12,6 +12,7 @@ from datetime import datetime
 from exo_cli.engine.core.events import DownloadKind, Event, NodeDownloadProgress, RunnerStatusUpdated
 from exo_cli.engine.core.invariants.findings import UNREPORTED, Finding
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.replay.reports import ComparedLog, ComparedRecord, RecordDifference
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.state import State
 
@@ -79,18 +80,11 @@ class LogSummary:
             self.n_missing += max(0, record.index - self.last_index - 1)
         self.last_index, self.last_term, self.last_at = record.index, record.term, record.at
 
-    def mark_diverged(self, record: ComparableRecord, authoritative: ComparableRecord) -> None:
-        """Mark the log as diverging from the authoritative history at `record`."""
-        self.divergence_index, self.divergence_kind = (
-            record.index,
-            "abandoned" if record.term < authoritative.term else "contested",
-        )
-
-    def to_dict(self, head_index: int) -> dict[str, object]:
+    def to_dict(self, head_index: int) -> ComparedLog:
         """Serialize the summary. "lag" is the number of records behind `head_index`."""
         return {
             "path": self.path,
-            "kept": self.is_current,
+            "current": self.is_current,
             "node": self.node_id,
             "cluster": self.cluster_id,
             "base_index": self.base_index,
@@ -102,8 +96,8 @@ class LogSummary:
             "lag": max(0, head_index - self.last_index),
             "missing": self.n_missing,
             "torn": self.torn,
-            "parts_at": self.divergence_index,
-            "fate": self.divergence_kind,
+            "divergence_index": self.divergence_index,
+            "divergence": self.divergence_kind,
         }
 
 
@@ -112,7 +106,7 @@ class LogDiff:
     """A comparison of several logs, built from the rows of `align_by_index`."""
 
     logs: Sequence[LogSummary]
-    first_difference: dict[str, object] | None = None
+    first_difference: RecordDifference | None = None
     last_common_index: int = -1
 
     def observe(self, row: AlignedRecords) -> ComparableRecord | None:
@@ -136,7 +130,8 @@ class LogDiff:
         self, log_number: int, record: ComparableRecord, authoritative: ComparableRecord, row: AlignedRecords
     ) -> None:
         log = self.logs[log_number]
-        log.mark_diverged(record, authoritative)
+        log.divergence_index = record.index
+        log.divergence_kind = "abandoned" if record.term < authoritative.term else "contested"
         if log.is_current and self.first_difference is None:
             records = [_record_to_dict(self.logs[n].path, other) for n, other in row.items() if self.logs[n].is_current]
             self.first_difference = {"index": record.index, "records": records}
@@ -146,15 +141,6 @@ class LogDiff:
         """The most up-to-date current log that has not diverged."""
         current_logs = [log for log in self.logs if log.is_current]
         return max(current_logs, key=lambda log: (log.divergence_kind is None, log.last_term, log.last_index))
-
-    def to_dict(self) -> dict[str, object]:
-        """Serialize the comparison for `exo replay` output."""
-        head_index = self.authoritative_log.last_index
-        return {
-            "logs": [log.to_dict(head_index) for log in self.logs],
-            "agreed_upto": self.last_common_index,
-            "first_difference": self.first_difference,
-        }
 
 
 def _choose_authoritative(candidates: Sequence[ComparableRecord]) -> ComparableRecord | None:
@@ -168,7 +154,7 @@ def _choose_authoritative(candidates: Sequence[ComparableRecord]) -> ComparableR
     return max(newest, key=lambda record: sum(record.content == other.content for other in newest))
 
 
-def _record_to_dict(path: str, record: ComparableRecord) -> dict[str, object]:
+def _record_to_dict(path: str, record: ComparableRecord) -> ComparedRecord:
     return {
         "path": path,
         "term": record.term,

@@ -6,17 +6,18 @@ from its own state, so that the final states can be compared too.
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.lib.json_values import diff_json
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.history import IndexedEvent, build_event_row
+from exo_cli.engine.core.replay.reports import EventRow, ReducerDivergence, StateDifference
 from exo_cli.engine.core.state import State, strip_unhashed_fields
 
 MAX_DIFF_PATHS = 20
 
 Reducer = Callable[[State, Record], object]
-Item = dict[str, object]
 
 
 @dataclass(slots=True)
@@ -27,8 +28,8 @@ class ReducerDiff:
     """
 
     reducer: Reducer
-    event: Item | None = None
-    paths: list[Item] = field(default_factory=list[Item])
+    event: EventRow | None = None
+    paths: list[StateDifference] = field(default_factory=list[StateDifference])
     n_records: int = 0
     _custom_state: State | None = None
 
@@ -49,13 +50,18 @@ class ReducerDiff:
         if custom_state != builtin_state and (paths := diff_states(builtin_state, custom_state)):
             self._custom_state, self.event, self.paths = custom_state, build_event_row(state, entry), paths
 
-    def to_dict(self, state: State) -> Item:
+    def to_dict(self, state: State) -> ReducerDivergence:
         """Serialize the first divergence and the differences from the final built-in state."""
-        at_end: list[Item] = []
+        at_end: list[StateDifference] = []
         if self._custom_state is not None:
             self._custom_state.index = state.index  # count-only upstream events advance just the index
             at_end = diff_states(state, self._custom_state)
-        return {"records": self.n_records, "parts_at": self.event, "there": self.paths, "at_end": at_end}
+        return {
+            "records": self.n_records,
+            "diverging_record": self.event,
+            "first_differences": self.paths,
+            "final_differences": at_end,
+        }
 
     def _apply_custom_reducer(self, state: State, record: Record) -> State:
         result = self.reducer(state, record)
@@ -73,13 +79,7 @@ def _copy_for_mutation(state: State) -> State:
     return state_copy
 
 
-def diff_states(builtin_state: State, custom_state: State) -> list[Item]:
+def diff_states(builtin_state: State, custom_state: State) -> list[StateDifference]:
     """Return up to MAX_DIFF_PATHS differing paths with both values (None if absent), ignoring timestamps."""
-    diffs: list[Item] = []
-    for path, builtin_value, custom_value in diff_json(
-        strip_unhashed_fields(builtin_state.dump()), strip_unhashed_fields(custom_state.dump())
-    ):
-        diffs.append({"path": path, "ours": builtin_value, "theirs": custom_value})
-        if len(diffs) == MAX_DIFF_PATHS:
-            break
-    return diffs
+    changes = diff_json(strip_unhashed_fields(builtin_state.dump()), strip_unhashed_fields(custom_state.dump()))
+    return [{"path": path, "ours": ours, "theirs": theirs} for path, ours, theirs in islice(changes, MAX_DIFF_PATHS)]

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.history import IndexedEvent, iter_related_entities
+from exo_cli.engine.core.replay.reports import EntityCount, Statistics
 from exo_cli.engine.core.state import State
 
 MAX_BUSIEST_ENTITIES = 10
@@ -37,9 +38,7 @@ class LogStatistics:
     nodes: Counter[str] = field(default_factory=Counter[str])
     hours: Counter[str] = field(default_factory=Counter[str])
     events: int = 0
-    _entity_counters: dict[tuple[str, str, str], _EntityCounters] = field(
-        default_factory=dict[tuple[str, str, str], _EntityCounters]
-    )
+    _entity_counters: dict[tuple[str, str, str], _EntityCounters] = field(default_factory=dict)
 
     def observe(self, state: State, entry: IndexedEvent, size: int) -> None:
         """Count an event by type, author, hour and subject."""
@@ -80,7 +79,7 @@ class LogStatistics:
         busiest = sorted(self._entity_counters.items(), key=lambda entry: -entry[1].events)[: MAX_TRACKED_ENTITIES // 2]
         self._entity_counters = dict(busiest)
 
-    def to_dict(self) -> dict[str, object]:
+    def to_dict(self) -> Statistics:
         """Serialize the statistics, highest counts first."""
         busiest = sorted(self._entity_counters.items(), key=lambda entry: -entry[1].events)[:MAX_BUSIEST_ENTITIES]
         return {
@@ -93,7 +92,7 @@ class LogStatistics:
             "busiest": [self._counters_to_dict(key, counters) for key, counters in busiest],
         }
 
-    def _counters_to_dict(self, key: tuple[str, str, str], counters: _EntityCounters) -> dict[str, object]:
+    def _counters_to_dict(self, key: tuple[str, str, str], counters: _EntityCounters) -> EntityCount:
         entity_type, entity_id, event_type = key
         is_flood = (
             counters.peak_per_minute > FLOOD_PER_MINUTE
@@ -101,12 +100,12 @@ class LogStatistics:
             else self.events >= FLOOD_MIN_LOG_EVENTS and counters.events >= FLOOD_SHARE * self.events
         )
         return {
-            "sort": entity_type,
+            "entity_type": entity_type,
             "id": entity_id,
             "type": event_type,
             "events": counters.events,
             "bytes": counters.bytes,
-            "most_in_minute": counters.peak_per_minute if counters.minute is not None else None,
+            "peak_per_minute": counters.peak_per_minute if counters.minute is not None else None,
             "first_index": counters.first_index,
             "last_index": counters.last_index,
             "flood": is_flood,

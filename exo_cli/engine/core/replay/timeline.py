@@ -15,8 +15,9 @@ from exo_cli.engine.core.events import (
     RunnerStatusUpdated,
 )
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.invariants.findings import get_exclusive_end
+from exo_cli.engine.core.invariants.findings import FindingJson, FindingRange, get_exclusive_end
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.replay import reports
 from exo_cli.engine.core.replay.history import IndexedEvent, build_event_row
 from exo_cli.engine.core.state import State
 
@@ -27,7 +28,6 @@ _TIMELINE_EVENTS = frozenset(
 PRESENT, PLACED = "Present", "Placed"
 
 Key = tuple[str, str]
-Item = dict[str, object]
 
 
 @dataclass(slots=True)
@@ -37,25 +37,33 @@ class Span:
     status: str
     from_index: int
     from_at: datetime | None = None
-    row: Item | None = None
+    row: reports.EventRow | None = None
     error: str | None = None
     attempt: int | None = None
     to_index: int | None = None
     to_at: datetime | None = None
 
-    def to_dict(self, findings: Iterable[Mapping[str, Any]]) -> Item:
+    def to_dict(self, findings: Iterable[FindingRange]) -> reports.Span:
         """Serialize the span with the findings that overlap it."""
-        names = ("status", "from_index", "to_index", "row", "error")
-        times = {"from_at": format_rfc3339(self.from_at), "to_at": format_rfc3339(self.to_at)}
-        overlapping = [
-            {name: finding[name] for name in ("kind", "id", "since_index", "until_index")}
-            for finding in findings
-            if _overlaps_finding(self, finding)
-        ]
-        return {name: getattr(self, name) for name in names} | times | {"findings": overlapping}
+        return {
+            "status": self.status,
+            "from_index": self.from_index,
+            "to_index": self.to_index,
+            "row": self.row,
+            "error": self.error,
+            "from_at": format_rfc3339(self.from_at),
+            "to_at": format_rfc3339(self.to_at),
+            "findings": [
+                FindingRange(
+                    kind=each["kind"], id=each["id"], since_index=each["since_index"], until_index=each["until_index"]
+                )
+                for each in findings
+                if _overlaps_finding(self, each)
+            ],
+        }
 
 
-def _overlaps_finding(span: Span, finding: Mapping[str, Any]) -> bool:
+def _overlaps_finding(span: Span, finding: FindingRange) -> bool:
     until = get_exclusive_end(finding["since_index"], finding["until_index"])
     begins_before = span.to_index is None or finding["since_index"] < span.to_index
     return begins_before and (until is None or until > span.from_index)
@@ -113,8 +121,8 @@ class TimelineBuilder:
                 pass
 
     def to_dict(
-        self, findings: Iterable[Mapping[str, Any]], rejections: Iterable[Mapping[str, Any]], state: State
-    ) -> Item:
+        self, findings: Iterable[FindingJson], rejections: Iterable[Mapping[str, Any]], state: State
+    ) -> reports.Timeline:
         """Serialize the lanes: nodes first, then each instance followed by its runners. `state` is the final state."""
         if self.first_index is None:
             self._open_initial_spans(state, state.index)
@@ -134,8 +142,11 @@ class TimelineBuilder:
             "last_index": last,
             "first_at": format_rfc3339(self.first_at),
             "last_at": format_rfc3339(self.last_at),
-            "left_out": self.n_omitted,
+            "spans_omitted": self.n_omitted,
             "lanes": [self._lane_to_dict(key, all_findings, rejections_by_runner) for key in self._sort_lane_keys()],
+            "findings": all_findings,
+            "incidents": [],
+            "incidents_omitted": 0,
         }
 
     def _open_initial_spans(self, state: State, index: int) -> None:
@@ -254,32 +265,34 @@ class TimelineBuilder:
 
     def _group_rejections_by_runner(
         self, rejections: Iterable[Mapping[str, Any]], last_index: int
-    ) -> dict[str, list[Item]]:
+    ) -> dict[str, list[reports.Rejection]]:
         """Group rejected reports by the runner IDs that appear as words in their reasons."""
-        rejections_by_runner: dict[str, list[Item]] = {
+        rejections_by_runner: dict[str, list[reports.Rejection]] = {
             runner_id: [] for entity_type, runner_id in self._lanes if entity_type == "runner"
         }
         for rejection in rejections:
             index = recorded_index if isinstance(recorded_index := rejection.get("index"), int) else last_index
-            time = {"at": str(rejection["at"])} if "at" in rejection else {}
-            for runner_id in rejections_by_runner.keys() & set(str(rejection.get("reason")).split()):
-                rejections_by_runner[runner_id].append({"index": index, "why": str(rejection.get("reason")), **time})
+            mark = reports.Rejection(index=index, why=str(rejection.get("reason")))
+            if "at" in rejection:
+                mark["at"] = str(rejection["at"])
+            for runner_id in rejections_by_runner.keys() & set(mark["why"].split()):
+                rejections_by_runner[runner_id].append(mark)
         return rejections_by_runner
 
     def _lane_to_dict(
-        self, key: Key, findings: list[Mapping[str, Any]], rejections_by_runner: Mapping[str, list[Item]]
-    ) -> Item:
+        self, key: Key, findings: list[FindingJson], rejections_by_runner: Mapping[str, list[reports.Rejection]]
+    ) -> reports.Lane:
         entity_type, entity_id = key
         lane_findings = [finding for finding in findings if finding["id"] == entity_id]
         is_runner = entity_type == "runner"
         instance = self._instances.get(self._instance_by_runner.get(entity_id, entity_id))
-        shard = instance and instance.shard_for_runner(entity_id)
+        shard = instance.shard_for_runner(entity_id) if instance else None
         return {
-            "sort": entity_type,
+            "entity_type": entity_type,
             "id": entity_id,
-            "of": self._instance_by_runner.get(entity_id) if is_runner else None,
-            "node_id": entity_id if entity_type == "node" else shard and shard.node_id,
-            "model_id": instance and instance.model_card.model_id,
+            "instance_id": self._instance_by_runner.get(entity_id) if is_runner else None,
+            "node_id": entity_id if entity_type == "node" else shard.node_id if shard else None,
+            "model_id": instance.model_card.model_id if instance else None,
             "spans": [span.to_dict(lane_findings) for span in self._lanes[key]],
-            "refused": rejections_by_runner[entity_id][:MAX_CLOSED_SPANS] if is_runner else [],
+            "rejections": rejections_by_runner[entity_id][:MAX_CLOSED_SPANS] if is_runner else [],
         }

@@ -1,8 +1,8 @@
 """Translate upstream exo (exo-explore/exo 0.3.70) events, and compare the replayed state with its `/state`.
 
-Upstream logs have no timestamps or authors, and an event's index is its position. Each event type is "kept" (same event
-here), "mapped" (to a different event) or "counted" (no effect on our state). Translation mirrors upstream's `apply.py`
-for runners, instances, downloads, tasks and nodes.
+Upstream logs have no timestamps or authors, and an event's index is its position. An event that does not affect our
+state is only counted; exo-recordings(7) lists every type. Translation mirrors upstream's `apply.py` for runners,
+instances, downloads, tasks and nodes.
 
 On malformed input, the parsers raise KeyError, TypeError, AttributeError, ValueError, OverflowError or RecursionError.
 `UpstreamTranslator.translate` converts them all to ValueError.
@@ -12,7 +12,7 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import (
@@ -33,6 +33,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
 )
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.replay.reports import StateDifference
 from exo_cli.engine.core.runners import TRANSITIONS, RunnerShutdown
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import TaskStatus
@@ -115,34 +116,10 @@ def parse_edge(fields: Fields) -> Edge | None:
     return Edge(source=conn["source"], sink=conn["sink"], address=endpoint)
 
 
-EventHandling = Literal["kept", "mapped", "counted"]
-UPSTREAM_EVENT_TYPES: dict[str, tuple[EventHandling, str]] = {
-    "TestEvent": ("counted", "no effect upstream"),
-    "TaskCreated": ("kept", "without the request's text"),
-    "TaskAcknowledged": ("counted", "no effect upstream"),
-    "TaskDeleted": ("kept", ""),
-    "TaskStatusUpdated": ("kept", ""),
-    "TaskFailed": ("counted", "sets an error message upstream, but no status"),
-    "InstanceCreated": ("kept", "ring and jaccl alike; missing card fields get minimum values"),
-    "InstanceDeleted": ("kept", ""),
-    "RunnerStatusUpdated": ("kept", "without attempts; leaked prefill ports are counted"),
-    "RunnerDeleted": ("mapped", "RunnerStatusUpdated with RunnerShutdown (logs before March 2026)"),
-    "NodeTimedOut": ("kept", ""),
-    "NodeGatheredInfo": ("mapped", "memory, name, system and backends of a node, merged"),
-    "NodeDownloadProgress": ("kept", "one entry per node and model"),
-    "ChunkGenerated": ("counted", "text is not part of the state"),
-    "InputChunkReceived": ("counted", "text is not part of the state"),
-    "TopologyEdgeCreated": ("kept", "socket edges; RDMA edges are not modeled"),
-    "TopologyEdgeDeleted": ("kept", "socket edges"),
-    "CustomModelCardAdded": ("counted", "user-defined model cards"),
-    "CustomModelCardDeleted": ("counted", ""),
-    "TracesCollected": ("counted", "profiling traces"),
-    "TracesMerged": ("counted", "profiling traces"),
-    "InstanceLinkCreated": ("counted", "links prefill and decode instances"),
-    "InstanceLinkDeleted": ("counted", ""),
-}
-
-
+COUNTED_EVENT_TYPES = frozenset({
+    "ChunkGenerated", "CustomModelCardAdded", "CustomModelCardDeleted", "InputChunkReceived", "InstanceLinkCreated",
+    "InstanceLinkDeleted", "TaskAcknowledged", "TaskFailed", "TestEvent", "TracesCollected", "TracesMerged",
+})  # fmt: skip
 ComparableState = dict[str, dict[str, object]]
 
 
@@ -154,7 +131,7 @@ def get_last_applied_index(upstream_state: Fields) -> int:
     return index
 
 
-def diff_upstream_state(state: State, upstream_state: Fields) -> list[dict[str, object]]:
+def diff_upstream_state(state: State, upstream_state: Fields) -> list[StateDifference]:
     """Return each differing node, runner, instance, download or task with both values (None if absent).
 
     Raises:
@@ -245,7 +222,7 @@ _SHELL_SAFE_ID = re.compile(r"[A-Za-z0-9-]{1,64}")  # the ID is interpolated int
 
 
 class UnknownKindError(ValueError):
-    """The event type is not in UPSTREAM_EVENT_TYPES."""
+    """The event type is neither translated nor counted."""
 
 
 class UpstreamTranslator:
@@ -260,15 +237,15 @@ class UpstreamTranslator:
         self._shards: dict[tuple[str, str], object] = {}
         self._command_ids: dict[str, str] = {}
 
-    def suggest_remedy(self, kind: str, subject: str) -> dict[str, str | None]:
-        """Return a finding's "remedy" and "look" (inspection command) for upstream's HTTP API."""
+    def suggest_remedy(self, kind: str, subject: str) -> tuple[str, str | None]:
+        """Return a finding's remedy and inspection command for upstream's HTTP API."""
         if kind == "orphan_task" and (command_id := self._command_ids.get(subject)):
-            return {"remedy": f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}", "look": None}
+            return f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}", None
         if kind in {"no_progress", "overwritten_instance"}:
-            return {"remedy": f"curl -X DELETE {shlex.quote(f'{_UPSTREAM_API_URL}/instance/{subject}')}", "look": None}
+            return f"curl -X DELETE {shlex.quote(f'{_UPSTREAM_API_URL}/instance/{subject}')}", None
         path = {"stale_runner": f"/runners/{subject}", "orphan_task": f"/tasks/{subject}"}.get(kind, "")
         inspect_command = f"curl {shlex.quote(f'{_UPSTREAM_API_URL}/state{path}')}"
-        return {"remedy": "restart every node: no API request can remove it", "look": inspect_command}
+        return "restart every node: no API request can remove it", inspect_command
 
     def translate(self, kind: str, fields: Fields) -> Event | None:
         """Translate one upstream event. Return None if it has no equivalent.
@@ -277,14 +254,13 @@ class UpstreamTranslator:
             UnknownKindError: the event type is unknown.
             ValueError: the event's fields are malformed.
         """
-        if kind not in UPSTREAM_EVENT_TYPES:
-            raise UnknownKindError(f"{kind[:64]!a} is not a known upstream exo event")
-        translate_event = _TRANSLATORS.get(kind)
-        if translate_event is None:
+        if kind in COUNTED_EVENT_TYPES:
             self.counters[f"{kind}_events"] += 1
             return None
+        if kind not in TRANSLATORS:
+            raise UnknownKindError(f"{kind[:64]!a} is not a known upstream exo event")
         try:
-            return translate_event(self, fields)
+            return TRANSLATORS[kind](self, fields)
         except (KeyError, TypeError, AttributeError, StopIteration, OverflowError, RecursionError) as error:
             raise ValueError(f"{kind} has a missing or invalid field ({type(error).__name__}: {error})") from None
 
@@ -435,7 +411,7 @@ _STATUS_FIELDS = {
     "RunnerLoading": ("layers_loaded", "total_layers"),
     "RunnerFailed": ("error_message",),
 }
-_TRANSLATORS: dict[str, Callable[[UpstreamTranslator, Fields], Event | None]] = {
+TRANSLATORS: dict[str, Callable[[UpstreamTranslator, Fields], Event | None]] = {
     "TaskCreated": _translate_task_created,
     "TaskStatusUpdated": _translate_task_status,
     "TaskDeleted": lambda _, fields: TaskDeleted(task_id=fields["task_id"]),

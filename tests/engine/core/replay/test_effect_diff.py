@@ -51,8 +51,19 @@ def test_reworded_messages_do_not_diverge():
 @pytest.mark.parametrize(
     ("decision", "paths"),
     [
-        ("code", ["actions[0].code", "responses[0].result.refusal.code", "journal[0].fields.code", "messages[0].message.code"]),
-        ("command", ["responses[0].result.refusal.details.nearest.command", "messages[0].message.details.nearest.command"]),
+        (
+            "code",
+            [
+                "actions[0].code",
+                "responses[0].result.refusal.code",
+                "journal[0].fields.code",
+                "messages[0].message.code",
+            ],
+        ),
+        (
+            "command",
+            ["responses[0].result.refusal.details.nearest.command", "messages[0].message.details.nearest.command"],
+        ),
         ("kind", ["journal[0].kind"]),
         ("counter", ["journal[1].fields.why"]),
         ("task_id", ["actions[0].task_id", "records[0].event.task_id", "messages[1].message.lines[0]"]),
@@ -62,7 +73,7 @@ def test_reworded_messages_do_not_diverge():
 )
 def test_changed_decision_diverges_among_reworded_messages(decision, paths):
     changes = diff_decisions(serialized_effects("old"), serialized_effects("new", **{decision: "other"}))
-    assert [path for path, _, _ in changes] == paths
+    assert [path for path, _, _ in changes] == sorted(paths)
 
 
 def test_missing_effects_are_reported_with_their_text():

@@ -53,36 +53,40 @@ STALE = make_records(PLACED, status_event("Idle"), status_event("Ready"), DELETE
 def test_builtin_reducer_never_diverges_in_place_or_on_copy(records):
     for reducer in (apply, apply_to_copy):
         result = diff_reducer(reducer, records)
-        assert (result["parts_at"], result["there"], result["at_end"]) == (None, [], [])
+        assert (result["diverging_record"], result["first_differences"], result["final_differences"]) == (None, [], [])
 
 
 def test_diff_reports_first_divergence_and_final_state():
     result = diff_reducer(apply_and_drop_orphans, STALE)
-    assert (result["parts_at"]["index"], result["parts_at"]["type"]) == (3, "InstanceDeleted")
-    assert [change["path"] for change in result["there"]] == ["runners.i-0"]
-    assert result["there"][0]["theirs"] is None
-    assert result["at_end"] == result["there"]
+    assert (result["diverging_record"]["index"], result["diverging_record"]["type"]) == (3, "InstanceDeleted")
+    assert [change["path"] for change in result["first_differences"]] == ["runners.i-0"]
+    assert result["first_differences"][0]["theirs"] is None
+    assert result["final_differences"] == result["first_differences"]
 
 
 def test_in_place_runner_mutation_is_detected():
     result = diff_reducer(apply_and_clear_attempts, [*STALE, make_record(PLACED, 4)])
-    assert result["parts_at"]["index"] == 3
-    assert result["at_end"] == result["there"] == [{"path": "runners.i-0.attempt", "ours": 1, "theirs": None}]
+    assert result["diverging_record"]["index"] == 3
+    assert (
+        result["final_differences"]
+        == result["first_differences"]
+        == [{"path": "runners.i-0.attempt", "ours": 1, "theirs": None}]
+    )
 
 
 def test_divergence_is_reported_after_states_reconverge():
     result = diff_reducer(
         apply_and_drop_orphans, [*STALE, *(make_record(event, 4) for event in [status_event("Shutdown")])]
     )
-    assert result["parts_at"]["index"] == 3
-    assert result["at_end"] == []
+    assert result["diverging_record"]["index"] == 3
+    assert result["final_differences"] == []
 
 
 def test_diff_ignores_timestamps():
     def apply_shifted(state, record):
         apply(state, record.model_copy(update={"at": record.at.replace(year=2031)}))
 
-    assert diff_reducer(apply_shifted, STALE)["parts_at"] is None
+    assert diff_reducer(apply_shifted, STALE)["diverging_record"] is None
 
 
 def test_diff_paths_are_capped():
@@ -91,8 +95,8 @@ def test_diff_paths_are_capped():
         for index in range(MAX_DIFF_PATHS * 2)
     ]
     result = diff_reducer(lambda _state, record: State(index=record.index, term=record.term), make_records(*joins))
-    assert result["parts_at"]["index"] == 0
-    assert len(result["at_end"]) == MAX_DIFF_PATHS
+    assert result["diverging_record"]["index"] == 0
+    assert len(result["final_differences"]) == MAX_DIFF_PATHS
 
 
 def test_invalid_reducer_return_type_is_rejected():

@@ -64,7 +64,7 @@ def test_findings_mark_spans_and_rejections_default_to_last_index():
     )["i-0"]
     assert [bool(entry["findings"]) for entry in lane["spans"]] == [False, True]
     assert lane["spans"][1]["error"] == "oom"
-    assert [entry["index"] for entry in lane["refused"]] == [2]
+    assert [entry["index"] for entry in lane["rejections"]] == [2]
 
 
 def test_memory_does_not_grow_with_the_log(monkeypatch):
@@ -75,7 +75,7 @@ def test_memory_does_not_grow_with_the_log(monkeypatch):
     item = builder.to_dict((), (), state)
     n_spans = sum(len(lane["spans"]) for lane in item["lanes"])
     assert n_spans <= 42
-    assert n_spans + item["left_out"] == 1001
+    assert n_spans + item["spans_omitted"] == 1001
 
 
 EVENTS = [
@@ -125,7 +125,7 @@ def test_rejections_outside_window_are_omitted():
         {"reason": "report for runner i-0 was rejected"},
         {"reason": "report for runner i-0 was rejected", "index": 1},
     ]
-    assert [len(build_lanes(EVENTS, (), rejections, window)["i-0"]["refused"]) for window in ((), (0, 3), (2,))] == [
+    assert [len(build_lanes(EVENTS, (), rejections, window)["i-0"]["rejections"]) for window in ((), (0, 3), (2,))] == [
         2,
         1,
         1,
@@ -136,7 +136,7 @@ def test_instance_lane_is_kept_while_a_runner_lane_remains(monkeypatch):
     monkeypatch.setattr(timeline, "MAX_CLOSED_SPANS", 40)
     events = [PLACED, *(status_event(name) for _ in range(30) for name in ("Ready", "Running"))]
     events[5:5] = [InstanceDeleted(instance_id="i")]
-    assert {name: lane["of"] for name, lane in build_lanes(events).items()} == {"i": None, "i-0": "i"}
+    assert {name: lane["instance_id"] for name, lane in build_lanes(events).items()} == {"i": None, "i-0": "i"}
 
 
 def test_instance_lane_is_evicted_with_last_runner_lane(monkeypatch):

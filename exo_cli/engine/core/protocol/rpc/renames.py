@@ -15,7 +15,15 @@ class Released(NamedTuple):
     values: Mapping[str, str] | None = None
 
 
-RELEASED_KINDS = {"PlanOption": "KindOfPlan", "SearchResult": "FoundModel", "WaitTarget": "Awaited"}
+RELEASED_KINDS = {
+    "EditCheck": "Trial",
+    "LogComparison": "Alignment",
+    "PlanOption": "KindOfPlan",
+    "ReducerComparison": "Parting",
+    "SearchResult": "FoundModel",
+    "Timeline": "Lanes",
+    "WaitTarget": "Awaited",
+}
 """A document's `kind` keeps the released name, and its `type` has the standard one."""
 
 _MASTER_LINK = {"peer_errors": Released("tried"), "uncontacted_seeds": Released("unmet")}
@@ -30,18 +38,61 @@ _MODEL_COPY = {
     "on_disk_bytes": Released("here_bytes"),
     "source": Released("keeper"),
 }
+_NOTES = {
+    "notes.findings_omitted": Released("findings_left_out"),
+    "notes.dominant_entity.entity_type": Released("sort"),
+    "notes.dominant_entity": Released("mostly"),
+}
 RELEASED_KEYS: Mapping[str, Mapping[str, Released]] = {
     "Cluster": {f"nodes.{path}": released for path, released in _NODE.items()},
+    "EditCheck": {"removed": Released("vanished"), "fails_check": Released("grave")},
     "Instance": {"request": Released("wish"), "matching_instances": Released("fitting")},
+    "LogComparison": {
+        **_NOTES,
+        "logs.current": Released("kept"),
+        "logs.divergence_index": Released("parts_at"),
+        "logs.divergence": Released("fate"),
+        "last_common_index": Released("agreed_upto"),
+        "authoritative_log": Released("history"),
+    },
     "Model": {**_MODEL_COPY, "verified": Released("right")},
     "Node": _NODE,
     "NodeModel": _MODEL_COPY,
+    "ReducerComparison": {
+        "diverging_record": Released("parts_at"),
+        "first_differences": Released("there"),
+        "final_differences": Released("at_end"),
+    },
+    "Replay": {
+        **_NOTES,
+        "history.entity_types": Released("sorts"),
+        "history.records": Released("moments"),
+        "history.records_omitted": Released("left_out"),
+        "history.resume_index": Released("left_out_before"),
+        "history.final_state": Released("now"),
+        "history.journal": Released("refused"),
+        "history": Released("story"),
+        "statistics.busiest.entity_type": Released("sort"),
+        "statistics.busiest.peak_per_minute": Released("most_in_minute"),
+        "records": Released("moments"),
+        "upstream_differences": Released("compared"),
+    },
+    "Rerun": {"difference.changes.actual": Released("now")},
     "Rotation": {"unconfirmed": Released("late"), "excluded": Released("outside")},
     "SearchResult": {"local": Released("here")},
     "Status": _MASTER_LINK,
     "Task": {"stage": Released("phase", {"prefill": "reading", "decode": "writing"})},
+    "Timeline": {
+        "spans_omitted": Released("left_out"),
+        "lanes.entity_type": Released("sort"),
+        "lanes.instance_id": Released("of"),
+        "lanes.rejections": Released("refused"),
+    },
 }
-"""By standard kind, then by the path of the standard key. A path passes through objects and lists."""
+"""By standard kind, then by the path of the standard key. A path passes through objects and lists.
+
+The keys inside a renamed object come before it.
+"""
 
 
 def kind_fields(kind: str, suffix: str = "") -> dict[str, str]:
