@@ -61,7 +61,7 @@ def _list_plugin_commands() -> list[tuple[str, str]]:
     return [
         (plugin.name, plugin.summary)
         for plugin in plugins.discover_plugins(cached=False)
-        if plugin.standing == plugins.ACTIVE
+        if plugin.status == plugins.ACTIVE
     ]
 
 

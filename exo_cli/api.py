@@ -69,7 +69,7 @@ PRECEDENCE = (70, 5, 4, 7, 9, 11, 6, 3, 2, 1)
 
 
 class PluginInfo(Protocol):
-    """Plugin metadata, available without importing the plugin. `standing` is `runs`, or the reason it is inactive."""
+    """Plugin metadata, available without importing the plugin. `status` is `active`, or the reason it is inactive."""
 
     name: str
     source: str
@@ -77,7 +77,7 @@ class PluginInfo(Protocol):
     dist: str
     version: str
     summary: str
-    standing: str
+    status: str
 
     def run(self, host: "Host", arguments: list[str]) -> int: ...
 

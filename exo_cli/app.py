@@ -247,7 +247,7 @@ class PluginCommand(TyperCommand):
 def _active_plugins(ctx: Any) -> list[PluginInfo]:
     """Return the plugins that can run by name. There are none without a host, as when generating man pages."""
     host: Host | None = ctx.find_object(Host)
-    return [] if host is None else [plugin for plugin in host.plugins() if plugin.standing == "runs"]
+    return [] if host is None else [plugin for plugin in host.plugins() if plugin.status == "active"]
 
 
 def _unknown_command_error(name: str, rest: Sequence[str], commands: Sequence[str]) -> UsageError:

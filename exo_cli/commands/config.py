@@ -197,7 +197,7 @@ def _validate_values(ctx: typer.Context, key: str, values: list[str]) -> list[st
 
 def _is_plugin_key(host: Host, key: str) -> bool:
     """Return whether the key is under an active plugin's name. A plugin's options are unknown until it runs."""
-    return any(key.startswith(f"{plugin.name}.") for plugin in host.plugins() if plugin.standing == "runs")
+    return any(key.startswith(f"{plugin.name}.") for plugin in host.plugins() if plugin.status == "active")
 
 
 def _lookup_option_kind(ctx: typer.Context, key: str) -> str | tuple[str, ...] | None:

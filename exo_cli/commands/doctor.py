@@ -13,52 +13,48 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from shlex import quote
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from exo_cli import __version__
 from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, OutputOption, UsageError
 from exo_cli.config.settings import get_settings
-from exo_cli.engine.client.endpoint import Message
-from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, add_aliases
 from exo_cli.engine.net.local_network import PRIVACY_NOTE
 from exo_cli.engine.system.installation import backend_install_command, upgrade_command
 from exo_cli.ui import views
 from exo_cli.ui.table import Role
 
-HEALTHY, NOTE, UNHEALTHY = "well", "note", "wrong"
-_STATE_LABELS = {
-    HEALTHY: "ok",
-    NOTE: "warning",
-    UNHEALTHY: "failed",
-    "unknown name": "unknown host",
-    "nobody there": "connection refused",
-    "other secret": "secret mismatch",
-    "other version": "version mismatch",
-    "no node": "not an exo node",
-    "silent": "no response",
-    "not heard": "no multicast",
-}
+if TYPE_CHECKING:
+    from exo_cli.engine.client.port_probe import PortProbe
+
+OK, WARNING, FAILED = "ok", "warning", "failed"
 
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """Result of a diagnostic check. The fields are serialized.
-
-    `state` is `well` (passed), `note` (warning) or `wrong` (failed). `remedy` is a suggested shell command.
-    """
+    """The result of a diagnostic check, as in `documents.Finding`. `remedy` is a suggested shell command."""
 
     check: str
-    state: str
+    status: str
     detail: str
     remedy: str | None = None
 
-    @property
-    def item(self) -> Message:
-        """The JSON representation of this result."""
-        return asdict(self)
+
+def _column(header: str, key: str, role: Role | None = None) -> views.Column:
+    return views.Column(header, views.field_formatter(key), role=role)
+
+
+def _status_column(kind: str) -> views.Column:
+    """Show the standard status on a terminal, and the released one, which scripts match, in a pipe."""
+    released = RELEASED_KEYS[kind]["status"]
+    return views.Column(
+        "STATUS", views.field_formatter(released.key), value_labels=released.standard_values, role=Role.STATUS
+    )
 
 
 CHECK_RESULT = views.Kind(
@@ -66,10 +62,10 @@ CHECK_RESULT = views.Kind(
     "finding",
     "check",
     (
-        views.Column("CHECK", views.field_formatter("check")),
-        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS, role=Role.STATUS),
-        views.Column("FOUND", views.field_formatter("detail"), label="DETAIL", role=Role.MESSAGE),
-        views.Column("DO", views.field_formatter("remedy"), label="REMEDY", role=Role.VERBATIM),
+        _column("CHECK", "check"),
+        _status_column("Finding"),
+        _column("DETAIL", "detail", Role.MESSAGE),
+        _column("REMEDY", "remedy", Role.VERBATIM),
     ),
 )
 
@@ -82,30 +78,26 @@ def run_check(name: str, check_fn: Callable[[], Iterable[CheckResult]]) -> Itera
         yield error_result(name, error)
 
 
-def error_result(check: str, error: ExoError, state: str = UNHEALTHY) -> CheckResult:
+def error_result(check: str, error: ExoError, status: str = FAILED) -> CheckResult:
     """Convert an error to a check result, with its message on one line and its first hint as the remedy."""
-    return CheckResult(check, state, re.sub(r"\n\s*", "; ", error.message), next(iter(error.hints), None))
+    return CheckResult(check, status, re.sub(r"\n\s*", "; ", error.message), next(iter(error.hints), None))
 
 
 DEFAULT_NODE_PORT = 7101
 MAX_CONCURRENT_PROBES = 16
 
 
-def _column(header: str, key: str) -> views.Column:
-    return views.Column(header, views.field_formatter(key))
-
-
 PORT_PROBE = views.Kind(
-    "Reached",
+    "PortProbe",
     "peer",
     "peer",
     (
         _column("PEER", "peer"),
         _column("PORT", "port"),
-        views.Column("FOR", views.field_formatter("part"), label="SERVICE"),
-        views.Column("STATE", views.field_formatter("state"), value_labels=_STATE_LABELS, role=Role.STATUS),
+        _column("SERVICE", "service"),
+        _status_column("PortProbe"),
         _column("MS", "round_trip_ms"),
-        views.Column("DETAIL", views.field_formatter("detail"), role=Role.MESSAGE),
+        _column("DETAIL", "detail", Role.MESSAGE),
     ),
 )
 
@@ -131,16 +123,12 @@ def network(
     host.show_list(PORT_PROBE, {"items": items})
     if not addresses:
         host.console.info("no known peers; check one with: exo doctor network HOST:PORT")
-    if failures := [item for item in items if item["state"] not in {HEALTHY, "off"}]:
-        problems = dict.fromkeys(_format_probe_failure(item["peer"], item["state"]) for item in failures)
+    if failures := [item for item in items if item["status"] not in {OK, "off"}]:
+        problems = dict.fromkeys(f"{item['peer']}: {item['status']}" for item in failures)
         raise FailedError("network checks failed: " + ", ".join(problems), "exo doctor network -o wide", code="network")
 
 
-def _format_probe_failure(peer: str, state: str) -> str:
-    return f"{peer}: {_STATE_LABELS.get(state, state)}"
-
-
-def probe_peers(host: Host, addresses: list[str]) -> list[Message]:
+def probe_peers(host: Host, addresses: list[str]) -> list["PortProbe"]:
     """Probe every port of each node, with nodes in parallel. Raises ExoError if the secret is unreadable."""
     from exo_cli.engine.client.port_probe import probe_node_ports
     from exo_cli.engine.system.cluster_files import read_secret
@@ -166,12 +154,14 @@ def known_node_addresses(host: Host) -> list[str]:
 
     try:
         with host.connect() as client:
-            local_node = client.call("node")["item"]
-            members = [address for node in client.call("nodes")["items"] for address in node["addresses"][:1]]
+            local_node = client.call(rpc.node())["item"]
+            members = [address for node in client.call(rpc.nodes())["items"] for address in node["addresses"][:1]]
     except ExoError:
         return _valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
-    discovered = (local_node.get("beacon") or {}).get("heard") or []
-    return _valid_addresses([local_node["listen"], *members, *local_node["tried"], *local_node["unmet"], *discovered])
+    discovered = beacon["peers"] if (beacon := local_node.get("beacon")) else []
+    return _valid_addresses(
+        [local_node["listen"], *members, *local_node["peer_errors"], *local_node["uncontacted_seeds"], *discovered]
+    )
 
 
 def _valid_addresses(addresses: Iterable[str | None]) -> list[str]:
@@ -186,7 +176,7 @@ def _valid_addresses(addresses: Iterable[str | None]) -> list[str]:
     return valid
 
 
-def _probe_multicast(has_secret: bool) -> list[Message]:
+def _probe_multicast(has_secret: bool) -> list["PortProbe"]:
     """Check that each interface receives its own discovery beacon, and return one item per interface."""
     import trio
 
@@ -200,17 +190,23 @@ def _probe_multicast(has_secret: bool) -> list[Message]:
         finally:
             beacon.close()
 
-    base: Message = {"port": BEACON_PORT, "part": "beacon", "round_trip_ms": None}
+    def build_item(peer: str, status: str, detail: str | None) -> "PortProbe":
+        return {
+            "peer": peer,
+            "port": BEACON_PORT,
+            "service": "beacon",
+            "round_trip_ms": None,
+            "status": status,
+            "detail": detail,
+        }
+
     if not has_secret:
-        return [{"peer": "beacon", **base, "state": "off", "detail": "no cluster secret"}]
+        return [build_item("beacon", "off", "no cluster secret")]
     try:
         errors = trio.run(probe)
     except OSError as error:
-        return [{"peer": "beacon", **base, "state": "off", "detail": f"UDP {BEACON_PORT}: {error.strerror}"}]
-    return [
-        {"peer": name, **base, "state": "not heard" if error else "well", "detail": error or None}
-        for name, error in errors.items()
-    ]
+        return [build_item("beacon", "off", f"UDP {BEACON_PORT}: {error.strerror}")]
+    return [build_item(name, "no multicast" if error else OK, error or None) for name, error in errors.items()]
 
 
 LOW_BYTES, CRITICAL_BYTES = 5 << 30, 1 << 30
@@ -227,7 +223,7 @@ def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     if not executables:
         yield CheckResult(
             "program",
-            NOTE,
+            WARNING,
             f"exo is not on PATH; this one is {current}",
             f"export PATH={quote(str(current.parent))}:$PATH",
         )
@@ -238,10 +234,10 @@ def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
             f"exo-cli {__version__}" if file == current else "another exo-cli" if is_exo_cli else "another program"
         )
         if index == 0:
-            state, remedy = (HEALTHY, None) if is_exo_cli else (UNHEALTHY, f"alias exo={quote(str(current))}")
-            yield CheckResult("program", state, f"exo is {file}, {description}", remedy)
+            status, remedy = (OK, None) if is_exo_cli else (FAILED, f"alias exo={quote(str(current))}")
+            yield CheckResult("program", status, f"exo is {file}, {description}", remedy)
         elif file.resolve() != executables[0].resolve():
-            yield CheckResult("program", NOTE, f"{file}, {description}, comes later on PATH", "type -a exo")
+            yield CheckResult("program", WARNING, f"{file}, {description}, comes later on PATH", "type -a exo")
 
 
 def _is_exo_cli(file: Path) -> bool:
@@ -259,7 +255,7 @@ def check_engines(host: Host) -> Iterator[CheckResult]:
 
     available = probe_backends(host.paths.cache)
     if available.fault:
-        yield CheckResult("engine", UNHEALTHY, available.fault, backend_install_command())
+        yield CheckResult("engine", FAILED, available.fault, backend_install_command())
     else:
         # Omit the scripted test engine, which has no backend.
         names = [
@@ -267,10 +263,10 @@ def check_engines(host: Host) -> Iterator[CheckResult]:
             for name in available.engines
             if name not in ENGINES or ENGINES[name].backends or ENGINES[name].is_optional
         ]
-        yield CheckResult("engine", HEALTHY, f"{', '.join(names)} on {', '.join(available.names)}")
+        yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(available.names)}")
         if "mlx" not in available.engines:
             detail = "mlx is unavailable, so only GGUF models run, each on one node"
-            yield CheckResult("engine", NOTE, detail, backend_install_command())
+            yield CheckResult("engine", WARNING, detail, backend_install_command())
 
 
 def check_memory() -> Iterator[CheckResult]:
@@ -280,7 +276,7 @@ def check_memory() -> Iterator[CheckResult]:
     total, available = memory_bytes()
     detail = f"{format_bytes(available)} of {format_bytes(total)} free"
     is_low = available < CRITICAL_BYTES
-    yield CheckResult("memory", NOTE if is_low else HEALTHY, detail, "exo models fit" if is_low else None)
+    yield CheckResult("memory", WARNING if is_low else OK, detail, "exo models fit" if is_low else None)
 
 
 def check_disk(host: Host) -> Iterator[CheckResult]:
@@ -290,13 +286,13 @@ def check_disk(host: Host) -> Iterator[CheckResult]:
     for name, directory in (("models", host.paths.models), ("log", host.paths.log)):
         existing = next(path for path in (directory, *directory.parents) if path.exists())
         free = free_disk_bytes(directory)
-        state = UNHEALTHY if free < CRITICAL_BYTES else NOTE if free < LOW_BYTES else HEALTHY
+        status = FAILED if free < CRITICAL_BYTES else WARNING if free < LOW_BYTES else OK
         if os.access(existing, os.W_OK | os.X_OK):
-            remedy = None if state == HEALTHY else "exo models" if name == "models" else f"df -h {quote(str(existing))}"
-            yield CheckResult("disk", state, f"{format_bytes(free)} free for the {name} in {directory}", remedy)
+            remedy = None if status == OK else "exo models" if name == "models" else f"df -h {quote(str(existing))}"
+            yield CheckResult("disk", status, f"{format_bytes(free)} free for the {name} in {directory}", remedy)
         else:
             yield CheckResult(
-                "disk", UNHEALTHY, f"cannot write the {name} to {existing}", f"ls -ld {quote(str(existing))}"
+                "disk", FAILED, f"cannot write the {name} to {existing}", f"ls -ld {quote(str(existing))}"
             )
 
 
@@ -308,11 +304,11 @@ def check_models(host: Host) -> Iterator[CheckResult]:
 
     for model in scan_models([place for place in model_locations(host.paths.models, os.environ) if place.is_writable]):
         if model.warning:
-            yield CheckResult("models", NOTE, f"{model.name} {model.warning}", "exo models import FILE.gguf NEW_NAME")
+            yield CheckResult(
+                "models", WARNING, f"{model.name} {model.warning}", "exo models import FILE.gguf NEW_NAME"
+            )
     if size := sum(entry.present_bytes for entry in ConversionCache(host.paths.converted).entries()):
-        yield CheckResult(
-            "models", HEALTHY, f"cached GGUF conversions take {format_bytes(size)} in {host.paths.converted}"
-        )
+        yield CheckResult("models", OK, f"cached GGUF conversions take {format_bytes(size)} in {host.paths.converted}")
 
 
 def check_ports(*, node_running: bool) -> Iterator[CheckResult]:
@@ -323,26 +319,26 @@ def check_ports(*, node_running: bool) -> Iterator[CheckResult]:
 
     if not node_running:
         first = find_free_base_port()
-        yield CheckResult("ports", HEALTHY, f"a node would use ports {first} to {first + PORTS_PER_NODE - 1}")
+        yield CheckResult("ports", OK, f"a node would use ports {first} to {first + PORTS_PER_NODE - 1}")
     try:
         find_free_base_port(candidates=tuple(RING_PORTS)[: 1 - PORTS_PER_NODE])
     except ConflictError:
         detail = f"ports {RING_PORTS[0]} to {RING_PORTS[-1]} are in use; sharded models need free ports in this range"
-        yield CheckResult("ports", UNHEALTHY, detail, "exo runners")
+        yield CheckResult("ports", FAILED, detail, "exo runners")
 
 
 def check_locks(host: Host, *, node_responds: bool) -> Iterator[CheckResult]:
     """Detect a hung process that holds the node lock, or a stale control socket."""
     socket = host.paths.control_socket
     if node_responds:
-        yield CheckResult("socket", HEALTHY, str(socket))
+        yield CheckResult("socket", OK, str(socket))
         return
     if (pid := _find_lock_holder(host.paths.lock)) is not None:
         from exo_cli.engine.client.endpoint import kill_hint
 
-        yield CheckResult("lock", UNHEALTHY, f"pid {pid} holds {host.paths.lock} and is not responding", kill_hint(pid))
+        yield CheckResult("lock", FAILED, f"pid {pid} holds {host.paths.lock} and is not responding", kill_hint(pid))
     elif socket.exists():
-        yield CheckResult("socket", NOTE, f"{socket} was left by a node that was killed", "exo node start --detach")
+        yield CheckResult("socket", WARNING, f"{socket} was left by a node that was killed", "exo node start --detach")
 
 
 def _find_lock_holder(lock: Path) -> int | None:
@@ -380,7 +376,7 @@ def write_report(host: Host, file: str, results: Sequence[CheckResult]) -> None:
     host.console.data(quote_path(path))
 
 
-def _build_report(host: Host, results: Sequence[CheckResult]) -> Message:
+def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
     from exo_cli.engine.core.replay.redaction import Redactor
     from exo_cli.engine.core.state import load
     from exo_cli.engine.system.hardware import install_fingerprint
@@ -395,24 +391,28 @@ def _build_report(host: Host, results: Sequence[CheckResult]) -> Message:
         "platform": platform.platform(),
         "installed": install_fingerprint().split(),
         "findings": [
-            {key: value and redaction.redact_text(value) for key, value in result.item.items()} for result in results
+            {
+                key: value and redaction.redact_text(value)
+                for key, value in add_aliases("Finding", asdict(result)).items()
+            }
+            for result in results
         ],
         "state": redacted_state,
         "log": [redaction.redact_text(line) for line in _tail_node_log(host)],
     }
 
 
-def _load_state(host: Host) -> object:
+def _load_state(host: Host) -> JsonObject | None:
     """Return the node's committed state, falling back to replaying the local log, or None if both fail."""
     try:
         with host.connect() as client:
-            return client.call("state")["item"]
+            return client.call(rpc.state())["item"]
     except ExoError:
         pass
     from exo_cli.engine.replay import replay
 
     try:
-        return get_json_path(replay(str(host.paths.log), at=-1, cache=host.paths.sidecars), "item.state")
+        return replay(str(host.paths.log), at=-1, cache=host.paths.sidecars)["item"]["state"]
     except ExoError:
         return None
 
@@ -428,30 +428,30 @@ def _tail_node_log(host: Host) -> list[str]:
 
 def check_node(client: Client) -> Iterator[CheckResult]:
     """Check the connected node's version, event log, connection to the master and fault injection."""
-    item: Message = client.call("node")["item"]
+    item = client.call(rpc.node())["item"]
     hello = client.hello
-    yield CheckResult("node", HEALTHY, f"{item['node_id']} ({item['name']}) is running, pid {hello.get('pid')}")
+    yield CheckResult("node", OK, f"{item['node_id']} ({item['name']}) is running, pid {hello.get('pid')}")
     if hello.get("version") != __version__:
         detail = f"node runs exo {hello.get('version')}, but the CLI is {__version__}"
-        yield CheckResult("node", UNHEALTHY, detail, "exo node stop && exo node start --detach")
+        yield CheckResult("node", FAILED, detail, "exo node stop && exo node start --detach")
     if item.get("read_only"):
         yield CheckResult(
-            "node", UNHEALTHY, f"cannot write the event log: {item['read_only']}", f"df -h {item.get('log_dir')}"
+            "node", FAILED, f"cannot write the event log: {item['read_only']}", f"df -h {item.get('log_dir')}"
         )
     if item.get("phase") == "seeking":
-        attempts = "; ".join(f"{address}: {reason}" for address, reason in item["tried"].items())
+        attempts = "; ".join(f"{address}: {reason}" for address, reason in item["peer_errors"].items())
         yield CheckResult(
-            "node", UNHEALTHY, f"no master found yet ({attempts or 'no peer responded'})", "exo doctor network"
+            "node", FAILED, f"no master found yet ({attempts or 'no peer responded'})", "exo doctor network"
         )
     if item.get("chaos"):
         yield CheckResult(
-            "node", NOTE, f"--chaos {item['chaos']} is on: messages are dropped or delayed", "exo node stop"
+            "node", WARNING, f"--chaos {item['chaos']} is on: messages are dropped or delayed", "exo node stop"
         )
 
 
 def check_local_network(client: Client) -> Iterator[CheckResult]:
     """Detect that macOS blocks the node's LAN traffic. This command is usually exempt, so its own probes succeed."""
-    report = client.call("node")["item"].get("alone") or ""
+    report = client.call(rpc.node())["item"].get("isolation_warning") or ""
     if not (blocked := [part.partition(": ")[0] for part in report.split("; ") if PRIVACY_NOTE in part]):
         return
     from exo_cli.engine.client.port_probe import diagnose_address
@@ -460,7 +460,7 @@ def check_local_network(client: Client) -> Iterator[CheckResult]:
     evidence = f"{reachable} is reachable from here, but the node" if reachable else "the node"
     yield CheckResult(
         "network",
-        UNHEALTHY if reachable else NOTE,
+        FAILED if reachable else WARNING,
         f"{evidence} gets 'No route to host': {PRIVACY_NOTE}. Allow Python in System Settings > Privacy & Security > "
         "Local Network, or run the node as a launchd daemon",
         "exo node stop; exo node service uninstall && exo node service install --system",
@@ -469,40 +469,40 @@ def check_local_network(client: Client) -> Iterator[CheckResult]:
 
 def check_versions(client: Client) -> Iterator[CheckResult]:
     """Check that all nodes run the same exo version."""
-    nodes: list[Message] = client.call("nodes")["items"]
+    nodes = client.call(rpc.nodes())["items"]
     distinct = {str(member["version"]) for member in nodes}
     if len(distinct) > 1:
         listing = ", ".join(f"{member['name']} {member['version']}" for member in nodes)
-        yield CheckResult("versions", UNHEALTHY, f"version mismatch: {listing}", upgrade_command())
+        yield CheckResult("versions", FAILED, f"version mismatch: {listing}", upgrade_command())
     else:
-        yield CheckResult("versions", HEALTHY, f"{format_count(len(nodes), 'node')}, exo {', '.join(distinct)}")
+        yield CheckResult("versions", OK, f"{format_count(len(nodes), 'node')}, exo {', '.join(distinct)}")
 
 
 def check_cluster_health(client: Client) -> Iterator[CheckResult]:
     """Report the problems listed in the cluster status."""
-    status: Message = client.call("status")["item"]
-    links: list[Message] = status.get("broken_links") or []
+    summary = client.call(rpc.status())["item"]
+    links = summary.get("broken_links") or []
     for link in links:
-        state = NOTE if link["fallback"] else UNHEALTHY
-        yield CheckResult("network", state, f"{link['id']} {link['what']}", "exo cluster topology --measure")
+        status = WARNING if link["fallback"] else FAILED
+        yield CheckResult("network", status, f"{link['id']} {link['what']}", "exo cluster topology --measure")
     reported = {link["what"] for link in links}
-    problems = [problem for problem in status.get("faults") or () if problem.get("what") not in reported]
+    problems = [problem for problem in summary.get("faults") or () if problem.get("what") not in reported]
     for problem in problems:
-        state = UNHEALTHY if problem.get("fatal") else NOTE
-        yield CheckResult("cluster", state, f"{problem.get('id')} {problem.get('what')}", "exo runners why")
+        status = FAILED if problem.get("fatal") else WARNING
+        yield CheckResult("cluster", status, f"{problem.get('id')} {problem.get('what')}", "exo runners why")
     if not problems:
-        yield CheckResult("cluster", HEALTHY, "no pending operations")
+        yield CheckResult("cluster", OK, "no pending operations")
 
 
 def check_peers(host: Host) -> Iterator[CheckResult]:
     """Check that the known nodes are reachable from this machine."""
     if not (addresses := known_node_addresses(host)):
         return
-    failures = [item for item in probe_peers(host, addresses) if item["state"] != HEALTHY]
-    for peer, state in dict.fromkeys((item["peer"], item["state"]) for item in failures):
-        yield CheckResult("network", UNHEALTHY, _format_probe_failure(peer, state), f"exo doctor network {peer}")
+    failures = [item for item in probe_peers(host, addresses) if item["status"] != OK]
+    for peer, status in dict.fromkeys((item["peer"], item["status"]) for item in failures):
+        yield CheckResult("network", FAILED, f"{peer}: {status}", f"exo doctor network {peer}")
     if not failures:
-        yield CheckResult("network", HEALTHY, f"{', '.join(addresses)} reachable")
+        yield CheckResult("network", OK, f"{', '.join(addresses)} reachable")
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -534,12 +534,12 @@ def doctor(
         return
     results = list(_run_all_checks(host))
     if (error := get_settings(ctx).load_error) is not None:
-        results.insert(0, error_result("config", error, UNHEALTHY))
+        results.insert(0, error_result("config", error, FAILED))
     if report is not None:
         write_report(host, report, results)
         return
-    host.show_list(CHECK_RESULT, {"items": [result.item for result in results]})
-    if failures := [result for result in results if result.state == UNHEALTHY]:
+    host.show_list(CHECK_RESULT, {"items": [asdict(result) for result in results]})
+    if failures := [result for result in results if result.status == FAILED]:
         hints = dict.fromkeys(result.remedy for result in failures if result.remedy)
         names = ", ".join(dict.fromkeys(result.check for result in failures))
         raise FailedError(f"checks failed: {names}", *hints, code="unwell")
@@ -552,21 +552,21 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
     from exo_cli.engine.system.hardware import probe_backends
     from exo_cli.engine.system.thunderbolt import detect_rdma
 
-    if "rdma_devices" not in (local := client.call("node")["item"]):
+    if "rdma_devices" not in (local := client.call(rpc.node())["item"]):
         return
     status = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.paths.cache).names)
-    yield from (CheckResult("rdma", NOTE if status.ports else UNHEALTHY, *problem) for problem in status.problems)
+    yield from (CheckResult("rdma", WARNING if status.ports else FAILED, *problem) for problem in status.problems)
     if not status.ports:
         return
-    members = client.call("state")["item"]["nodes"]
+    members = client.call(rpc.state())["item"]["nodes"]
     nodes = {key: NodeFacts.model_validate(node["facts"]) for key, node in members.items() if "rdma" in node["facts"]}
     if nodes.keys() <= {local["node_id"]}:
-        yield CheckResult("rdma", NOTE, "no other node offers RDMA", "exo node start --rdma  # on the other Macs")
+        yield CheckResult("rdma", WARNING, "no other node offers RDMA", "exo node start --rdma  # on the other Macs")
     elif reason := explain_incomplete_mesh(nodes):
-        yield CheckResult("rdma", NOTE, reason, "exo doctor  # on the other Macs")
+        yield CheckResult("rdma", WARNING, reason, "exo doctor  # on the other Macs")
     else:
         devices = ", ".join(port.device for port in status.ports)
-        yield CheckResult("rdma", HEALTHY, f"full mesh of {len(nodes)} nodes through {devices}")
+        yield CheckResult("rdma", OK, f"full mesh of {len(nodes)} nodes through {devices}")
 
 
 def _run_all_checks(host: Host) -> Iterator[CheckResult]:
@@ -578,7 +578,7 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
     try:
         client = host.connect()
     except ExoError as error:
-        yield error_result("node", error, NOTE if error.details.get("reason") == "absent" else UNHEALTHY)
+        yield error_result("node", error, WARNING if error.details.get("reason") == "absent" else FAILED)
         yield from run_check("lock", partial(check_locks, host, node_responds=False))
         yield from run_check("ports", partial(check_ports, node_running=False))
     else:

@@ -8,8 +8,10 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import HeadersOption, Host, OutputOption, PluginInfo
-from exo_cli.engine.client.endpoint import Message
 from exo_cli.engine.core.errors import InternalError, NotFoundError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS
+from exo_cli.schemas.documents import Plugin
 from exo_cli.ui import views
 
 app = typer.Typer(
@@ -23,17 +25,18 @@ SLOW_IMPORT_MS = 200.0
 
 
 def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
-    return views.Column(header, lambda item: views.format_cell(item.get(key)), wide=wide, elastic=key == "summary")
+    """Build a column. A pipe gets the released form of a renamed value, which scripts match."""
+    released = RELEASED_KEYS["Plugin"].get(key)
+    cell, labels = (
+        views.field_formatter(released.key if released else key),
+        released.standard_values if released else {},
+    )
+    return views.Column(header, cell, wide=wide, elastic=key == "summary", value_labels=labels)
 
 
 COLUMNS = (
     _column("PLUGIN", "name"),
-    views.Column(
-        "STANDING",
-        views.field_formatter("standing"),
-        label="STATUS",
-        value_labels={"runs": "active", "not a command's name": "invalid name"},
-    ),
+    _column("STATUS", "status"),
     _column("SOURCE", "source"),
     _column("PACKAGE", "dist"),
     _column("VERSION", "version"),
@@ -42,16 +45,7 @@ COLUMNS = (
 )
 PLUGIN = views.Kind("Plugin", "plugin", "name", COLUMNS)
 PLUGIN_HEALTH = views.Kind(
-    "Plugin",
-    "plugin",
-    "name",
-    (
-        *COLUMNS[:4],
-        _column("IMPORT", "import_said"),
-        views.Column(
-            "HEALTH", views.field_formatter("health"), value_labels={"well": "ok", "not looked into": "not checked"}
-        ),
-    ),
+    "Plugin", "plugin", "name", (*COLUMNS[:4], _column("IMPORT", "import_time"), _column("HEALTH", "import_status"))
 )
 
 
@@ -77,10 +71,10 @@ def doctor(
     plugins = [plugin for plugin in host.plugins() if name in {None, plugin.name}]
     if name is not None and not plugins:
         raise _unknown_plugin_error(name)
-    items = [_check_plugin(plugin) for plugin in plugins]
-    traces = [item.pop("trace", "") for item in items]
-    for line in "".join(traces).splitlines() if name else ():
+    probes = [_probe_import(plugin) if plugin.source == "entry point" else {} for plugin in plugins]
+    for line in "".join(probe.get("trace", "") for probe in probes).splitlines() if name else ():
         host.console.info(line)
+    items = list(map(_health_item, plugins, probes))
     host.show_list(PLUGIN_HEALTH, {"items": items}, "no plugins")
     if failed := [item["name"] for item in items if item["error"]]:
         raise InternalError(f"cannot load plugins: {', '.join(failed)}", "exo plugin list -o wide", code="plugin")
@@ -98,7 +92,7 @@ def execute(
     """
     host = Host.of(ctx)
     matches = sorted(
-        (plugin for plugin in host.plugins() if plugin.name == name), key=lambda plugin: plugin.standing == "runs"
+        (plugin for plugin in host.plugins() if plugin.name == name), key=lambda plugin: plugin.status == "active"
     )
     if not matches:
         raise _unknown_plugin_error(name)
@@ -109,28 +103,31 @@ def _unknown_plugin_error(name: str) -> NotFoundError:
     return NotFoundError(f"unknown plugin {name!a}", "exo plugin list")
 
 
-def _plugin_item(plugin: PluginInfo) -> Message:
-    keys = ("name", "standing", "source", "dist", "version", "target", "summary")
-    return {key: getattr(plugin, key) or None for key in keys}
-
-
-def _check_plugin(plugin: PluginInfo) -> Message:
-    result: Message = {"import_ms": None, "error": None}
-    if plugin.source == "entry point":
-        result |= _probe_import(plugin)
-    milliseconds, error = result["import_ms"], result["error"]
-    health = (
-        "not looked into" if milliseconds is None else "slow to import" if milliseconds > SLOW_IMPORT_MS else "well"
-    )
+def _plugin_item(plugin: PluginInfo) -> Plugin:
     return {
-        **_plugin_item(plugin),
-        **result,
-        "import_said": "-" if milliseconds is None else f"{milliseconds:.0f} ms",
-        "health": error or health,
+        "name": plugin.name,
+        "status": plugin.status,
+        "source": plugin.source,
+        "dist": plugin.dist or None,
+        "version": plugin.version or None,
+        "target": plugin.target,
+        "summary": plugin.summary or None,
     }
 
 
-def _probe_import(plugin: PluginInfo) -> Message:
+def _health_item(plugin: PluginInfo, probe: JsonObject) -> Plugin:
+    milliseconds, error = probe.get("import_ms"), probe.get("error")
+    status = "not checked" if milliseconds is None else "slow to import" if milliseconds > SLOW_IMPORT_MS else "ok"
+    return {
+        **_plugin_item(plugin),
+        "import_ms": milliseconds,
+        "error": error,
+        "import_time": "-" if milliseconds is None else f"{milliseconds:.0f} ms",
+        "import_status": error or status,
+    }
+
+
+def _probe_import(plugin: PluginInfo) -> JsonObject:
     try:
         process = subprocess.run(
             [sys.executable, "-P", "-m", "exo_cli.plugins.loader", plugin.name, plugin.target],
@@ -139,7 +136,7 @@ def _probe_import(plugin: PluginInfo) -> Message:
             timeout=IMPORT_TIMEOUT_SECONDS,
             check=False,
         )
-        result: Message = json.loads(process.stdout.splitlines()[-1])
+        result: JsonObject = json.loads(process.stdout.splitlines()[-1])
     except subprocess.TimeoutExpired:
         return {"error": f"import timed out after {IMPORT_TIMEOUT_SECONDS:.0f} s"}
     except (ValueError, IndexError):

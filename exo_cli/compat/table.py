@@ -53,6 +53,7 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "Host.config": "paths",
         "Host.follow": ("follow", {"waiting": "stream", "hear": "on_event"}),
         "PluginFacts": "PluginInfo",
+        "PluginInfo.standing": "status",
     },
     "exo_cli.engine.client": {
         "Client.renew": "reconnect",

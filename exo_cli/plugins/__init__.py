@@ -19,20 +19,27 @@ RESERVED_NAMES = frozenset({"cli", "bench", "tools"})
 OWN_EXECUTABLE = "exo-cli"
 """Alternate name of the `exo` executable."""
 ENTRY_POINT, PROGRAM = "entry point", "program"
-ACTIVE = "runs"
+ACTIVE = "active"
 _CACHE_COLUMNS = 6
 
 
 class Plugin:
-    """A discovered plugin command. `standing` is `runs`, or the reason it is inactive."""
+    """A discovered plugin command. `status` is `active`, or the reason it is inactive."""
 
-    __slots__ = ("dist", "name", "source", "standing", "summary", "target", "version")
+    __slots__ = ("dist", "name", "source", "status", "summary", "target", "version")
 
     def __init__(self, name: str, source: str, target: str, dist: str, version: str, summary: str) -> None:
         """Store the metadata. `target` is `module:attribute` or an executable's path."""
         self.name, self.source, self.target = name, source, target
         self.dist, self.version, self.summary = dist, version, summary
-        self.standing = ACTIVE
+        self.status = ACTIVE
+
+    @property
+    def standing(self) -> str:
+        """`status`, with its released name and values."""
+        from exo_cli.engine.core.protocol.rpc.renames import add_aliases
+
+        return str(add_aliases("Plugin", {"status": self.status})["standing"])
 
     def to_cache_row(self) -> tuple[str, ...]:
         """Return the fields stored in the discovery cache."""
@@ -63,9 +70,9 @@ def discover_plugins(*, cached: bool = True) -> list[Plugin]:
         plugins = [plugin for plugin in plugins if plugin.name in allowlist.split(",")]
     for plugin in plugins:
         if not is_valid_command_name(plugin.name):
-            plugin.standing = "reserved name" if plugin.name in RESERVED_NAMES else "not a command's name"
+            plugin.status = "reserved name" if plugin.name in RESERVED_NAMES else "invalid name"
         else:
-            plugin.standing = shadow_reasons.get(plugin.name, ACTIVE)
+            plugin.status = shadow_reasons.get(plugin.name, ACTIVE)
             shadow_reasons.setdefault(plugin.name, f"shadowed by {plugin.dist or plugin.target}")
     return plugins
 

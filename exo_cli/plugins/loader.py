@@ -129,7 +129,7 @@ def _is_expected_error(error: BaseException) -> bool:
 
 def _exec_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> NoReturn:
     # Looking up a shadowed plugin by name would find the one that shadows it.
-    match = _find_executable([plugin.name, *arguments]) if plugin.standing == ACTIVE else None
+    match = _find_executable([plugin.name, *arguments]) if plugin.status == ACTIVE else None
     path, n_consumed = match or (plugin.target, 1)
     environment = dict(os.environ, EXO_PLUGIN_API="1", EXO_BIN=sys.argv[0], EXO_COLOR=host.console.color)
     if host.selected_endpoint is not None:

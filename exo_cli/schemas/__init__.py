@@ -28,7 +28,7 @@ KINDS_BY_COMMAND = {
     "delete": ("InstanceList",),
     "diff": ("ChangeList",),
     "doctor": ("FindingList",),
-    "doctor network": ("ReachedList",),
+    "doctor network": ("PortProbeList",),
     "image": ("ImageList",),
     "models": ("ModelList",),
     "models add": ("Model",),

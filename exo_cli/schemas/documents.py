@@ -10,10 +10,10 @@ from exo_cli.engine.core.protocol.rpc import Completion
 
 
 class Plugin(TypedDict):
-    """A command plugin. `standing` is its status; `import_said` is its import time, formatted for display."""
+    """A command plugin. `status` is active, or the reason that it is not. `import_time` is `import_ms` for display."""
 
     name: str
-    standing: str
+    status: str
     source: str
     dist: str | None
     version: str | None
@@ -21,26 +21,15 @@ class Plugin(TypedDict):
     summary: str | None
     import_ms: NotRequired[float | None]
     error: NotRequired[str | None]
-    import_said: NotRequired[str | None]
-    health: NotRequired[str | None]
-
-
-class Reached(TypedDict):
-    """The result of probing a peer's port or an interface's discovery beacon from this machine."""
-
-    peer: str
-    port: int
-    part: str
-    state: str
-    round_trip_ms: float | None
-    detail: str | None
+    import_time: NotRequired[str | None]
+    import_status: NotRequired[str | None]
 
 
 class Finding(TypedDict):
-    """The result of an `exo doctor` check. `state` is well, note or wrong; `remedy` is a suggested command."""
+    """The result of an `exo doctor` check. `status` is ok, warning or failed; `remedy` is a suggested command."""
 
     check: str
-    state: str
+    status: str
     detail: str
     remedy: str | None
 

@@ -5,6 +5,7 @@ from typing import Any, cast
 
 from pydantic import TypeAdapter, create_model
 
+from exo_cli.engine.client.port_probe import PortProbe
 from exo_cli.engine.core import state
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.instance import OptionsModel
@@ -31,7 +32,7 @@ ITEM_TYPES = (
 LIST_TYPES = (
     rpc.Benchmark, rpc.Instance, rpc.Link, rpc.Model, rpc.ModelFit, rpc.Node, rpc.NodeModel, rpc.PlanOption, rpc.Reason,
     rpc.Runner, rpc.SearchResult, rpc.Task, rpc.WaitTarget,
-    documents.Change, documents.Finding, documents.Image, documents.LogLine, documents.Plugin, documents.Reached,
+    documents.Change, documents.Finding, documents.Image, documents.LogLine, documents.Plugin, PortProbe,
     documents.Setting,
 )  # fmt: skip
 _OPTION_SCOPES: dict[type, type] = {rpc.Instance: InstanceOptions, rpc.Model: PresetOptions}

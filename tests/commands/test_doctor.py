@@ -10,6 +10,7 @@ from exo_cli.commands import doctor
 from exo_cli.commands.doctor import check_local_network
 from exo_cli.engine.net.local_network import describe_network_error
 from exo_cli.engine.system.paths import HomeLock, find_paths
+from tests.e2e.cluster import free_port
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 from tests.support.fake_rpc_server import HELLO, reply_with
 
@@ -43,15 +44,15 @@ def make_executable(tmp_path):
 def test_doctor_detects_conflicting_exo_anywhere_on_path(make_executable):
     other, ours = make_executable("a", "#!/bin/sh\n"), make_executable("b", "from exo_cli.__main__ import main\n")
     other_first = list(doctor.check_executables({"PATH": f"{other.parent}:{ours.parent}"}))
-    assert [finding.state for finding in other_first] == ["wrong", "note"]
+    assert [finding.status for finding in other_first] == ["failed", "warning"]
     assert "another program" in other_first[0].detail
     assert other_first[0].remedy.startswith("alias exo=")
     ours_first = list(doctor.check_executables({"PATH": f"{ours.parent}:{ours.parent}:{other.parent}"}))
-    assert [(finding.state, str(other) in finding.detail) for finding in ours_first] == [
-        ("well", False),
-        ("note", True),
+    assert [(finding.status, str(other) in finding.detail) for finding in ours_first] == [
+        ("ok", False),
+        ("warning", True),
     ]
-    assert [finding.state for finding in doctor.check_executables({"PATH": ""})] == ["note"]
+    assert [finding.status for finding in doctor.check_executables({"PATH": ""})] == ["warning"]
 
 
 def test_doctor_reports_unresponsive_home_lock_holder(exo):
@@ -59,9 +60,9 @@ def test_doctor_reports_unresponsive_home_lock_holder(exo):
         outcome = exo("doctor", "-o", "jsonl")
     items = {item["check"]: item for item in map(json.loads, outcome.out.splitlines())}
     assert outcome.code == 1
-    assert items["lock"]["state"] == "wrong"
+    assert items["lock"]["status"] == "failed"
     assert items["lock"]["remedy"].startswith("kill")
-    assert items["node"]["state"] == "note"
+    assert items["node"]["status"] == "warning"
     assert {"program", "engine", "memory", "disk", "ports"} <= set(items)
 
 
@@ -71,7 +72,7 @@ def test_doctor_runs_and_reports_invalid_config(exo):
     file.write_text("[")
     outcome = exo("doctor", "-o", "jsonl")
     first = json.loads(outcome.out.splitlines()[0])
-    assert (outcome.code, first["check"], first["state"]) == (1, "config", "wrong")
+    assert (outcome.code, first["check"], first["status"]) == (1, "config", "failed")
     assert str(file) in first["detail"]
 
 
@@ -99,7 +100,11 @@ def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home,
     for private in ("anna", "private", "192.168", "desk", TOKEN, "n-aaaa"):
         assert private not in text, private
     report = json.loads(text)
-    failed_checks = {finding["check"] for finding in report["findings"] if finding["state"] == "wrong"}
+    failed_checks = {
+        finding["check"]
+        for finding in report["findings"]
+        if (finding["status"], finding["state"]) == ("failed", "wrong")
+    }
     assert {"versions", "cluster"} <= failed_checks
     assert "2026-01-02T03:04:05Z WARNING exo: peer HOST:7101" in report["log"][0]
     assert len(report["state"]["nodes"]) == 1
@@ -112,12 +117,21 @@ def test_report_option_is_rejected_with_subcommand(exo):
 
 @pytest.mark.parametrize(
     ("platform", "own_probe", "states"),
-    [("darwin", "", ["wrong"]), ("darwin", "timed out", ["note"]), ("linux", "", [])],
+    [("darwin", "", ["failed"]), ("darwin", "timed out", ["warning"]), ("linux", "", [])],
 )
 def test_local_network_denial_is_diagnosed_from_the_nodes_errors(monkeypatch, platform, own_probe, states):
     reason = describe_network_error(OSError(errno.EHOSTUNREACH, "No route to host"), platform)
     reply = {"item": {"alone": f"no peers found; 10.0.0.2:7101: {reason}; beacon disabled: --no-beacon"}}
     monkeypatch.setattr("exo_cli.engine.client.port_probe.diagnose_address", {"10.0.0.2:7101": own_probe}.__getitem__)
     results = list(check_local_network(SimpleNamespace(call=lambda _method: reply)))
-    assert [result.state for result in results] == states
+    assert [result.status for result in results] == states
     assert all("Local Network" in result.detail and "--system" in result.remedy for result in results)
+
+
+def test_closed_port_has_a_standard_and_a_released_status(exo):
+    address = f"127.0.0.1:{free_port()}"
+    outcome = exo("doctor", "network", address, "-o", "json")
+    document = json.loads(outcome.out)
+    assert (outcome.code, document["kind"], document["type"]) == (1, "ReachedList", "PortProbeList")
+    expected = {"service": "control", "part": "control", "status": "connection refused", "state": "nobody there"}
+    assert document["items"][0].items() >= expected.items()

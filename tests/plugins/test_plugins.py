@@ -52,7 +52,7 @@ def site(tmp_path, monkeypatch):
 
 
 def _get_plugin_statuses():
-    return {plugin.name: plugin.standing for plugin in plugins.discover_plugins()}
+    return {plugin.name: plugin.status for plugin in plugins.discover_plugins()}
 
 
 def test_plugins_are_listed_without_being_imported(exo, site):
@@ -64,6 +64,7 @@ def test_plugins_are_listed_without_being_imported(exo, site):
     by_name = {item["name"]: item for item in document["items"]}
     assert by_name["hello"]["dist"] == "exo-hello"
     assert (by_name["hello"]["version"], by_name["hello"]["standing"]) == ("1.2", "runs")
+    assert by_name["hello"]["status"] == "active"
     assert by_name.pop("serve")["dist"] == "exo-cli", "serve is a bundled plugin"
     assert by_name.keys() == MODULES.keys()
 
@@ -122,7 +123,7 @@ def test_plugins_can_be_disabled(exo, site, monkeypatch, source):
 
 def test_exo_plugins_variable_is_an_allowlist(exo, site, monkeypatch):
     monkeypatch.setenv("EXO_PLUGINS", "plain,hello")
-    assert _get_plugin_statuses() == {"plain": "runs", "hello": "runs"}
+    assert _get_plugin_statuses() == {"plain": "active", "hello": "active"}
     assert exo("notfound").code == 2
 
 
@@ -225,7 +226,7 @@ def test_executable_plugin_receives_settings_in_environment(program, bin_dir):
 @pytest.mark.parametrize("name", ["exo-bench", "exo-tools", "exo-place", "exo-UP"])
 def test_executable_with_reserved_or_invalid_name_does_not_run(exo, bin_dir, name):
     _write_executable(bin_dir, name)
-    assert _get_plugin_statuses()[name[4:]] != "runs"
+    assert _get_plugin_statuses()[name[4:]] != "active"
 
 
 def test_plugin_named_bench_still_runs_through_plugin_exec(program, bin_dir):

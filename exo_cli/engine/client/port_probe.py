@@ -4,11 +4,9 @@ import os
 import socket
 import time
 from contextlib import closing
+from typing import TypedDict
 
 from exo_cli import __version__
-from exo_cli.engine.client.endpoint import (
-    Message,
-)
 from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import (
@@ -21,7 +19,7 @@ from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 from exo_cli.engine.net.local_network import describe_network_error
 
 TCP_CONNECT_SECONDS = 3.0
-PORT_HEALTHY = "well"
+PORT_HEALTHY = "ok"
 PORT_ROLES = ((CONTROL_PORT_OFFSET, "control"), (PUBLISH_PORT_OFFSET, "events"), (DATA_PORT_OFFSET, "data"))
 _PROBE_REQUESTS: dict[int, tuple[messages.Message, type]] = {
     CONTROL_PORT_OFFSET: (messages.ControlRequest(method="node"), messages.ControlResponse),
@@ -29,20 +27,31 @@ _PROBE_REQUESTS: dict[int, tuple[messages.Message, type]] = {
 }
 
 
-def probe_node_ports(address: str, secret: Secret | None) -> list[Message]:
+class PortProbe(TypedDict):
+    """The result of probing a peer's port or an interface's discovery beacon from this machine."""
+
+    peer: str
+    port: int
+    service: str
+    status: str
+    round_trip_ms: float | None
+    detail: str | None
+
+
+def probe_node_ports(address: str, secret: Secret | None) -> list[PortProbe]:
     """Probe a node's three ports and return a result for each. Raises ValueError for an invalid address."""
     host, port = split_address(address)
-    items = list[Message]()
+    items = list[PortProbe]()
     for port_offset, role in PORT_ROLES:
-        state, detail, seconds = _probe_tcp(host, port, port_offset)
-        if state == PORT_HEALTHY and port_offset in _PROBE_REQUESTS:
-            state, detail, seconds = _probe_protocol(address, port_offset, secret)
+        status, detail, seconds = _probe_tcp(host, port, port_offset)
+        if status == PORT_HEALTHY and port_offset in _PROBE_REQUESTS:
+            status, detail, seconds = _probe_protocol(address, port_offset, secret)
         items.append(
             {
                 "peer": address,
                 "port": port + port_offset,
-                "part": role,
-                "state": state,
+                "service": role,
+                "status": status,
                 "round_trip_ms": None if seconds is None else round(seconds * 1000, 2),
                 "detail": detail,
             }
@@ -53,21 +62,21 @@ def probe_node_ports(address: str, secret: Secret | None) -> list[Message]:
 def diagnose_address(address: str) -> str:
     """Return the reason a TCP connection to a node's control port fails, or "" if it succeeds."""
     try:
-        state, detail, _ = _probe_tcp(*split_address(address), CONTROL_PORT_OFFSET)
+        status, detail, _ = _probe_tcp(*split_address(address), CONTROL_PORT_OFFSET)
     except ValueError as error:
         return str(error)
-    return "" if state == PORT_HEALTHY else detail or state
+    return "" if status == PORT_HEALTHY else detail or status
 
 
 def _probe_tcp(host: str, port: int, port_offset: int) -> tuple[str, str | None, float | None]:
-    """Try a TCP connection and return (state, detail, round-trip seconds)."""
+    """Try a TCP connection and return (status, detail, round-trip seconds)."""
     start = time.monotonic()
     try:
         socket.create_connection((host, port + port_offset), timeout=TCP_CONNECT_SECONDS).close()
     except socket.gaierror as error:
-        return "unknown name", f"{host}: {error.strerror}", None
+        return "unknown host", f"{host}: {error.strerror}", None
     except ConnectionRefusedError:
-        return "nobody there", "the host is up, but nothing is listening on this port", None
+        return "connection refused", "the host is up, but nothing is listening on this port", None
     except TimeoutError:
         return "blocked", f"timed out: the host is down or firewalled (open TCP {port} to {port + 2})", None
     except OSError as error:
@@ -89,16 +98,16 @@ def _probe_protocol(address: str, port_offset: int, secret: Secret | None) -> tu
             requester.request(request, TCP_CONNECT_SECONDS, port_offset == DATA_PORT_OFFSET)
             seconds = time.monotonic() - start
     except WrongSecretError as error:
-        return "other secret", str(error), None
+        return "secret mismatch", str(error), None
     except messages.InvalidMessageError as error:
-        return ("other version" if error.reason == "protocol" else "no node"), str(error), None
+        return ("version mismatch" if error.reason == "protocol" else "not an exo node"), str(error), None
     except TimeoutError:
-        return "silent", "the request was accepted but got no response", None
+        return "no response", "the request was accepted but got no response", None
     except OSError as error:
-        return "no node", str(error), None
+        return "not an exo node", str(error), None
     body = response.body
     if isinstance(body, messages.ErrorResponse) and body.code == "protocol":
-        return "other version", f"{body.reason} (exo {response.version})", None
+        return "version mismatch", f"{body.reason} (exo {response.version})", None
     if not isinstance(body, response_type):
-        return "no node", "unexpected response", None
+        return "not an exo node", "unexpected response", None
     return PORT_HEALTHY, f"node {response.source}, exo {response.version}", seconds

@@ -231,7 +231,7 @@ class SecretRotationHandlers:
         async def contact_peer(address: str) -> None:
             with suppress(ValueError):
                 probes = await trio.to_thread.run_sync(probe_node_ports, address, secret, abandon_on_cancel=True)
-                if probes[0]["state"] == PORT_HEALTHY:
+                if probes[0]["status"] == PORT_HEALTHY:
                     accepting.append(address)
 
         async with trio.open_nursery() as nursery:

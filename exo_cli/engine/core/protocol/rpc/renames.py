@@ -14,11 +14,17 @@ class Released(NamedTuple):
     key: str
     values: Mapping[str, str] | None = None
 
+    @property
+    def standard_values(self) -> dict[str, str]:
+        """The standard value for each released one that differs."""
+        return {old: new for new, old in (self.values or {}).items()}
+
 
 RELEASED_KINDS = {
     "EditCheck": "Trial",
     "LogComparison": "Alignment",
     "PlanOption": "KindOfPlan",
+    "PortProbe": "Reached",
     "ReducerComparison": "Parting",
     "SearchResult": "FoundModel",
     "Timeline": "Lanes",
@@ -46,6 +52,7 @@ _NOTES = {
 RELEASED_KEYS: Mapping[str, Mapping[str, Released]] = {
     "Cluster": {f"nodes.{path}": released for path, released in _NODE.items()},
     "EditCheck": {"removed": Released("vanished"), "fails_check": Released("grave")},
+    "Finding": {"status": Released("state", {"ok": "well", "warning": "note", "failed": "wrong"})},
     "Instance": {"request": Released("wish"), "matching_instances": Released("fitting")},
     "LogComparison": {
         **_NOTES,
@@ -58,6 +65,27 @@ RELEASED_KEYS: Mapping[str, Mapping[str, Released]] = {
     "Model": {**_MODEL_COPY, "verified": Released("right")},
     "Node": _NODE,
     "NodeModel": _MODEL_COPY,
+    "Plugin": {
+        "status": Released("standing", {"active": "runs", "invalid name": "not a command's name"}),
+        "import_time": Released("import_said"),
+        "import_status": Released("health", {"ok": "well", "not checked": "not looked into"}),
+    },
+    "PortProbe": {
+        "service": Released("part"),
+        "status": Released(
+            "state",
+            {
+                "ok": "well",
+                "unknown host": "unknown name",
+                "connection refused": "nobody there",
+                "secret mismatch": "other secret",
+                "version mismatch": "other version",
+                "not an exo node": "no node",
+                "no response": "silent",
+                "no multicast": "not heard",
+            },
+        ),
+    },
     "ReducerComparison": {
         "diverging_record": Released("parts_at"),
         "first_differences": Released("there"),
