@@ -146,7 +146,7 @@ def test_replaying_a_recording_suggests_rerun(exo, write_recording, lines):
 
 def test_newer_recording_format_suggests_upgrade(exo, write_recording, lines):
     unknown_input = replace_fields(lines[1], input={"type": "Novelty"})
-    for chunks in ((replace_fields(lines[0], format=2, novelty=1), *lines[1:]), (lines[0], unknown_input)):
+    for chunks in ((replace_fields(lines[0], format=3, novelty=1), *lines[1:]), (lines[0], unknown_input)):
         outcome = exo("replay", write_recording(*chunks), "--rerun")
         assert (outcome.code, outcome.out) == (12, "")
         assert f"hint: {upgrade_command()}" in outcome.err
