@@ -121,7 +121,7 @@ def test_report_option_is_rejected_with_subcommand(exo):
 )
 def test_local_network_denial_is_diagnosed_from_the_nodes_errors(monkeypatch, platform, own_probe, states):
     reason = describe_network_error(OSError(errno.EHOSTUNREACH, "No route to host"), platform)
-    reply = {"item": {"alone": f"no peers found; 10.0.0.2:7101: {reason}; beacon disabled: --no-beacon"}}
+    reply = {"item": {"isolation_warning": f"no peers found; 10.0.0.2:7101: {reason}; beacon disabled: --no-beacon"}}
     monkeypatch.setattr("exo_cli.engine.client.port_probe.diagnose_address", {"10.0.0.2:7101": own_probe}.__getitem__)
     results = list(check_local_network(SimpleNamespace(call=lambda _method: reply)))
     assert [result.status for result in results] == states
