@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from exo_cli.engine.core.models.weight_files import get_text_config, is_known_architecture
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference import EngineError, model_files
+from exo_cli.engine.inference import EngineError, model_files, patches
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
@@ -291,11 +291,7 @@ def _find_tiktoken_encoding(tokenizer: object) -> Any:
 
 
 def _prepare_for_remote_code() -> None:
-    """Let tokenizer code written for transformers 4, such as Kimi K2's, import `bytes_to_unicode`."""
-    from transformers.convert_slow_tokenizer import bytes_to_unicode
-    from transformers.models.gpt2 import tokenization_gpt2
-
-    vars(tokenization_gpt2).setdefault("bytes_to_unicode", bytes_to_unicode)
+    patches.restore_bytes_to_unicode()
     # tiktoken caches local files by path, which would outlive an update of the model.
     os.environ.setdefault("TIKTOKEN_CACHE_DIR", "")
 
