@@ -149,6 +149,16 @@ def test_model_fixes():
     assert mx.allclose(rope(x), 2 * nn.RoPE(4, base=9)(x), atol=1e-6)
 
 
+def test_lora_modules():
+    """A module's behavior follows its class alone, and an attribute that is not an array is no parameter."""
+    module = nn.QuantizedLinear(64, 2, bias=False)
+    del module["scales"], module["biases"]
+    module.weight, module.lora = mx.ones((2, 64)), object()
+    patches.replace_class(module, nn.Linear)
+    assert module(mx.ones(64)).tolist() == [64, 64]
+    assert module.parameters().keys() == {"weight"}
+
+
 def test_pipeline_stages():
     """A model calls plain functions in place of its modules, and a shallow copy can have another backbone."""
     model, tokens = make_llama(), mx.array([[1]])

@@ -54,6 +54,11 @@ PATCHES = {
         ".inference.mlx_lm_fixes.layers .inference.mlx_lm_fixes.rope",
         "Replaces RoPE, masks, routers and `sanitize` in built models, where mlx-lm differs from transformers.",
     ),
+    "lora_modules": Patch(
+        "mlx",
+        ".inference.mlx.lora.layers .inference.mlx.lora.adapter",
+        "Swaps the classes of loaded modules, so that an adapter leaves the names and sharding of weights unchanged.",
+    ),
     "pipeline_stages": Patch(
         "mlx-lm",
         ".inference.mlx.model_runner",

@@ -37,9 +37,9 @@ def replace_temporarily(owner: object, name: str, replacement: object) -> Iterat
         replace_function(owner, name, previous)
 
 
-def replace_class(module: object, subclass: type) -> None:
-    """Give a loaded MLX module the methods of a subclass. It keeps its weights and its place in the model."""
-    module.__class__ = subclass
+def replace_class(module: object, new_class: type) -> None:
+    """Give a loaded MLX module the methods of another class. It keeps its weights and its place in the model."""
+    module.__class__ = new_class
 
 
 def defer_package_init(name: str) -> bool:

@@ -17,7 +17,7 @@ from exo_cli.engine.core.models.adapter_config import (
     select_adapter_weights,
 )
 from exo_cli.engine.core.models.weight_files import LAYER_PATTERN, is_unused_weight
-from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx.loader import ModelDirectory
 from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_update, attach_update, is_adaptable
 from exo_cli.engine.inference.mlx.lora.weights import StoredUpdate, convert_layer, pad_rank, pair_factors, weight_shape
@@ -185,7 +185,7 @@ def _shard_updates(
             module.pop(name, None)
         module.weight = mx.arange(math.prod(outer) * size).reshape(*outer, -1)
         if isinstance(module, nn.QuantizedLinear):
-            module.__class__ = nn.Linear
+            patches.replace_class(module, nn.Linear)
     shard_weights(probe_model)
     modules, sharded = dict(probe_model.named_modules()), dict[str, LowRankUpdate]()
     for path, update in updates.items():

@@ -7,6 +7,7 @@ from typing import Any
 import mlx.core as mx
 import mlx.nn
 
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
@@ -35,7 +36,7 @@ def is_adaptable(module: Any) -> bool:
 def attach_update(module: Any, update: LowRankUpdate) -> None:
     """Make calls to a module include `update`. The fused CPU decoder reads it from the attribute `lora`."""
     module.lora = update
-    module.__class__ = _create_adapted_subclass(module.__class__)
+    patches.replace_class(module, _create_adapted_subclass(module.__class__))
 
 
 def attach_head_update(embedding: Any, update: LowRankUpdate) -> None:
