@@ -13,14 +13,17 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 
 @cache
 def to_pydantic(hint: Any) -> Any:
-    """Replace each TypedDict in a type with a model. Before Python 3.12, pydantic rejects `typing.TypedDict`."""
+    """Replace each TypedDict in a type with a model. Before Python 3.12, pydantic rejects `typing.TypedDict`.
+
+    A model's name, which schemas show, omits the suffix `Json`.
+    """
     if is_typeddict(hint):
         required = hint.__required_keys__
         fields: JsonObject = {
             key: (to_pydantic(field), ... if key in required else None)
             for key, field in sorted(get_type_hints(hint).items(), key=lambda pair: pair[0] not in required)
         }
-        return create_model(hint.__name__, __doc__=hint.__doc__, **fields)
+        return create_model(hint.__name__.removesuffix("Json"), __doc__=hint.__doc__, **fields)
     if get_origin(hint) in {Union, UnionType}:
         return reduce(operator.or_, map(to_pydantic, get_args(hint)))
     return list[to_pydantic(*get_args(hint))] if get_origin(hint) is list else hint  # type: ignore[misc]  # a value
