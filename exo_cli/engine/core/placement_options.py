@@ -180,7 +180,7 @@ class PlacementOptions(InstanceOptions, PresetOptions):
     ]
 
 
-# Recordings contain hints, so these keep their order. Other options follow them.
+# Recordings contain suggested commands, so these keep their order. Other options follow them.
 _HINT_ORDER = (
     "layers", "nodes", "min_nodes", "strategy", "engine", "context_tokens", "transport", "kv_bits", "draft",
     "keep_alive_seconds", "new", "evict",

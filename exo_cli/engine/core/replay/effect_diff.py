@@ -31,7 +31,8 @@ def _mask_text(value: object) -> object:
         case {"type": "Refusal" | "StopNode"}:
             masked.update(reason="", hint="")
         case {"nearest": dict(suggestion)}:
-            suggestion["what"] = ""
+            # The suggestions of 0.2.0 omit this flag.
+            suggestion.update(what="", command=str(suggestion.get("command")).replace(" --no-reschedule", ""))
         case {"type": "JournalEntry", "kind": kind, "fields": dict(fields)} if kind != "dropped":  # `why` is a counter
             fields.update(why="", reason="")
         case {"type": "EndTask"}:
