@@ -5,6 +5,7 @@ from itertools import product
 import pytest
 
 from exo_cli.engine.core.cards import card_from_config
+from exo_cli.engine.core.placement.memory import estimate_memory
 from tests.support.builders import INVALID_MODEL_NAMES
 
 CONFIG = {
@@ -82,3 +83,16 @@ def test_invalid_required_value_error_names_key(key, value):
 def test_invalid_model_name_is_rejected(name):
     with pytest.raises(ValueError, match="model name"):
         card_from_config(name, CONFIG, 1)
+
+
+def test_fp8_model_reserves_its_16_bit_size_and_a_layer_for_decoding():
+    config = {"model_type": "llama", "num_hidden_layers": 4, "hidden_size": 1024, "vocab_size": 1024}
+    embedding_bytes, layer_bytes = 2 << 20, 20 << 30
+    plain = card_from_config("m", config, embedding_bytes + 4 * layer_bytes)
+    fp8 = card_from_config(
+        "m", config | {"quantization_config": {"quant_method": "fp8"}}, embedding_bytes + 2 * layer_bytes
+    )
+    plain_cost, fp8_cost = (estimate_memory(card, "mlx", 512) for card in (plain, fp8))
+    assert (fp8.weight_bytes, fp8_cost.layer_bytes) == (plain.storage_bytes, plain_cost.layer_bytes)
+    assert fp8_cost.runner_bytes > layer_bytes > plain_cost.runner_bytes
+    assert "loaded_bytes" not in plain.model_dump()

@@ -138,7 +138,7 @@ def _estimate_from_layout(
     embedding = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
     weights = [-(-(spec.weight_bytes + (tp_size - 1) * spec.replicated_bytes) // tp_size) for spec in specs]
     # Loading reads a whole layer before slicing or converting it. That memory is free again by the first step.
-    load_bytes = max(spec.weight_bytes for spec in specs) if tp_size > 1 else 0
+    load_bytes = max(spec.weight_bytes for spec in specs) * ((tp_size > 1) + bool(card.loaded_bytes))
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
     if precision == "float32":
         encoder_bytes = max(0, embedding - card.embedding_bytes) if vision else 0
