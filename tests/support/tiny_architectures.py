@@ -89,7 +89,7 @@ _FIELDS: dict[str, dict[str, Any]] = {
     "glm4_moe": {**_GQA, **_DEEPSEEK_MOE, "use_qk_norm": True, "partial_rotary_factor": 0.5, "rope_scaling": None},
     "glm4_moe_lite": _MLA,
     "glm_moe_dsa": {**_SPARSE_MLA, "rope_parameters": {"rope_theta": 10000.0, "rope_type": "default"}},
-    "gpt_oss": {**_GQA, **_SLIDING, "num_experts_per_tok": 2, "num_local_experts": 4},
+    "gpt_oss": {**_GQA, **_SLIDING, "num_experts_per_tok": 2, "num_local_experts": 4, "attention_bias": True},
     "kimi_k2": _MLA,
     "kimi_k25": {"text_config": {**_MLA, "model_type": "kimi_k2"}},
     "llama": _GQA,

@@ -162,6 +162,8 @@ class DecoderProgram:
 
     def _plan_lora(self, modules: Sequence[Any]) -> list[Array]:
         """Plan three rounds that add the modules' LoRA updates to the matmul output: A, B and the sum."""
+        if not any(hasattr(module, "lora") for module in modules):
+            return []  # The LoRA buffers may be empty, and so have no address.
         workspace, positions, rounds = self._workspace, len(self._positions), list[list[Array]]()
         x, hidden, delta = map(buffer_address, (workspace.matmul_input, workspace.lora_hidden, workspace.lora_output))
         out = self._rows(workspace.matmul_output, sum(module.cpu_matmul.matrix.rows for module in modules))
