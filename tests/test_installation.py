@@ -54,6 +54,7 @@ def test_wheel_includes_completion_scripts(environment):
     assert process.stdout == (CHECKOUT / "completions/exo.fish").read_text()
 
 
+@pytest.mark.long
 def test_installed_example_plugin_adds_command(program, node, tmp_path):
     install(EXAMPLE, tmp_path, "--python", sys.executable, "--target", tmp_path / "site")
     items = [{"node_id": "n-a", "model": "org/Qwen3-4B-4bit"}, {"node_id": "n-b\x1b", "model": None}]

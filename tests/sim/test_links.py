@@ -105,6 +105,7 @@ def sever(cluster, first, second):
     cluster.run(60)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pair", [("n0", "n1"), ("n0", "n2"), ("n1", "n2")])
 def test_split_moves_off_nodes_that_cannot_reach_each_other(pair):
     cluster = Cluster(3)
@@ -123,6 +124,7 @@ def test_split_moves_off_nodes_that_cannot_reach_each_other(pair):
     assert cluster.settle() == [moved]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{"min_nodes": 3}, {"min_nodes": 2, "nodes": ["n1", "n2"]}])
 def test_split_without_an_alternative_waits_for_its_link(options):
     cluster = Cluster(3)
@@ -166,6 +168,7 @@ def test_split_model_returns_when_a_laptop_wakes_elsewhere_without_its_cable(lap
     assert (ring_hosts(cluster), problems(cluster)) == ({"moved", f"n{1 - laptop}"}, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_links_converge_after_random_faults(seed):
     world = make_world(seed, 2 + seed % 2)

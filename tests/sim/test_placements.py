@@ -155,6 +155,7 @@ def test_invariant_detects_mutation(monkeypatch, mutation, scenario, argument, v
         scenario(argument)
 
 
+@pytest.mark.long
 def test_draft_model_is_downloaded_by_rank_0_and_follows_rescheduling():
     cluster = Cluster(4)
     cluster.place(min_nodes=2, nodes=("n1", "n2", "n3"), draft=make_card("small"))

@@ -8,6 +8,7 @@ from exo_cli.engine.core.topology import RdmaFacts, RdmaPort
 from tests.sim.test_placements import Cluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("laptop", [0, 3])
 def test_rdma_group_forms_again_after_a_node_sleeps(laptop):
     cluster = Cluster(4)

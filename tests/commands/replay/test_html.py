@@ -186,6 +186,7 @@ def test_unwritable_html_path_prints_one_error(exo, tmp_path, file, code, reason
     assert [line.split(":")[0] for line in outcome.err.splitlines()] == ["error", *["hint"] * (2 if code == 1 else 1)]
 
 
+@pytest.mark.long
 def test_failed_write_preserves_existing_page(tmp_path):
     file = tmp_path / "page.html"
     file.write_bytes(PAGE_MARKER + b" the old one")

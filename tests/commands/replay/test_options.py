@@ -59,6 +59,7 @@ def logs(tmp_path_factory):
     return folder
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mode",
     [

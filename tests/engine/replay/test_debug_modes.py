@@ -68,9 +68,8 @@ def test_missing_record_or_invalid_event_is_rejected(tmp_path):
         check_edited_log(recording_path("clean.bin"), [], [(5, str(tmp_path / "none"))])
 
 
-@pytest.mark.parametrize(
-    ("name", "kind"), [FAULTS[0], *(pytest.param(*fault, marks=pytest.mark.long) for fault in FAULTS[1:])]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "kind"), FAULTS)
 def test_finding_shrinks_to_minimal_failing_test(tmp_path, name, kind):
     finding, minimal, test_source = shrink_log(recording_path(name), kind)
     assert len(minimal) <= 6

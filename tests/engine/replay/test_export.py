@@ -66,6 +66,7 @@ def test_redacted_upstream_export_preserves_findings(tmp_path, path):
     assert summarize_findings(tmp_path / "out.log") == summarize_findings(path)
 
 
+@pytest.mark.long
 def test_native_export_preserves_state_and_findings(tmp_path, native_log):
     assert run_export(native_log, tmp_path / "out.log.zst") == 4000
     assert get_hash_and_findings(tmp_path / "out.log.zst") == get_hash_and_findings(native_log)

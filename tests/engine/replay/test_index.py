@@ -96,6 +96,7 @@ def test_indexed_explain_includes_findings(faulty_log, tmp_path):
         assert result["item"]["history"]["findings"] == [finding]
 
 
+@pytest.mark.long
 def test_index_handles_log_ending_on_checkpoint(tmp_path):
     """A footer with a wrong hash follows the last checkpoint. Queries that stop before it must not report it."""
     path, cache = (
@@ -122,6 +123,7 @@ def test_equivalent_paths_share_one_index(healthy_log, tmp_path, monkeypatch):
     assert len(inodes) == 1
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform == "darwin", reason="macOS requires UTF-8 file names")
 def test_log_with_non_utf8_path_is_indexed(healthy_log, tmp_path):
     log, cache = shutil.copytree(healthy_log, tmp_path / os.fsdecode(b"l\xff")), tmp_path / "cache"

@@ -178,6 +178,7 @@ async def test_remote_code_requires_trust(home):
         await make_store(home).fetch(card, lambda *_: None)
 
 
+@pytest.mark.long
 async def test_hub_model_requires_trust_only_if_config_references_code(home, hub):
     assert (await make_store(home, hub).resolve("org/tiny")).own_code is None, "no config references the code"
     hub.files["tokenizer_config.json"] = b'{"auto_map": {"AutoTokenizer": ["modeling_evil.T", null]}}'
@@ -233,6 +234,7 @@ async def test_resolve_fetches_metadata_and_fetch_downloads_files(home, hub):
     assert await offline.fetch(card, lambda *_: None) == folder
 
 
+@pytest.mark.long
 async def test_saved_token_is_used_unless_disabled(home, hub):
     saved = home / ".cache/huggingface/token"
     saved.parent.mkdir(parents=True)
@@ -242,6 +244,7 @@ async def test_saved_token_is_used_unless_disabled(home, hub):
     assert [request.token for request in hub.requests if "/api/" in request.path] == ["Bearer hf_saved", None]
 
 
+@pytest.mark.long
 async def test_fetch_uses_commit_pinned_in_card(home, hub):
     store = make_store(home, hub)
     card = await store.resolve("org/tiny")
@@ -257,6 +260,7 @@ async def test_fetch_uses_commit_pinned_in_card(home, hub):
     assert store.find(card) is None
 
 
+@pytest.mark.long
 async def test_fetch_explains_that_a_converted_model_is_local_to_another_node(home, hub):
     card = CARD.model_copy(update={"commit": None, "model_id": "org/tiny-4bit"})
     with pytest.raises(errors.ExoError, match="org/tiny-4bit is a local model of another machine") as raised:
@@ -265,6 +269,7 @@ async def test_fetch_explains_that_a_converted_model_is_local_to_another_node(ho
     assert raised.value.details["permanent"]
 
 
+@pytest.mark.long
 async def test_fetch_fails_if_hub_weights_differ_from_placed_copy(home, hub):
     card = CARD.model_copy(update={"commit": None, "storage_bytes": 1})
     with expect_error(errors.BadDataError, permanent=True, match="the hub's weights for org/tiny differ from the copy"):
@@ -296,6 +301,7 @@ async def test_offline_mode_makes_no_requests(home, hub, variable):
     assert hub.requests == []
 
 
+@pytest.mark.long
 async def test_cancelled_fetch_kills_subprocess_and_can_resume(home, hub):
     hub.stall_at = 1000
     store = make_store(home, hub)
@@ -312,6 +318,7 @@ async def test_cancelled_fetch_kills_subprocess_and_can_resume(home, hub):
     assert hub.requested_ranges() in (["bytes=1000-"], [None])
 
 
+@pytest.mark.long
 async def test_concurrent_fetches_download_model_once(home, hub):
     store, progress = make_store(home, hub), ([], [])
     hub.chunk_delay_seconds = 0.02
@@ -325,6 +332,7 @@ async def test_concurrent_fetches_download_model_once(home, hub):
 SHARDS = {f"model-0000{i}-of-00002.safetensors": make_safetensors(100, i) for i in (1, 2)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("weights", [{WEIGHTS_FILE: WEIGHTS}, SHARDS], ids=["single", "sharded"])
 async def test_stale_index_is_ignored(home, hub, weights):
     stale = {f"model.layers.{i}.w": f"model-0000{i + 1}-of-00005.safetensors" for i in range(2)}

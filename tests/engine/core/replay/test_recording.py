@@ -109,6 +109,7 @@ def is_equivalent(left: object, right: object) -> bool:
     return left == right
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Start, *get_args(Input)], ids=lambda kind: kind.__name__)
 def test_input_round_trips(kind):
     @settings(max_examples=40, deadline=None, database=None)
@@ -136,6 +137,7 @@ def test_input_round_trips(kind):
     check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", list_effect_types(), ids=lambda kind: kind.__name__)
 def test_effects_serialize_to_equal_json_only_if_equal(kind):
     @settings(max_examples=25, deadline=None, database=None)
@@ -274,6 +276,7 @@ def test_newer_format_is_distinguished_from_corruption():
         decode_recording_header(b'{"kind":"exo-log","format":1}')
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None, database=None)
 @given(JUNK)
 def test_junk_raises_only_bad_line_error(line):
