@@ -41,8 +41,9 @@ class AdapterConfig:
 
     def scale(self, module: str, rank: int) -> float:
         """Return the factor of the update `B @ A` to a module, given its name in the adapter."""
-        alpha = next((alpha for pattern, alpha in self.alpha_patterns.items() if pattern.match(module)), self.alpha)
-        return alpha / math.pow(rank, self.rank_exponent)
+        names = module, f"{module}.weight"  # `target_parameters` names a router by its weight.
+        alphas = (alpha for pattern, alpha in self.alpha_patterns.items() if any(map(pattern.match, names)))
+        return next(alphas, self.alpha) / math.pow(rank, self.rank_exponent)
 
 
 def is_adapter(names: Collection[str]) -> bool:

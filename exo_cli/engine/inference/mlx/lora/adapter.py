@@ -107,25 +107,31 @@ class Adapter:
         for index, by_path in by_layer.items():
             if index is None:
                 for stored in by_path.values():
-                    self._add_embedding_update(model, stored, paths)
+                    self._add_outer_update(model, stored, paths)
             else:
                 for name, module, update in convert_layer(layers[index], by_path):
                     _check_update(name, module, update)
-                    self._add_update(name, paths[id(module)], update)
+                    if is_adaptable(module):
+                        self._add_update(name, paths[id(module)], update)
+                    else:  # A router that uses its weight directly. PEFT also merges this update.
+                        module.weight = (module.weight + update.b @ update.a).astype(module.weight.dtype)
 
     def _add_update(self, name: str, path: str, update: LowRankUpdate) -> None:
         if self._updates.setdefault(path, update) is not update:
             raise ValueError(f"{name} is the second update to {path}")
 
-    def _add_embedding_update(self, model: Any, stored: StoredUpdate, paths: Mapping[int, str]) -> None:
+    def _add_outer_update(self, model: Any, stored: StoredUpdate, paths: Mapping[int, str]) -> None:
+        """Add an update to a module outside the decoder layers."""
         parts, leaf, update = get_model_parts(model), _leaf_name(stored.name), stored.scaled()
         embedding, head = parts.backbone[parts.architecture.embedding_name], parts.language_model.get(_HEAD)
         module = {parts.architecture.embedding_name: embedding, _HEAD: head or embedding}.get(leaf)
+        if module is None and isinstance(parts.backbone.get(leaf), nn.Linear | nn.QuantizedLinear):
+            module = parts.backbone[leaf]
         _check_update(stored.name, module, update)
         if leaf != _HEAD or head is not None:
             self._add_update(stored.name, paths[id(module)], update)
         # mlx-lm adapts both uses of a tied embedding, and PEFT only the named one.
-        if head is None and (leaf == _HEAD or not stored.config.is_peft):
+        if head is None and module is embedding and (leaf == _HEAD or not stored.config.is_peft):
             self._tied_head_updates.append(update)
 
 
@@ -134,7 +140,8 @@ def _leaf_name(path: str) -> str:
 
 
 def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
-    if not is_adaptable(module):
+    is_router = type(module).__name__ == "MoEGate" and "weight" in module and "scales" not in module
+    if not is_adaptable(module) and not is_router:
         raise ValueError(f"{name} is not a linear layer of the language model")
     outer = [factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2]
     shape = *max(outer, default=()), update.b.shape[-2], update.a.shape[-1]
