@@ -8,7 +8,7 @@ from importlib.metadata import version
 
 import pytest
 
-from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu
+from exo_cli.engine.inference.mlx.device import on_gpu
 from tests.compat.fixtures import RELEASE, V0_2, read_fixture
 from tests.e2e.cluster import Home
 
@@ -26,7 +26,7 @@ def released_folder_key(model_dir, mode):
     ids=["579156e", "f07effbc"],
 )
 def test_first_request_hits_the_cache(tmp_path, release, folders):
-    if release == V0_2 and (on_gpu() or not has_cpu_kernels()):
+    if release == V0_2 and on_gpu():
         pytest.skip("this cache was saved by the fast CPU kernels")
     model_dir = shutil.copytree(RELEASE / "home" / "models" / "org--tiny", tmp_path / "tiny")
     with closing(Home(tmp_path / "home", tmp_path / "scratch")) as home:

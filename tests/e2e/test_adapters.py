@@ -74,12 +74,15 @@ def test_adapter_is_a_model_of_its_own_and_survives_a_lost_node(desktop, new_hom
     # The adapter alone finds its base.
     item = desktop.exo("place", tuned, "--layers", "desktop=3,laptop=3", "--dry-run", "-o", "json").ok().item
     assert (item["model"], item["base_model"], item["adapter"]) == ("tuned", "base", "tuned")
-    item = (
-        desktop.exo("place", base, "--adapter", tuned, "--nodes", "laptop,desktop", "-o", "json", seconds=120).ok().item
-    )
+    # The laptop cannot find an imported adapter by its path, so it needs a transfer.
+    desktop.exo("models", "import", tuned, "tuned").ok()
+    options = "--adapter", "tuned", "--nodes", "laptop,desktop"
+    item = desktop.exo("place", base, *options, "-o", "json", seconds=120).ok().item
+    assert list(laptop.paths.models.glob("tuned@local-*/adapter_model.safetensors"))
     assert item["nodes"] == [laptop.show()["node_id"]]
     assert desktop.exo("place", base).ok().out.strip() == plain["instance_id"]
-    assert desktop.exo("place", tuned).ok().out.strip() == item["instance_id"]
+    assert desktop.exo("place", "tuned").ok().out.strip() == item["instance_id"]
+    desktop.exo("diff", "-f", "-", stdin=f'[models."{base}"]\nadapter = "tuned"\n').ok()
     tuned_logprob = first_logprob(desktop, "tuned")
     assert abs(tuned_logprob - plain_logprob) > 0.01
     assert first_logprob(laptop, "base") == pytest.approx(plain_logprob, abs=1e-3)
