@@ -9,6 +9,7 @@ from exo_cli.engine.client.watch_client import RECONNECT_SECONDS, Delta, ListTra
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.ui import views
 from exo_cli.ui.console import Format
 
@@ -31,7 +32,7 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
     with host.connect() as client:
         for event in ReconnectingClient(client, host.console.info, reconnect_seconds).stream(rpc.watch(what=resource)):
             if event.get("type") == "changed":
-                deltas = tracker.update(event)
+                deltas = tracker.update(add_aliases(kind.document, event, within=("items",)))
                 if host.format is Format.TABLE and host.console.on_terminal:
                     host.console.clear_screen()
                     host.show_list(kind, event, f"no {resource}")

@@ -92,7 +92,7 @@ SETTING = views.Kind(
     (
         views.Column("KEY", views.field_formatter("key")),
         views.Column("VALUE", views.field_formatter("value"), elastic=True),
-        views.Column("FROM", views.field_formatter("source"), elastic=True, label="SOURCE"),
+        views.Column("SOURCE", views.field_formatter("source"), elastic=True),
     ),
 )
 _VALUE_PATTERNS = {"number": re.compile(r"-?[0-9]+(\.[0-9]+)?"), "time": re.compile(r"[0-9]+(\.[0-9]+|[smhd])?")}

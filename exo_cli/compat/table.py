@@ -52,6 +52,7 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "Host.interrupted": "interrupt_message",
         "Host.config": "paths",
         "Host.follow": ("follow", {"waiting": "stream", "hear": "on_event"}),
+        "Message": "JsonObject",
         "PluginFacts": "PluginInfo",
         "PluginInfo.standing": "status",
     },
@@ -60,6 +61,9 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
     },
     "exo_cli.engine.client.async_client": {
         "AsyncClient.asking": "stream",
+    },
+    "exo_cli.engine.client.endpoint": {
+        "Message": "JsonObject",
     },
     "exo_cli.engine.core.cards": {
         "size_of": "parse_optional_size",

@@ -1,11 +1,13 @@
 """Status values get a display label on a terminal and stay unchanged in piped and JSON output."""
 
 import json
+from contextlib import suppress
 
 import pytest
 
+from exo_cli import schemas
 from exo_cli.api import Console, Format, Host
-from exo_cli.commands import doctor, plugin
+from exo_cli.commands import bench, cluster, doctor, plugin
 from exo_cli.ui import views
 
 
@@ -48,3 +50,34 @@ def test_progress_is_labeled_only_on_a_terminal(on_terminal, expected, capsys, m
 def test_drop_reason_without_a_label_is_kept():
     item = views.label_drop_reasons({"old code at the door": 2, "malformed": 1})
     assert item == {"expired join code": 2, "malformed": 1}
+
+
+@pytest.mark.parametrize(
+    ("on_terminal", "expected"),
+    [(True, "state complete source exo"), (False, "status whole state complete source exo")],
+)
+def test_field_table_hides_released_keys_but_a_pipe_keeps_released_values(on_terminal, expected, capsys, monkeypatch):
+    monkeypatch.setattr(Console, "on_terminal", on_terminal)
+    host = Host(Console())
+    host.output = Format.PLAIN
+    host.show_item(views.MODEL, {"item": {"status": "whole", "keeper": "exo"}})
+    assert capsys.readouterr().out.split() == expected.split()
+
+
+def test_columns_read_only_declared_keys():
+    """Columns name their keys in strings, which mypy cannot check."""
+
+    class KeyRecorder(dict):
+        def __missing__(self, key):
+            return self.setdefault(key)
+
+        get = __missing__
+
+    kinds = [each for module in (views, bench, cluster) for each in vars(module).values() if type(each) is views.Kind]
+    for kind in kinds:
+        item = KeyRecorder()
+        for column in kind.columns:
+            with suppress(TypeError):  # a column that needs a value
+                column.cell(item)
+        declared = schemas.get_kind_fields(f"{kind.document}List", deprecated=True)
+        assert item.keys() <= set(declared or getattr(rpc, kind.document).__annotations__), kind.document

@@ -42,10 +42,6 @@ def test_shared_unknown_and_embedded_node_ids_stay_and_are_looked_up_once():
         assert names.substitute(f"{a},{b} {gone} /logs/{a}") == f"desk,{b} {gone} /logs/{a}"
 
 
-def test_model_details_use_the_terms_of_the_table():
-    assert views.label_model_fields({"status": "whole", "keeper": "exo"}) == {"status": "complete", "source": "exo"}
-
-
 def test_released_alignment_function_still_truncates():
     assert columns.aligned([("x" * 20, "end")], frozenset({0}), 15) == ["xxxxxxxxx…  end"]
 

@@ -25,7 +25,6 @@ RESPONSE_TIMEOUT_SECONDS = 15.0
 IDLE_PROBE_SECONDS = 5.0
 MAX_FRAME_BYTES = 64 << 20
 
-Message = JsonObject
 ResponseStream = Generator[JsonObject, None, JsonObject]
 
 

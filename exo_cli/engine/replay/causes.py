@@ -1,7 +1,7 @@
 """Answer `exo replay --why`: the reason that an instance is not serving, or was deleted."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, cast
+from typing import Final
 
 from exo_cli.engine.core.desired_state import describe_pending, placement_instances
 from exo_cli.engine.core.events import DeleteReason, DownloadKind
@@ -44,7 +44,7 @@ def explain_causes(
     for instance_id, instance in fold.state.instances.items():
         if instance_id in matches:
             all_rows = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
-            rows = [row for row in cast("list[Reason]", all_rows) if row["runner_id"] in instance.runner_ids]
+            rows = [row for row in all_rows if row["runner_id"] in instance.runner_ids]
             verdicts += [row for row in rows if row["runner_id"] in matches[instance_id]]
             problem = next(_iter_problems(fold, instance, rows), None)
             status, cause = ("ready", "every runner is serving") if problem is None else ("not ready", problem)

@@ -31,7 +31,7 @@ from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel
-from exo_cli.engine.core.lib.json_values import JsonChange
+from exo_cli.engine.core.lib.json_values import JsonChange, JsonObject
 from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
 from exo_cli.engine.core.protocol.messages import (
     ControlRequest,
@@ -50,7 +50,6 @@ from exo_cli.engine.core.topology import NodeFacts
 
 RECORD_FORMAT = 2
 MAX_RECORDING_LINE_BYTES = MAX_LOG_LINE_BYTES
-JsonObject = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)

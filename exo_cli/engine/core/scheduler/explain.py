@@ -11,6 +11,7 @@ from datetime import datetime
 
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.scheduler.planner import RULES, LocalRunner, LocalState, PlannerView
 from exo_cli.engine.core.state import State
@@ -281,12 +282,12 @@ def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream:
 
 def explain_matching_runners(
     state: State, prefix: str, at: datetime | None, *, node: str = "", upstream: bool = False
-) -> list[dict[str, object]]:
+) -> list[rpc.Reason]:
     """Return the rule verdicts, as JSON values, for each placed runner that matches `prefix`.
 
     The prefix is matched against the runner, instance, model and node IDs and the node name.
     """
-    rows: list[dict[str, object]] = []
+    rows: list[rpc.Reason] = []
     for instance in state.instances.values():
         for shard in instance.shards:
             member = state.nodes.get(shard.node_id)

@@ -158,7 +158,7 @@ class StatusHandlers:
         rows = explain_matching_runners(state, query, now) or explain_matching_runners(
             state, resolve_short_name(query), now
         )
-        items = cast("list[rpc.Reason]", rows) + _explain_pending(state, query)
+        items = rows + _explain_pending(state, query)
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")
         return {"revision": state.index, "items": items}
