@@ -28,9 +28,11 @@ def main() -> int:
     # Let Ctrl-C kill the process without a traceback during imports. The app restores the handler.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+    gc.disable()  # The imported modules live until exit, so no collection needs to scan them.
     from exo_cli.app import main as app
 
-    gc.freeze()  # The imported modules live until exit, so later collections need not scan them.
+    gc.freeze()
+    gc.enable()
     return app(argv)
 
 
