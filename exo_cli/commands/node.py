@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 import typer
 
@@ -502,7 +502,7 @@ def start(
     from exo_cli.engine.node.node import run_node
 
     host.interrupt_message = "stopped"
-    run_node(options, on_ready=lambda info: _print_ready(host, cast("rpc.Node", info)))
+    run_node(options, on_ready=lambda info: _print_ready(host, info))
 
 
 def _print_ready(host: Host, info: rpc.Node) -> None:

@@ -8,6 +8,7 @@ import pytest
 from exo_cli import schemas
 from exo_cli.api import Console, Format, Host
 from exo_cli.commands import bench, cluster, doctor, plugin
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 
 

@@ -123,8 +123,7 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
     while True:
         try:
             capability = "vision" if conversation.has_images else "completion"
-            params: JsonObject = {"evict": True, **host.command_metadata()}
-            request = rpc.place(model=model, again=True, capability=capability, **params)
+            request = rpc.place(model=model, evict=True, again=True, capability=capability, **host.command_metadata())
             item = call_place(client, request, host.console.info)["item"]
         except InfeasibleError as rejection:
             in_use = rejection.details.get("in_use")

@@ -16,9 +16,9 @@ from pathlib import Path
 from exo_cli.engine.core.consensus.effects import Effects, Input, Now
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.replay.recording import (
     MAX_RECORDING_LINE_BYTES,
-    JsonObject,
     RecordingHeader,
     ReplyHandleIds,
     Start,

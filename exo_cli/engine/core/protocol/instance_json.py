@@ -101,7 +101,6 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         "strategy": instance.strategy,
         "engine": instance.engine,
         "context_tokens": instance.context_tokens,
-        **cast("rpc.Empty", options),
         "keep_alive_seconds": instance.keep_alive_seconds,
         "placement_id": instance.placement_id,
         "reschedule": instance.placement is None or instance.placement.reschedule,
@@ -111,7 +110,9 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         "progress": progress,
         "error": next(filter(None, download_errors), failures.last_error if failures else None),
     }
-    return {**item, "base_model": instance.model_card.model_id} if instance.adapter else item
+    if instance.adapter:
+        item["base_model"] = instance.model_card.model_id
+    return cast("rpc.Instance", {**item, **options})
 
 
 def deleting_instance_item(state: State, instance_id: str) -> rpc.Instance:

@@ -208,17 +208,15 @@ class _Generation:
                     migration=self._migration,
                 )
                 await requests.remote.open(route.address, open_message)
-            await self._emit(
-                {
-                    "type": "started",
-                    "task_id": task_id,
-                    "instance_id": instance.instance_id,
-                    "model": instance.served_card.model_id,
-                    "node_id": instance.shards[0].node_id,
-                    **warning,
-                    "max_tokens": request.sampling.max_tokens if request.sampling else None,
-                }
-            )
+            started: rpc.GenerationEvent = {
+                "type": "started",
+                "task_id": task_id,
+                "instance_id": instance.instance_id,
+                "model": instance.served_card.model_id,
+                "node_id": instance.shards[0].node_id,
+                "max_tokens": request.sampling.max_tokens if request.sampling else None,
+            }
+            await self._emit({**started, **warning})
             has_images = isinstance(request, ImageParams)
             async with aclosing(requests.read_frames(task_id, route.address, dedicated=has_images)) as frames:
                 async for frame in frames:
@@ -247,9 +245,9 @@ def _client_name(params: rpc.RoutingParams) -> str:
 
 def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
     if isinstance(frame, ImageChunk):
-        return {"type": "image", "sequence": sequence, **cast("rpc.Empty", frame.image.model_dump())}
+        return cast("rpc.GenerationEvent", {"type": "image", "sequence": sequence, **frame.image.model_dump()})
     if isinstance(frame, ProgressChunk):
-        return {"type": "progress", "sequence": sequence, **cast("rpc.Empty", frame.progress.model_dump())}
+        return cast("rpc.GenerationEvent", {"type": "progress", "sequence": sequence, **frame.progress.model_dump()})
     if isinstance(frame, PromptChunk):
         return {
             "type": "prompt",
@@ -257,7 +255,7 @@ def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
             "cached_tokens": frame.usage.cached_tokens,
         }
     if isinstance(frame, CallChunk):
-        return {"type": "call", "sequence": sequence, **cast("rpc.Empty", frame.call.model_dump())}
+        return cast("rpc.GenerationEvent", {"type": "call", "sequence": sequence, **frame.call.model_dump()})
     event: rpc.GenerationEvent = {
         "type": "chunk" if frame.kind == "text" else "reasoning",
         "sequence": sequence,

@@ -351,7 +351,7 @@ class InstanceHandlers:
         elif "keep_alive_seconds" in params:
             keep_alive_result = await self.submit(
                 SetKeepAlive(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),
-                {**params, "command_id": None},
+                {"client": params.get("client"), "user": params.get("user")},
             )
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return respond(item)

@@ -4,6 +4,7 @@ The node that owns a file is polled with a cursor, so it keeps no per-client sta
 """
 
 from pathlib import Path
+from typing import cast
 
 import trio
 
@@ -112,5 +113,5 @@ def _parse_cursor(value: object) -> LogCursor | None:
 
 def _extract_lines(response: rpc.LogPage) -> list[str]:
     """Return the string entries of `lines` from an untrusted peer response."""
-    lines = response.get("lines")
+    lines = cast("object", response.get("lines"))
     return [line for line in lines if isinstance(line, str)] if isinstance(lines, list) else []

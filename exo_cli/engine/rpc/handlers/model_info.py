@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from pathlib import Path
+from typing import cast
 
 import trio
 
@@ -76,7 +77,7 @@ class ModelInfoHandlers:
     async def _query_peer(self, node_id: str, card: ModelCard) -> list[str] | None:
         with suppress(ExoError):
             request = rpc.model_info(model=card.model_id, local=True)
-            match await call_peer(self._node, peer_address(self._node, node_id), request):
+            match cast("object", await call_peer(self._node, peer_address(self._node, node_id), request)):
                 case {"item": {"capabilities": list(names)}}:
                     return [name for name in names if isinstance(name, str)]
                 case _:

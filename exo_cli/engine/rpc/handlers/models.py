@@ -242,8 +242,8 @@ class _DownloadMeter:
 
 def progress_event(name: str, status: str, detail: str, done_bytes: int = 0, total_bytes: int = 0) -> rpc.ProgressEvent:
     """Build a `progress` event for a model, with byte counts for a progress bar if the total is known."""
-    counts: rpc.ProgressCounts = {"completed": done_bytes, "total": total_bytes, "unit": "bytes"} if total_bytes else {}
-    return {"type": "progress", "item": {"model": name, "status": status, "progress": detail}, **counts}
+    event: rpc.ProgressEvent = {"type": "progress", "item": {"model": name, "status": status, "progress": detail}}
+    return {**event, "completed": done_bytes, "total": total_bytes, "unit": "bytes"} if total_bytes else event
 
 
 def _format_eta(seconds: float) -> str:

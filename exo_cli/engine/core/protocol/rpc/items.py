@@ -254,7 +254,7 @@ class Shard(TypedDict):
 
     node_id: str
     layers: list[int]
-    memory_bytes: int
+    memory_bytes: int | None
     precision: str | None
 
 

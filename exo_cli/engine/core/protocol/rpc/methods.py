@@ -190,7 +190,7 @@ class InstanceList(ListResult[items.Instance]):
 
 
 class PlaceParams(CommandMetadata, total=False):
-    """A model or preset to place. Every placement option is accepted; those that name something are listed.
+    """A model or preset to place. Every placement option is accepted; those that code sets or reads by name are listed.
 
     Attributes:
         again: Default to the keep-alive of the model's last instance, unless a user deleted it.
@@ -204,6 +204,7 @@ class PlaceParams(CommandMetadata, total=False):
     engine: str | None
     draft: str | None
     adapter: str | None
+    evict: bool
     again: bool
     retry_hashing: bool
     capability: str
