@@ -1,19 +1,24 @@
 """Format the results of `exo replay` as tables and lines of text."""
 
+from __future__ import annotations
+
 import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, UNREPORTED, FindingJson
-from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, format_count
-from exo_cli.engine.core.protocol.rpc import Reason, Rule
-from exo_cli.engine.core.replay import reports
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role, Table
 from exo_cli.ui.views import Column, Kind, field_formatter, format_cell
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from exo_cli.engine.core.lib.json_values import JsonObject
+    from exo_cli.engine.core.protocol.rpc import Reason, Rule
+    from exo_cli.engine.core.replay import reports
 
 LOG_ALIGNMENT = Kind(
     "LogComparison",
