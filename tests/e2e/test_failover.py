@@ -38,8 +38,8 @@ def find_agreed_master(homes, exclude=()):
     return matches[0] if len(masters) == 1 and matches else None
 
 
-def get_instance_ids(home):
-    return {item["instance_id"] for item in home.call("instances")["items"]}
+def get_placement_ids(home):
+    return {item["placement_id"] for item in home.call("instances")["items"]}
 
 
 def read_tokens(chat):
@@ -88,13 +88,10 @@ def test_minority_takes_over_and_state_converges_when_majority_resumes(start_clu
         survivor = homes[2]
         with survivor.fast_forward():
             wait_until(lambda: find_agreed_master([survivor]), "failover", FAILOVER_TIMEOUT_SECONDS)
-        instance_id = survivor.exo("place", "alone").ok().out.strip()
+        placement_id = survivor.exo("place", "alone").ok().out.strip()
     finally:
         for home in homes[:2]:
             home.node.process.send_signal(signal.SIGCONT)
     wait_until(lambda: find_agreed_master(homes), "one master", 30)
-    wait_until(
-        lambda: len({frozenset(get_instance_ids(home)) for home in homes}) == 1, "the instance lists to converge"
-    )
-    if instance_id not in get_instance_ids(survivor):
-        assert instance_id in survivor.node.err, "a lost acknowledged write is reported"
+    # If the majority wins, it restores the placement under a new instance ID.
+    wait_until(lambda: all(get_placement_ids(home) == {placement_id} for home in homes), "the placement everywhere")
