@@ -153,12 +153,11 @@ def _start_server():
     """Return the socket of a new server, which exits with this process."""
     ours, theirs = socket.socketpair()
     with theirs:
-        server = subprocess.Popen(
+        subprocess.run(
             [sys.executable, "-m", __name__, str(theirs.fileno())], env=_SERVER_ENVIRONMENT,
             cwd=Path(__file__).parents[2], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
-            pass_fds=[theirs.fileno()],
+            pass_fds=[theirs.fileno()], check=True,
         )  # fmt: skip
-    atexit.register(server.wait)
     atexit.register(ours.close)
     return ours
 
@@ -224,6 +223,8 @@ def main():
     _import_package("exo_serve")
     gc.freeze()
     gc.enable()
+    if os.fork():  # Detach, because tests check that they leave no child process.
+        os._exit(0)
     request, fds = _serve(socket.socket(fileno=int(sys.argv[1])))
     module, sys.path[:1], sys.argv[:], environment, directory, start_new_session = request
     _replace_streams(fds)
