@@ -14,7 +14,7 @@ from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
 pytest_plugins = ["tests.support.cli_fixtures"]
 
 _HOME_IDS = itertools.count()
-_LONG_MODULE = re.compile(r"^pytestmark = .*\bmark\.long\b", re.MULTILINE)
+_LONG_MODULE = re.compile(r"^pytestmark = \[?\s*(.*, )?pytest\.mark\.long\b", re.MULTILINE)
 
 # Generated inputs repeat between runs. --hypothesis-profile=explore draws new ones.
 hypothesis.settings.register_profile("explore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])

@@ -24,6 +24,7 @@ def run_with_closed_fds(closed: str, *argv: str) -> "subprocess.CompletedProcess
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("argv", [("runners",), ("--version",), ("chat", "--help"), ("completion", "bash")])
 def test_closed_stdout_prints_error_and_hint(node, argv):
     node(runners=reply_with({"revision": 1, "items": []}))

@@ -24,6 +24,7 @@ def test_committed_pages_are_up_to_date():
     assert manual.main(["check"]) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", ["1", "2"])
 def test_generated_pages_are_independent_of_hash_seed(seed):
     """Some option names come from sets, whose order depends on the hash seed."""
@@ -34,6 +35,7 @@ def test_generated_pages_are_independent_of_hash_seed(seed):
     assert (process.returncode, process.stderr) == (0, "")
 
 
+@pytest.mark.long
 def test_check_reports_stale_files_and_write_regenerates_them(tmp_path, monkeypatch, capsys):
     shutil.copytree(CHECKOUT / "man", tmp_path / "man")
     (tmp_path / "exo_cli").mkdir()

@@ -66,6 +66,7 @@ def list_request_params(cluster, method):
     return [frame["params"] for frame in cluster.requests if frame.get("method") == method]
 
 
+@pytest.mark.long
 def test_top_keys_select_inspect_and_delete(cluster, program_path):
     terminal = Terminal(program_path, "top")
     try:

@@ -122,7 +122,7 @@ class RunnerObserver:
         await self.handle.send(Generate(task_id=task_id, params=ChatParams(messages=(message,))))
 
 
-@pytest.fixture(params=["processes", "fake"])
+@pytest.fixture(params=[pytest.param("processes", marks=pytest.mark.long), "fake"])
 def harness(request, tmp_path):
     return HostHarness(request.param, tmp_path)
 

@@ -267,6 +267,7 @@ async def test_handler_exception_fails_only_that_request(rig: Rig, caplog: pytes
     assert "handler failed" in caplog.text
 
 
+@pytest.mark.long
 async def test_canceled_requests_do_not_exhaust_capacity(rig: Rig) -> None:
     client = await rig.listen()
     async with rig.start_server(echo, hang) as node:
@@ -415,6 +416,7 @@ async def test_messages_from_multiple_publishers_arrive_exactly_once(rig: Rig) -
         assert sorted(listener.numbers("gossip")) == list(range(30))
 
 
+@pytest.mark.long
 async def test_canceling_receive_loses_no_messages(rig: Rig) -> None:
     publisher, subscriber = await rig.listen(), await rig.listen()
     async with start_listener(subscriber) as listener:

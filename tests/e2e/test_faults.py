@@ -8,6 +8,8 @@ from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def scripts(script):
@@ -73,7 +75,6 @@ def test_chat_survives_one_runner_crash_but_not_two(home, scripts):
     assert restarted.pid != process.pid
 
 
-@pytest.mark.long
 def test_suspended_runner_times_out_and_restarts(new_home, scripts):
     home = new_home()
     home.environment |= {"EXO_STALL_SECONDS": "5"}
@@ -118,7 +119,6 @@ def test_failed_request_does_not_affect_runner(home, scripts):
     assert home.runners()[0]["failures"] == 0
 
 
-@pytest.mark.long
 def test_runner_ignoring_stop_command_is_killed(home, scripts):
     instance = home.place("m", scripts["hung"])
     chat = home.spawn("chat", "hello")
@@ -134,7 +134,6 @@ def test_runner_ignoring_stop_command_is_killed(home, scripts):
     assert [runner["instance_id"] for runner in home.runners()] == [replacement]
 
 
-@pytest.mark.long
 def test_runners_why_explains_blocked_runner(home, scripts):
     with home.client() as client:
         placement = client.call("place", model="m", engine=f"scripted:{scripts['slow']}", new=True)["item"]
@@ -156,7 +155,6 @@ def test_waiting_chat_fails_when_instance_is_deleted(home, scripts):
     chat.wait(3).failed(7, f"instance {item['instance_id']} was deleted")
 
 
-@pytest.mark.long
 def test_load_failure_reports_reason_with_bounded_log_growth(home):
     before, counts = home.log_bytes(), home.record_counts()
     with home.fast_forward():
@@ -179,7 +177,6 @@ def test_load_failure_reports_reason_with_bounded_log_growth(home):
     assert "tensor 7 is missing" in home.exo("runners", "logs", runner["runner_id"]).ok().out
 
 
-@pytest.mark.long
 def test_download_failure_reports_reason_with_bounded_log_growth(home):
     before, counts = home.log_bytes(), home.record_counts()
     instance = home.call("place", model="org/tiny", engine="mlx")["item"]["instance_id"]
@@ -198,7 +195,6 @@ def test_download_failure_reports_reason_with_bounded_log_growth(home):
     assert home.log_bytes() - before <= 4000
 
 
-@pytest.mark.long
 def test_killed_node_leaves_no_orphans_and_recovers_from_log(home, scripts):
     instance = home.place("m", scripts["endless"])
     last_index = home.records()[-1]["index"]

@@ -11,6 +11,7 @@ from exo_cli.engine.core.placement.memory import RUNNER_MARGIN_BYTES
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
 from tests.engine.inference.tiny_models import write_model
+from tests.support.tiers import sample
 
 pytestmark = [
     pytest.mark.long,
@@ -54,7 +55,7 @@ def home(new_home):
     return home
 
 
-@pytest.mark.parametrize("architecture", MODELS)
+@pytest.mark.parametrize("architecture", sample(MODELS, "qwen3_moe", "gemma3_text", rest=pytest.mark.accept))
 def test_peak_rss_matches_memory_estimate(home, tmp_path, architecture):
     model = write_model(tmp_path / architecture, architecture, **MODELS[architecture])
     plan = home.exo("place", model, "--dry-run", "-o", "json").ok().item

@@ -72,7 +72,7 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
 @pytest.mark.parametrize(
     ("rank", "pattern"),
     [
-        (0, f"-0: no progress for {STALL_SECONDS} s while decoding"),
+        pytest.param(0, f"-0: no progress for {STALL_SECONDS} s while decoding", marks=pytest.mark.accept),
         # Once rank 1 is killed, both ranks fail. The log may hold only the first failure, which must name rank 1.
         (1, r"-1: no progress for \d+ s while stopped by a signal|-0: .*lost its connection to rank 1"),
     ],

@@ -8,6 +8,8 @@ from exo_cli.engine.core.topology import NodeSpeed
 from tests.sim.links import Links
 from tests.sim.test_placements import Cluster
 
+pytestmark = pytest.mark.long
+
 
 def start(*speeds):
     cluster = Cluster(len(speeds))

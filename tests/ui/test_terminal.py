@@ -16,6 +16,8 @@ from tests.support.fake_rpc_server import (
     reply_with_events,
 )
 
+pytestmark = pytest.mark.long
+
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STUDIO, LAPTOP = "n-jyfpkkt35fh7", "n-bbbbbbbbbbbb"
 NODES = [
@@ -175,7 +177,6 @@ def test_migrated_response_resumes_inside_its_code_block(cluster, run):
     assert (terminal.wait_for_exit(), terminal.text) == (0, "# a *b* c\\x1b[2J")
 
 
-@pytest.mark.long
 @on_each_terminal
 def test_doctor_shows_remedies(run, color):
     terminal = run("doctor")
@@ -186,7 +187,6 @@ def test_doctor_shows_remedies(run, color):
     assert terminal.has_color == color
 
 
-@pytest.mark.long
 @on_each_terminal
 def test_replay_shows_every_word_of_the_piped_report(exo, run):
     terminal = run("replay", LOG)

@@ -288,6 +288,7 @@ GARBAGE = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("raw", GARBAGE.values(), ids=GARBAGE)
 def test_garbage_is_rejected_with_one_line_error(tmp_path, raw):
     path = tmp_path / "log"
@@ -369,6 +370,7 @@ def test_random_corruption_raises_only_bad_data_error(tmp_path, seed):
         replay(str(path), check=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", EXPECTED)
 def test_normal_startup_is_never_reported_as_deadlock(name):
     last = replay(str(RECORDINGS / name))["revision"]

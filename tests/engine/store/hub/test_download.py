@@ -517,8 +517,9 @@ def fork_server(hub, fetch):
         yield send
 
 
-@pytest.mark.parametrize(("kills", "min_offsets"), [(4, 0), pytest.param(100, 10, marks=pytest.mark.long)])
-def test_killed_download_resumes_without_corrupt_files(hub, fetch, fork_server, kills, min_offsets):
+@pytest.mark.long
+def test_killed_download_resumes_without_corrupt_files(hub, fetch, fork_server):
+    kills, min_offsets = 100, 10
     rng = random.Random(kills)
     hub.chunk_delay_seconds = 0.002
 

@@ -12,7 +12,7 @@ import pytest
 from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference.tiny_models import CONFIGS
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="MLX uses Accelerate on macOS")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="MLX uses Accelerate on macOS")]
 
 MATMUL_SCRIPT = """
 import copy, json
@@ -139,7 +139,6 @@ print(json.dumps([[name, quantized, max_error(name, quantized)] for name, quanti
 """
 
 
-@pytest.mark.long
 def test_stored_weights_match_float32_for_every_architecture(tmp_path):
     environment = {**os.environ, **blas_environment(tmp_path / "cache", 1)}
     command = [sys.executable, "-c", ARCHITECTURES_SCRIPT, str(tmp_path)]
