@@ -11,7 +11,7 @@ from exo_cli.engine.core.models.architectures import ARCHITECTURES
 
 Config = dict[str, Any]
 
-_FAMILY_ALIASES = {
+FAMILY_ALIASES = {
     **dict.fromkeys(("kimi_k2", "kimi_k25", "joyai_llm_flash"), "deepseek_v3"),
     **dict.fromkeys(("iquestcoder", "xverse", "llava", "idefics3", "smolvlm"), "llama"),
     **dict.fromkeys(("qwen2_vl", "qwen2_5_vl"), "qwen2"),
@@ -67,6 +67,7 @@ _IMPLIED: Mapping[str, Mapping[str, object]] = {
         "topk_method": "noaux_tc",
     },
     "minimax_m2": {"shared_intermediate_size": 0},
+    "solar_open": {"first_k_dense_replace": 0, "intermediate_size": 0, "partial_rotary_factor": 1.0},
 }
 """By family: what mlx-lm requires as a setting, but transformers has built in."""
 LAYER_INTERVAL_KEYS = {
@@ -76,7 +77,7 @@ LAYER_INTERVAL_KEYS = {
 """Families in which mlx-lm gives every n-th layer full attention, whatever `layer_types` says, and the key of n."""
 _MAX_LAYERS = 10_000
 _NEEDS_HEAD_DIM = {"exaone4", "exaone_moe", "falcon_h1", "glm4_moe", "qwen3_moe"}
-_NEEDS_ROPE_PARAMETERS = {"glm_moe_dsa", "ministral3", "muse_spark", "qwen3_5"}
+_NEEDS_ROPE_PARAMETERS = {"glm_moe_dsa", "ministral3", "qwen3_5"}
 
 
 def get_text_fields(config: Config) -> Config:
@@ -88,7 +89,7 @@ def get_text_fields(config: Config) -> Config:
 def get_family(config: Config) -> str:
     """Return the `model_type` of the language model, with one name for all types that share its layers."""
     name = str(get_text_fields(config).get("model_type") or config.get("model_type")).removesuffix("_text")
-    return _FAMILY_ALIASES.get(name, name)
+    return FAMILY_ALIASES.get(name, name)
 
 
 def normalize_config(config: Mapping[str, object]) -> Config:
@@ -193,18 +194,20 @@ def _derive_layer_schedule(fields: Config, family: str) -> None:
 def _derive_family_fields(fields: Config, family: str) -> None:
     layer_types = fields.get("layer_types") or []
     is_moe = [kind == "sparse" for kind in fields.get("mlp_layer_types") or ()]
+    if family in ("deepseek_v2", "minicpm3") and not fields.get("rope_scaling"):  # mlx-lm requires one.
+        fields["rope_scaling"] = {"rope_type": "default", "factor": 1}
+        if fields.get("rope_parameters"):
+            fields["rope_parameters"]["factor"] = 1
     match family:
         case "bailing_hybrid" if "linear_head_dim" in fields:
             fields.update(architectures=["BailingMoeV3ForCausalLM"], head_dim=fields["linear_head_dim"])
-        case "deepseek_v2" | "minicpm3" if not fields.get("rope_scaling"):  # mlx-lm requires one.
-            fields["rope_scaling"] = {"rope_type": "default", "factor": 1}
         case "exaone4" if layer_types:
             pattern = "".join("L" if kind == "sliding_attention" else "G" for kind in layer_types)
             fields["sliding_window_pattern"] = pattern if "L" in pattern else None
         case "exaone_moe" if is_moe:
             fields["is_moe_layer"] = is_moe
         case "gemma4" if "per_layer_config" in fields:
-            layer = next(iter(fields["per_layer_config"].values()), {})
+            layer: Config = next(iter(fields["per_layer_config"].values()), {})
             fields["global_head_dim"] = layer.get("head_dim", fields["head_dim"])
             fields["num_global_key_value_heads"] = layer.get("num_key_value_heads")
         case "glm_moe_dsa" if not fields.get("indexer_types"):
@@ -214,7 +217,7 @@ def _derive_family_fields(fields: Config, family: str) -> None:
         case "granitemoehybrid":
             older_names = {"linear_attention": "mamba", "full_attention": "attention"}
             fields["layer_types"] = [older_names.get(kind, kind) for kind in layer_types]
-        case "kimi_linear" if layer_types:
+        case "kimi_linear" if layer_types and "linear_head_dim" in fields:
             fields["linear_attn_config"] = {
                 "head_dim": fields["linear_head_dim"],
                 "num_heads": fields["linear_num_heads"],
@@ -236,6 +239,8 @@ def _derive_family_fields(fields: Config, family: str) -> None:
             fields["full_attn_idxs"] = [index for index, kind in enumerate(layer_types) if kind == "full_attention"]
         case "mamba2":
             fields.setdefault("intermediate_size", fields["num_heads"] * fields["head_dim"])
+        case "minicpm3":  # mlx-lm scales the logits only if the head is untied, so the head gets the embedding.
+            fields["tie_word_embeddings"] = False
         case "minimax_m2" | "minimax_m3_vl" if "partial_rotary_factor" in fields or "rotary_dim" not in fields:
             fields["rotary_dim"] = int(fields["head_dim"] * fields.get("partial_rotary_factor", 1))
         case _:

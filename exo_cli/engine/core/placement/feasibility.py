@@ -477,9 +477,11 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
         is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
         if not is_known or card.family not in rules.architectures:
             return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
-        if card.splittable is False:
-            cause = "it runs remote code" if card.own_code else "its layers share KV caches or per-layer embeddings"
-            return f"{card.model_id} cannot be split, because {cause}"
+        if card.splittable is False and card.own_code:
+            return f"{card.model_id} cannot be split, because it runs remote code"
+        if card.splittable is False and strategy != "tensor":  # There, every rank has every layer.
+            cause = "its layers share KV caches, attention indexers or per-layer embeddings"
+            return f"{card.model_id} cannot be split by layer, because {cause}"
     return rules.validate(card, n_nodes)
 
 

@@ -273,7 +273,7 @@ def _can_load_directly(folder: ModelDirectory) -> bool:
 def _build_model(folder: ModelDirectory) -> Any:
     try:
         return build_model(folder.config)
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
+    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError) as error:
         raise EngineError(f"{folder.path.name} has an invalid config.json: {error}", "bad_model") from error
 
 

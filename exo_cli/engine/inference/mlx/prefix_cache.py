@@ -15,10 +15,14 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from exo_cli.engine.core.models.settings_support import may_need_correction
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.system.files import atomic_path
 
+_CORRECTIONS_VERSION = "corrections 1"
+"""Change this when `model_config` or `mlx_lm_fixes` changes what a model computes, so that saved prefixes expire."""
 MIN_PREFIX_TOKENS = 8
 """Shorter prefixes are faster to recompute than to copy."""
 
@@ -199,4 +203,6 @@ def _fingerprint_model(model: Path, compute_mode: str) -> str:
     """Hash what determines KV values: model file metadata, library versions and the compute mode."""
     file_stats = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(model.glob("*.*"))]
     libraries = [version(name) for name in ("mlx", "mlx-lm")]
+    if may_need_correction(load_optional_model_json(model, "config.json")):
+        libraries.append(_CORRECTIONS_VERSION)
     return hashlib.sha256(json.dumps([file_stats, libraries, compute_mode]).encode()).hexdigest()[:32]

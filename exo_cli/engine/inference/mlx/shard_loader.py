@@ -62,7 +62,7 @@ class ShardLoader:
             path, config.cache_folder, trusts_code=config.trusts_code, on_conversion=report_conversion
         )
         _check_layer_count(folder, shard.n_layers)
-        if ring and not is_splittable(folder.config):
+        if ring and not (folder.is_native if is_tensor_parallel else is_splittable(folder.config)):
             raise EngineError(
                 f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )

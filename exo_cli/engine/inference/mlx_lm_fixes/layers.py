@@ -14,7 +14,7 @@ from exo_cli.engine.inference import patches
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
 _LATENT_NORM_EPS = 1e-6
-_WRONG_LATENT_NORM_EPS = {"glm4_moe_lite", "longcat_flash", "minicpm3"}
+_WRONG_LATENT_NORM_EPS = {"bailing_hybrid", "glm4_moe_lite", "kimi_linear", "longcat_flash", "minicpm3"}
 _NORM_EPS_KEYS = {
     **dict.fromkeys(("falcon_mamba", "mamba", "mamba2"), "layer_norm_epsilon"),
     "recurrent_gemma": "rms_norm_eps",
@@ -32,6 +32,10 @@ def fix_layers(model: Any, fields: Config, family: str) -> None:
     for path, module in model.named_modules():
         if path.endswith(("q_a_layernorm", "kv_a_layernorm")) and family in _WRONG_LATENT_NORM_EPS:
             module.eps = _LATENT_NORM_EPS
+        elif type(module).__name__.endswith("RMSNormGated") and family in ("falcon_h1", "mamba2"):
+            n_groups = fields.get("mamba_n_groups", fields.get("n_groups", 1))
+            eps = getattr(module, "eps", None) or module.variance_epsilon
+            _override_forward(module, _normalize_in_groups, n_groups=n_groups, eps=eps)
         elif family in _NORM_EPS_KEYS and hasattr(module, "eps"):
             module.eps = fields.get(_NORM_EPS_KEYS[family], module.eps)
         elif family == "falcon_h1" and path.endswith("self_attn"):
@@ -70,6 +74,14 @@ def _attend_in_window(self: Any, x: mx.array, *args: Any, **kwargs: Any) -> Any:
     if (offset if isinstance(offset, int) else layer_cache.size()) + x.shape[1] > self.mask_window:
         mask = import_module("mlx_lm.models.base").create_attention_mask(x, layer_cache, self.mask_window, True)
     return self.original_forward(x, *others, mask, layer_cache)
+
+
+def _normalize_in_groups(norm: Any, x: mx.array, gate: mx.array) -> Any:
+    """Apply Mamba-2's gated RMSNorm to each group of heads, instead of to all of them together."""
+    gates_last = getattr(norm, "norm_before_gate", False)
+    groups = (x if gates_last else x * nn.silu(gate)).reshape(*x.shape[:-1], norm.n_groups, -1)
+    normalized = norm.weight * mx.fast.rms_norm(groups, None, norm.eps).reshape(x.shape)
+    return normalized * nn.silu(gate) if gates_last else normalized
 
 
 _GELU_MLPS: dict[str, Callable[[Any, mx.array], Any]] = {

@@ -38,8 +38,9 @@ def fix_rope(model: Any, fields: Config, family: str) -> None:
             dims = getattr(built, "dims", None) or getattr(built, "dim", None) or fields["qk_rope_head_dim"]
             if family in _IGNORES_PARTIAL_FACTOR:
                 dims = int(module.head_dim * parameters.get("partial_rotary_factor", 0.5))
-            traditional = fields.get("rope_interleave", getattr(built, "traditional", family == "deepseek_v2"))
-            traditional = built.traditional if path.endswith("indexer") else traditional
+            traditional = getattr(built, "traditional", family == "deepseek_v2")
+            if "kv_a_layernorm" in module:  # Only latent attention has this setting.
+                traditional = fields.get("rope_interleave", traditional)
             module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
 
 

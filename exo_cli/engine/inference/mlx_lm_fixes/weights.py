@@ -19,6 +19,9 @@ _RENAMES: dict[str, dict[str, str | None]] = {
     "ernie4_5_moe": {r"(\.gate)?\.moe_statics": ""},
     "gpt2": {r"^transformer\.": ""},
     "llama4_text": {r"^lm_head\.": "output."},
+    "mimo_v2_flash": {r"\.sinks$": ".attention_sink_bias"},
+    **{name: {r"\.mlp\.": ".block_sparse_moe."} for name in ("minimax_m2", "mixtral")},
+    "phimoe": {r"\.mlp\.router\.": ".mlp.gate.", r"\.mlp\.": ".block_sparse_moe."},
     "muse_glimmer": {r"^model\.vision_": None},
     "nanochat": {
         r"^model\.embed_tokens": "transformer.wte",
@@ -54,13 +57,19 @@ def convert_weights(model: Any, config: Config, stored: Weights) -> Weights:
     if model_type == "bailing_hybrid":  # transformers saves both kinds of attention under one kind's name.
         for name in [name for name in weights if ".dense." in name and name.rpartition(".")[0] not in modules]:
             weights[name.replace(".dense.", ".o_proj.")] = weights.pop(name)
+    if model_type == "olmo_hybrid":
+        _resplit_convolutions(weights, modules)
+    if model_type == "gemma3n":  # mlx-lm builds key and value projections even where a layer reuses another's cache.
+        for path in (path for path, module in modules.items() if getattr(module, "is_kv_shared_layer", False)):
+            for name in (f"{path}.{part}" for part in ("k_norm", "k_proj", "v_proj")):
+                weights.setdefault(f"{name}.weight", mx.zeros(modules[name].weight.shape, mx.bfloat16))
     if model_type == "ernie4_5_moe":
         # mlx-lm drops these. One of its conversions has therefore lost them, and keeps the model's zeros.
         for path, module in modules.items():
             if _ROUTER_BIAS in module:
                 name = f"{path}.{_ROUTER_BIAS}"
                 weights[name] = router_biases.get(name, module[_ROUTER_BIAS]).reshape(-1)
-    if config.get("tie_word_embeddings") or fields.get("tie_word_embeddings"):
+    if config.get("tie_word_embeddings") or fields.get("tie_word_embeddings") or model_type == "minicpm3":
         _tie_head(weights, modules)
     return weights
 
@@ -95,6 +104,14 @@ def _stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
         elif int(expert) < n_experts:  # LongCat also stores tensors for its identity experts.
             separate[f"{target}.{parameter}"][int(expert)] = value
     weights.update({name: mx.stack([rows[index] for index in sorted(rows)]) for name, rows in separate.items()})
+
+
+def _resplit_convolutions(weights: Weights, modules: dict[str, Any]) -> None:
+    """transformers saves a joint convolution in three equal parts, although keys and values differ in size."""
+    for prefix in [path.removesuffix("q_conv1d") for path in modules if path.endswith("q_conv1d")]:
+        names, size = [f"{prefix}{part}_conv1d.weight" for part in "qkv"], len(modules[f"{prefix}q_conv1d"].weight)
+        joint = mx.concatenate([weights[name] for name in names])
+        weights.update(zip(names, mx.split(joint, [size, 2 * size]), strict=True))
 
 
 def _tie_head(weights: Weights, modules: dict[str, Any]) -> None:

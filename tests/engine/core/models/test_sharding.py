@@ -23,6 +23,12 @@ def test_supported_splits_are_accepted(name):
     assert (validate(make_card(name), "tensor", 2) is None) == (name not in {"gemma4", "nemotron_h", "qwen3_next"})
 
 
+def test_shared_indexers_allow_only_tensor_parallelism():
+    card = card_from_config("a/b", ALL_CONFIGS["glm_moe_dsa"] | {"index_topk_freq": 2}, 1 << 20)
+    assert "attention indexers" in validate(card, "pipeline", 2)
+    assert validate(card, "tensor", 2) is None
+
+
 @pytest.mark.parametrize(
     ("name", "strategy", "n_nodes", "reason"),
     [
