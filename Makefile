@@ -4,6 +4,7 @@
 #   BACKEND=cuda                 the CUDA build of MLX on Linux (default: the CPU build; macOS always has Metal)
 #   PROMPT="..."                 the prompt for "make chat"
 #   SUITE=replay                 which tests/accept/*.py "make accept" runs; "sweeps" runs the cases that CI only samples
+#   TYPES="llama qwen3"          which architectures "make oracle" regenerates (default: all that have cases)
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
 #   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b, 3b or all (default)
@@ -26,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp ready chat test test-models test-long check size lock bench accept docs sim soak clean
+.PHONY: help env llamacpp ready chat test test-models test-long check size lock bench accept oracle docs sim soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -38,6 +39,7 @@ help:
 	@echo "make check    run all CI checks without installing system packages"
 	@echo "make size     print the change in source lines per package: make size BASE=main"
 	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
+	@echo "make oracle   regenerate the expected logits with transformers: make oracle TYPES=llama"
 	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
 	@echo "make soak     kill and pause real nodes under load: make soak MINUTES=10"
 	@echo "make bench    run the benchmarks"
@@ -86,6 +88,9 @@ else
 	@test -f "tests/accept/$(SUITE).py" || { echo "usage: make accept SUITE=..., one of: sweeps" tests/accept/*.py; exit 2; }
 	@.venv/bin/pytest --timeout 7200 -m accept "tests/accept/$(SUITE).py"
 endif
+
+oracle: ready
+	@sh tools/oracle.sh $(TYPES)
 
 sim: ready
 	@.venv/bin/python -m tests.sim --seeds $(SEEDS)
