@@ -1,0 +1,60 @@
+"""A rank that loads adapters through the engine: `python -m ... STRATEGY RANK ADDRESSES FOLDER...`.
+
+Each folder is named CASE@MODE and holds `base` and `adapter`. Rank 0 prints the logits, or the error, as JSON lines.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import mlx.core as mx
+
+from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.inference import EngineConfig, EngineError
+from exo_cli.engine.inference.mlx import device, loader
+from exo_cli.engine.inference.mlx.engine import MlxEngine
+from exo_cli.engine.inference.mlx.parallel.ring import Ring
+from tests.engine.runner.child_harness import make_instance
+from tests.oracle import cases
+
+HAS_KERNELS = device.has_cpu_kernels()
+
+
+def run_case(folder, strategy, rank, size, ring):
+    """Modes: `auto` is the default CPU path, `stored` has no fused layers or int8, and `mlx` has no CPU kernels."""
+    mode = folder.name.partition("@")[2]
+    n_layers = get_text_config(json.loads((folder / "base" / "config.json").read_text()))["num_hidden_layers"]
+    instance = make_instance("mlx", layers=n_layers, ranks=size, strategy=strategy, context=64)
+    precision = "auto" if mode == "auto" else "stored"
+    config = EngineConfig(instance, instance.shards[rank], 1, precision, folder)
+    config.resources.adapter_path = folder / "adapter"
+    engine = MlxEngine(config, "")
+    engine._ring = ring
+    assert HAS_KERNELS or device.on_gpu(), "run this with the environment of a runner"
+    device.has_cpu_kernels = loader.has_cpu_kernels = lambda: HAS_KERNELS and mode != "mlx"
+    engine.load(folder / "base", lambda *_: None, lambda: False)
+    if rank > 0:
+        return engine._follower.follow()
+    runner, rows = engine._leader.model_runner, []
+    runner.fork(1, 0, 0)
+    for start, end in zip((0, *cases.CHUNK_ENDS), cases.CHUNK_ENDS, strict=False):
+        rows.append(runner.prefill(1, mx.array([cases.TOKENS[start:end]]), True)[0, : cases.N_LOGITS].tolist())
+    runner.clear()
+    runner.finish_tasks(1)
+    return rows
+
+
+def main(strategy, rank, addresses, *folders):
+    rank, addresses = int(rank), addresses.split(",")
+    ring = Ring(addresses, rank) if len(addresses) > 1 else None
+    for folder in map(Path, folders):
+        try:
+            result = run_case(folder, strategy, rank, len(addresses), ring)
+        except EngineError as error:
+            result = f"{error.code}: {error}"
+        if rank == 0:
+            print(json.dumps([folder.name, result]), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
