@@ -36,18 +36,10 @@ def test_rerun_matches_recording_and_detects_planner_change(recording_node, monk
     assert result.err == ""
     steps = [json.loads(line) for line in file.read_text().splitlines()[1:]]
     input_types = {step["input"]["type"] for step in steps}
-    assert input_types >= {
-        "Start",
-        "Tick",
-        "Appended",
-        "CommandSubmitted",
-        "RunnerChanged",
-        "TaskAdmitted",
-        "TaskEnded",
-    }
+    assert input_types >= {"Start", "Tick", "Appended", "Submitted", "RunnerChanged", "ChatAdmitted", "ChatEnded"}
     assert CANARY not in file.read_text()
     # With a planner rule disabled, the rerun reports the first input that triggered the rule.
-    actions = [[action["type"] for action in step["effects"].get("actions", ())] for step in steps]
+    actions = [[action["type"] for action in step["effects"].get("act", ())] for step in steps]
     monkeypatch.setitem(planner.RULES, "warm up", lambda view: iter(()))
     report = rerun_recording(str(file))
     assert report["exit_code"] == ExitCode.DIFFERS

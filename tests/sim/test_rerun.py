@@ -45,19 +45,10 @@ def read_steps(file):
 
 def test_recordings_cover_input_and_effect_types(recordings):
     input_types = {step["input"]["type"] for file in recordings for step in read_steps(file)}
-    assert input_types >= {
-        "Start",
-        "Tick",
-        "Appended",
-        "AppendFailed",
-        "CommandSubmitted",
-        "MessageReceived",
-        "RequestReceived",
-        "ResponseReceived",
-    }
-    assert input_types >= {"RunnerChanged", "DownloadChanged", "TaskAdmitted", "TaskCancelled", "TaskEnded"}
+    assert input_types >= {"Start", "Tick", "Appended", "AppendFailed", "Submitted", "Heard", "Asked", "Replied"}
+    assert input_types >= {"RunnerChanged", "DownloadChanged", "ChatAdmitted", "ChatCancelled", "ChatEnded"}
     effect_kinds = {kind for file in recordings for step in read_steps(file) for kind in step["effects"]}
-    assert effect_kinds >= {"journal", "vote", "reset_log", "records", "messages", "actions", "responses"}
+    assert effect_kinds >= {"note", "vote", "restart", "append", "send", "act", "answer"}
 
 
 def test_rerun_reproduces_recorded_effects(recordings):
@@ -89,9 +80,7 @@ def test_rerun_reports_first_input_affected_by_disabled_rule(recordings, monkeyp
     monkeypatch.setitem(planner.RULES, rule, lambda view: iter(()))
     n_divergences = 0
     for file in recordings:
-        actions_per_step = [
-            [action["type"] for action in step["effects"].get("actions", ())] for step in read_steps(file)
-        ]
+        actions_per_step = [[action["type"] for action in step["effects"].get("act", ())] for step in read_steps(file)]
         expected = next(
             (number for number, step in enumerate(actions_per_step, 1) if ACTION_BY_RULE[rule] in step), None
         )
@@ -102,8 +91,6 @@ def test_rerun_reports_first_input_affected_by_disabled_rule(recordings, monkeyp
         if difference:
             n_divergences += 1
             position = actions_per_step[expected - 1].index(ACTION_BY_RULE[rule])
-            assert any(
-                change["path"].startswith(("actions", f"actions[{position}]")) for change in difference["changes"]
-            )
+            assert any(change["path"].startswith(("act", f"act[{position}]")) for change in difference["changes"])
             assert difference["type"] == read_steps(file)[expected - 1]["input"]["type"]
     assert n_divergences

@@ -52,7 +52,7 @@ def test_rerun_json_has_expected_fields(exo, write_recording, lines):
         "revision": None,
         "item": {
             "path": path,
-            "format": "exo-record/2",
+            "format": "exo-record/1",
             "version": "1",
             "node_id": "a",
             "inputs": len(lines) - 1,
@@ -70,9 +70,9 @@ def test_changed_planner_rule_reports_the_diverging_input(exo, write_recording, 
     first, *rest = outcome.out.splitlines()
     assert first.startswith(f"input {number} (line {number + 1}) at 2026-01-01T00:00:0")
     assert first.endswith("differs from the recording made by version 1: Appended")
-    fields = {"last_index": json.loads(lines[number])["input"]["last_index"]}
-    assert rest[0] == f"  last_index: {fields['last_index']}"
-    assert rest[1] == "effects.actions"
+    fields = {"upto": json.loads(lines[number])["input"]["upto"]}
+    assert rest[0] == f"  upto: {fields['upto']}"
+    assert rest[1] == "effects.act"
     assert rest[2].startswith('  recorded [{"instance_id": ')
     assert rest[3] == "  actual   nothing"
     json_outcome = exo("replay", write_recording(*lines), "--rerun", "-o", "json")
@@ -82,11 +82,8 @@ def test_changed_planner_rule_reports_the_diverging_input(exo, write_recording, 
 
 
 def test_rerun_reports_at_most_twenty_changes(exo, write_recording, lines):
-    effects = {
-        "journal": [{"type": "JournalEntry", "kind": str(number), "fields": {}} for number in range(30)],
-        "actions": [],
-    }
-    path = write_recording(lines[0], replace_fields(lines[1], effects=effects | {"messages": None}))
+    effects = {"note": [{"type": "Note", "kind": str(number), "fields": {}} for number in range(30)], "act": []}
+    path = write_recording(lines[0], replace_fields(lines[1], effects=effects | {"send": None}))
     outcome = exo("replay", path, "--rerun")
     assert outcome.code == 10
     difference = json.loads(exo("replay", path, "--rerun", "-o", "json").out)["item"]["difference"]
@@ -95,7 +92,7 @@ def test_rerun_reports_at_most_twenty_changes(exo, write_recording, lines):
 
 def test_rerun_escapes_control_characters(exo, write_recording, lines):
     hostile = "\x1b[31mred\u202e"
-    effects = {"journal": [{"type": "JournalEntry", "kind": hostile, "fields": {hostile: 1}}]}
+    effects = {"note": [{"type": "Note", "kind": hostile, "fields": {hostile: 1}}]}
     recorded_input = {"type": "AppendFailed", "error": hostile}
     outcome = exo(
         "replay",

@@ -74,10 +74,10 @@ def test_recording_has_line_per_step_and_reruns_identically(file):
     with open_recorder(file) as recorder:
         run_scenario(recorder)
     header, *steps = read_lines(file)
-    assert (header["kind"], header["format"], header["node_id"]) == ("exo-record", 2, "a")
-    assert [step["input"]["type"] for step in steps[:3]] == ["Start", "Appended", "CommandSubmitted"]
+    assert (header["kind"], header["format"], header["node_id"]) == ("exo-record", 1, "a")
+    assert [step["input"]["type"] for step in steps[:3]] == ["Start", "Appended", "Submitted"]
     assert [step["open_streams"] for step in steps if "open_streams" in step] == [1, 2, 3, 4]
-    assert any(step["effects"].get("responses", [{}])[0].get("reply_to") == 0 for step in steps)
+    assert any(step["effects"].get("answer", [{}])[0].get("reply_to") == 0 for step in steps)
     result = rerun_recording(str(file))
     assert result["exit_code"] == ExitCode.OK
     assert result["item"]["inputs"] == len(steps)

@@ -21,19 +21,19 @@ def diff_decisions(recorded: dict[str, Any], actual: dict[str, Any]) -> tuple[Js
 
 
 def _mask_text(value: object) -> object:
-    """Copy a JSON value with its messages blanked."""
+    """Copy a JSON value with its messages blanked. Tags and keys here are serialized names, not Python names."""
     if isinstance(value, list):
         return [_mask_text(item) for item in cast("list[object]", value)]
     if not isinstance(value, dict):
         return value
     masked: dict[str, Any] = {key: _mask_text(item) for key, item in cast("dict[str, object]", value).items()}
     match masked:
-        case {"type": "Refusal" | "StopNode"}:
+        case {"type": "Refusal" | "Leave"}:
             masked.update(reason="", hint="")
         case {"nearest": dict(suggestion)}:
             # The suggestions of 0.2.0 omit this flag.
             suggestion.update(what="", command=str(suggestion.get("command")).replace(" --no-reschedule", ""))
-        case {"type": "JournalEntry", "kind": kind, "fields": dict(fields)} if kind != "dropped":  # `why` is a counter
+        case {"type": "Note", "kind": kind, "fields": dict(fields)} if kind != "dropped":  # its `why` names a counter
             fields.update(why="", reason="")
         case {"type": "EndTask"}:
             masked["error"] = ""

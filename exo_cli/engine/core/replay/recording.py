@@ -7,25 +7,41 @@ on; effect keys are sorted. The contents of misrouted data plane and control mes
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
-from typing import Any, Literal, cast, get_args
+from typing import Any, Literal, NamedTuple, cast, get_args
 from weakref import WeakKeyDictionary
 
-from pydantic import BaseModel, Field, TypeAdapter, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from exo_cli.engine.core.consensus.effects import (
+    AddressChanged,
+    Appended,
+    AppendFailed,
     ClientResponse,
+    CommandSubmitted,
+    DownloadChanged,
     Effects,
+    FactsChanged,
     Input,
     JournalEntry,
+    MessageReceived,
     Now,
+    PeersDiscovered,
+    PeersRestored,
     Publish,
+    RequestReceived,
+    ResponseReceived,
+    RunnerChanged,
     SendRequest,
     SendResponse,
     StopNode,
     Subscribe,
+    TaskAdmitted,
+    TaskCancelled,
+    TaskEnded,
+    Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import format_validation_error
@@ -48,7 +64,7 @@ from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.topology import NodeFacts
 
-RECORD_FORMAT = 2
+RECORD_FORMAT = 1
 MAX_RECORDING_LINE_BYTES = MAX_LOG_LINE_BYTES
 
 
@@ -60,44 +76,57 @@ class Start:
 StepInput = Start | Input
 
 
-# The names of these classes and of their fields are stored, as are those of the fields of `Effects`.
-INPUT_TYPES: dict[str, type[StepInput]] = {cls.__name__: cls for cls in get_args(StepInput)}
-STORED_TYPES = frozenset(
-    {
-        *INPUT_TYPES.values(),
-        ClientResponse,
-        EndTask,
-        JournalEntry,
-        Publish,
-        SendRequest,
-        SendResponse,
-        StopNode,
-        Subscribe,
-    }
-)
-# Format 1 names that have changed. A type has its new name and its renamed fields.
-FORMAT_1_TYPES: dict[str, tuple[str, dict[str, str]]] = {
-    "Answered": ("ClientResponse", {"answer": "result"}),
-    "Appended": ("Appended", {"upto": "last_index"}),
-    "Ask": ("SendRequest", {"ask_id": "request_id"}),
-    "Asked": ("RequestReceived", {}),
-    "ChatAdmitted": ("TaskAdmitted", {"is_mine": "is_owner"}),
-    "ChatCancelled": ("TaskCancelled", {}),
-    "ChatEnded": ("TaskEnded", {}),
-    "Follow": ("Subscribe", {"on": "enabled"}),
-    "Found": ("PeersDiscovered", {}),
-    "Heard": ("MessageReceived", {}),
-    "Leave": ("StopNode", {}),
-    "Note": ("JournalEntry", {}),
-    "Remembered": ("PeersRestored", {}),
-    "Replied": ("ResponseReceived", {"ask_id": "request_id", "why": "error"}),
-    "Reply": ("SendResponse", {}),
-    "Submitted": ("CommandSubmitted", {}),
+class Encoding(NamedTuple):
+    """The serialized form of a dataclass: its `type` tag, and the JSON key of each attribute."""
+
+    tag: str
+    keys: dict[str, str]
+
+
+# Tags and JSON keys are the stored format and must not change. Class and attribute names (left of a colon) may.
+ENCODINGS: dict[type, Encoding] = {
+    Start: Encoding("Start", {}),
+    Tick: Encoding("Tick", {}),
+    Appended: Encoding("Appended", {"last_index": "upto"}),
+    AppendFailed: Encoding("AppendFailed", {"error": "error"}),
+    CommandSubmitted: Encoding(
+        "Submitted", {"submission": "submission", "reply_to": "reply_to", "timeout_seconds": "timeout_seconds"}
+    ),
+    MessageReceived: Encoding("Heard", {"envelope": "envelope"}),
+    RequestReceived: Encoding("Asked", {"envelope": "envelope", "reply_to": "reply_to"}),
+    ResponseReceived: Encoding("Replied", {"request_id": "ask_id", "envelope": "envelope", "error": "why"}),
+    RunnerChanged: Encoding("RunnerChanged", {"runner_id": "runner_id", "attempt": "attempt", "status": "status"}),
+    DownloadChanged: Encoding("DownloadChanged", {"progress": "progress"}),
+    FactsChanged: Encoding("FactsChanged", {"facts": "facts"}),
+    AddressChanged: Encoding("AddressChanged", {"address": "address"}),
+    TaskAdmitted: Encoding("ChatAdmitted", {"task": "task", "is_owner": "is_mine"}),
+    TaskCancelled: Encoding("ChatCancelled", {"task_id": "task_id"}),
+    TaskEnded: Encoding("ChatEnded", {"task": "task"}),
+    PeersDiscovered: Encoding("Found", {"addresses": "addresses"}),
+    PeersRestored: Encoding("Remembered", {"addresses": "addresses"}),
+    Publish: Encoding("Publish", {"topic": "topic", "message": "message"}),
+    SendRequest: Encoding(
+        "Ask",
+        {"request_id": "ask_id", "address": "address", "message": "message", "timeout_seconds": "timeout_seconds"},
+    ),
+    SendResponse: Encoding("Reply", {"reply_to": "reply_to", "message": "message"}),
+    Subscribe: Encoding("Follow", {"address": "address", "topic": "topic", "enabled": "on"}),
+    EndTask: Encoding("EndTask", {"task_id": "task_id", "code": "code", "error": "error"}),
+    ClientResponse: Encoding("Answered", {"reply_to": "reply_to", "result": "answer"}),
+    JournalEntry: Encoding("Note", {"kind": "kind", "fields": "fields"}),
+    StopNode: Encoding("Leave", {"reason": "reason", "hint": "hint"}),
 }
-FORMAT_1_EFFECTS = {
-    "act": "actions", "answer": "responses", "append": "records", "leave": "stop", "note": "journal",
-    "repair": "log_repair", "restart": "reset_log", "send": "messages",
-}  # fmt: skip
+EFFECT_KEYS = {
+    "journal": "note",
+    "vote": "vote",
+    "reset_log": "restart",
+    "log_repair": "repair",
+    "records": "append",
+    "messages": "send",
+    "actions": "act",
+    "responses": "answer",
+    "stop": "leave",
+}
 
 
 class RecordingHeader(FrozenModel):
@@ -177,19 +206,18 @@ def to_json_value(value: object, handle_ids: ReplyHandleIds) -> object:
             }
         case list() | tuple():
             return [to_json_value(item, handle_ids) for item in cast("Iterable[object]", value)]
-        case _ if type(value) in STORED_TYPES:
-            return {"type": type(value).__name__} | _serialize_fields(value, handle_ids)
+        case _ if type(value) in ENCODINGS:
+            tag, keys = ENCODINGS[type(value)]
+            return {"type": tag} | {key: to_json_value(getattr(value, name), handle_ids) for name, key in keys.items()}
         case _:
             return handle_ids.get_id(value)
 
 
-def _serialize_fields(value: Any, handle_ids: ReplyHandleIds) -> JsonObject:
-    return {field.name: to_json_value(getattr(value, field.name), handle_ids) for field in fields(value)}
-
-
 def serialize_effects(effects: Effects, handle_ids: ReplyHandleIds) -> JsonObject:
     """Serialize the non-empty fields of `effects`."""
-    return {key: part for key, part in _serialize_fields(effects, handle_ids).items() if getattr(effects, key)}
+    return {
+        key: to_json_value(part, handle_ids) for name, key in EFFECT_KEYS.items() if (part := getattr(effects, name))
+    }
 
 
 def serialize_exception(error: Exception) -> JsonObject:
@@ -206,14 +234,14 @@ def encode_step(
     step_input: StepInput, now: Now, open_streams: int | None, effects: JsonObject, handle_ids: ReplyHandleIds
 ) -> bytes:
     """Encode one step as a JSON line."""
-    head: JsonObject = {
+    fields: JsonObject = {
         "input": to_json_value(step_input, handle_ids),
         "seconds": now.seconds,
         "at": now.at.isoformat(),
     }
     if open_streams is not None:
-        head["open_streams"] = open_streams
-    return f'{_dump_json(head)[:-1]},"effects":{_dump_json(effects, sort_keys=True)}}}\n'.encode()
+        fields["open_streams"] = open_streams
+    return f'{_dump_json(fields)[:-1]},"effects":{_dump_json(effects, sort_keys=True)}}}\n'.encode()
 
 
 def _dump_json(value: JsonObject, *, sort_keys: bool = False) -> str:
@@ -228,10 +256,10 @@ def decode_recording_header(line: bytes) -> tuple[RecordingHeader, State]:
         BadLineError: The line is not a valid header.
     """
     try:
-        values = _JSON_OBJECT_ADAPTER.validate_json(line)
-        if values.get("kind") != "exo-record":
+        fields = _JSON_OBJECT_ADAPTER.validate_json(line)
+        if fields.get("kind") != "exo-record":
             raise BadLineError("not a recording from exo node start --record")
-        if isinstance(format_version := values.get("format"), int) and format_version > RECORD_FORMAT:
+        if isinstance(format_version := fields.get("format"), int) and format_version > RECORD_FORMAT:
             raise NewerFormatError(f"unsupported format {format_version} (this version reads up to {RECORD_FORMAT})")
         header = RecordingHeader.model_validate_json(line)
         return header, load(header.state)
@@ -240,7 +268,7 @@ def decode_recording_header(line: bytes) -> tuple[RecordingHeader, State]:
 
 
 def decode_step(line: bytes) -> tuple[RecordedStep, StepInput]:
-    """Decode a line of any format into a step, with the current names, and its typed input.
+    """Decode a line into a step and its typed input.
 
     Raises:
         NewerFormatError: The input type is unknown.
@@ -248,42 +276,33 @@ def decode_step(line: bytes) -> tuple[RecordedStep, StepInput]:
     """
     try:
         step = RecordedStep.model_validate_json(line)
-        effects = {FORMAT_1_EFFECTS.get(key, key): _upgrade_names(part) for key, part in step.effects.items()}
-        step = step.model_copy(update={"input": _upgrade_names(step.input), "effects": effects})
         return step, _decode_input(step.input)
     except ValidationError as error:
         raise BadLineError(format_validation_error(error)) from None
 
 
-def _upgrade_names(value: Any) -> Any:
-    """Give an input, an effect or a list of effects the current names."""
-    match value:
-        case list():
-            return [_upgrade_names(item) if isinstance(item, dict) else item for item in value]
-        case {"type": str(tag)} if tag in FORMAT_1_TYPES:
-            name, keys = FORMAT_1_TYPES[tag]
-            return {keys.get(key, key): item for key, item in value.items()} | {"type": name}
-        case _:
-            return value
-
-
 def _decode_input(serialized: JsonObject) -> StepInput:
-    tag, values = serialized.get("type"), {key: item for key, item in serialized.items() if key != "type"}
+    tag, fields = serialized.get("type"), {key: item for key, item in serialized.items() if key != "type"}
     if not isinstance(tag, str):
         raise BadLineError("input has no type")
     if tag not in INPUT_TYPES:
         raise NewerFormatError(f"unknown input {tag!a:.60}, possibly from a newer version")
-    if unknown := values.keys() - {field.name for field in fields(INPUT_TYPES[tag])}:
+    if unknown := fields.keys() - ENCODINGS[INPUT_TYPES[tag]].keys.values():
         raise BadLineError(f"unknown field {min(unknown)!a:.60} of {tag}")
-    return _input_adapter(tag).validate_python(values)
+    return _input_adapter(tag).validate_python(fields)
 
 
 _JSON_OBJECT_ADAPTER: TypeAdapter[JsonObject] = TypeAdapter(dict[str, Any])
+INPUT_TYPES: dict[str, type[StepInput]] = {ENCODINGS[cls].tag: cls for cls in get_args(StepInput)}
 
 
 @cache
 def _input_adapter(tag: str) -> TypeAdapter[StepInput]:
-    return TypeAdapter(INPUT_TYPES[tag])
+    """Build a validator that reads an input's serialized keys, and names those keys in its errors."""
+    config = ConfigDict(alias_generator=ENCODINGS[INPUT_TYPES[tag]].keys.__getitem__)
+    # TypeAdapter rejects a config for a bare dataclass, but passes it down through an optional one.
+    optional_type: Any = INPUT_TYPES[tag] | None
+    return TypeAdapter(optional_type, config=config)
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,24 +52,13 @@ def test_reworded_messages_do_not_diverge():
 @pytest.mark.parametrize(
     ("decision", "paths"),
     [
-        (
-            "code",
-            [
-                "actions[0].code",
-                "responses[0].result.refusal.code",
-                "journal[0].fields.code",
-                "messages[0].message.code",
-            ],
-        ),
-        (
-            "command",
-            ["responses[0].result.refusal.details.nearest.command", "messages[0].message.details.nearest.command"],
-        ),
-        ("kind", ["journal[0].kind"]),
-        ("counter", ["journal[1].fields.why"]),
-        ("task_id", ["actions[0].task_id", "records[0].event.task_id", "messages[1].message.lines[0]"]),
-        ("reason", ["records[1].event.reason", "messages[1].message.lines[1]"]),
-        ("digest", ["messages[2].message.state_hash"]),
+        ("code", ["act[0].code", "answer[0].answer.refusal.code", "note[0].fields.code", "send[0].message.code"]),
+        ("command", ["answer[0].answer.refusal.details.nearest.command", "send[0].message.details.nearest.command"]),
+        ("kind", ["note[0].kind"]),
+        ("counter", ["note[1].fields.why"]),
+        ("task_id", ["act[0].task_id", "append[0].event.task_id", "send[1].message.lines[0]"]),
+        ("reason", ["append[1].event.reason", "send[1].message.lines[1]"]),
+        ("digest", ["send[2].message.state_hash"]),
     ],
 )
 def test_changed_decision_diverges_among_reworded_messages(decision, paths):
@@ -90,5 +79,5 @@ def test_exceptions_are_compared_by_type():
 @pytest.mark.parametrize("lines", [None, 3, [3], ["not a record"]])
 def test_malformed_batch_diverges(lines):
     recorded = serialized_effects("old")
-    recorded["messages"][1]["message"]["lines"] = lines
+    recorded["send"][1]["message"]["lines"] = lines
     assert diff_decisions(recorded, serialized_effects("old"))

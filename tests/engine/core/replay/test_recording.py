@@ -36,9 +36,10 @@ from exo_cli.engine.core.protocol.messages import (
     StartGeneration,
 )
 from exo_cli.engine.core.replay.recording import (
-    FORMAT_1_TYPES,
+    EFFECT_KEYS,
+    ENCODINGS,
+    INPUT_TYPES,
     RECORD_FORMAT,
-    STORED_TYPES,
     RecordingHeader,
     ReplyHandleIds,
     Start,
@@ -146,7 +147,7 @@ def test_effects_serialize_to_equal_json_only_if_equal(kind):
         handle_ids = ReplyHandleIds()
         serialized = [to_json_value(effect, handle_ids) for effect in (left, right)]
         assert json.loads(json.dumps(serialized)) == serialized
-        assert not is_dataclass(kind) or serialized[0]["type"] == kind.__name__
+        assert not is_dataclass(kind) or serialized[0]["type"] == ENCODINGS[kind].tag
         is_same = list(diff_json(*serialized)) == []
         assert is_same == (drop_none(_dump(left)) == drop_none(_dump(right)))
 
@@ -191,7 +192,7 @@ def test_reply_handle_has_same_id_in_input_and_effects():
         )
         step, step_input = decode_step(encode_step(RequestReceived(envelope, handle), NOW, None, effects, handle_ids))
         assert step_input == RequestReceived(envelope, handle_id)
-        assert step.effects["messages"][0]["reply_to"] == handle_id
+        assert step.effects["send"][0]["reply_to"] == handle_id
 
 
 def test_input_mappings_keep_key_order():
@@ -259,7 +260,7 @@ def contains_type(hint: Any, targets: set[type]) -> bool:
         (b'{"input":{"type":"Tock"},"seconds":1,"at":"2026-01-01T00:00:00Z","effects":{}}', "unknown input 'Tock'"),
         (b'{"input":{"type":["Tick"]},"seconds":1,"at":"2026-01-01T00:00:00Z","effects":{}}', "has no type"),
         (b'{"input":{"type":"Tick","x":1},"seconds":1,"at":"2026-01-01T00:00:00Z","effects":{}}', "unknown field 'x'"),
-        (b'{"input":{"type":"Appended"},"seconds":1,"at":"2026-01-01T00:00:00Z","effects":{}}', "last_index"),
+        (b'{"input":{"type":"Appended"},"seconds":1,"at":"2026-01-01T00:00:00Z","effects":{}}', "upto"),
         (b'{"input":{"type":"Tick"},"seconds":1,"at":"2026-01-01T00:00:00Z","effects":{},"x":1}', "x: "),
         (b"[" * 100_000, "recursion"),
     ],
@@ -271,7 +272,7 @@ def test_malformed_step_is_rejected(line, message):
 
 def test_newer_format_is_distinguished_from_corruption():
     with pytest.raises(NewerFormatError, match=f"reads up to {RECORD_FORMAT}"):
-        decode_recording_header(b'{"kind":"exo-record","format":3,"more":1}')
+        decode_recording_header(b'{"kind":"exo-record","format":2,"more":1}')
     with pytest.raises(BadLineError, match="not a recording"):
         decode_recording_header(b'{"kind":"exo-log","format":1}')
 
@@ -285,6 +286,11 @@ def test_junk_raises_only_bad_line_error(line):
             decode(line)
 
 
+def test_every_input_type_has_a_tag():
+    assert list(INPUT_TYPES.values()) == [Start, *get_args(Input)]
+    assert all(name == ENCODINGS[kind].tag for name, kind in INPUT_TYPES.items())
+
+
 def reachable_dataclasses(hint):
     if is_dataclass(hint):
         yield hint
@@ -292,62 +298,62 @@ def reachable_dataclasses(hint):
         yield from reachable_dataclasses(inner)
 
 
-def test_stored_types_cover_every_dataclass():
-    assert STORED_TYPES | {Effects} == set(reachable_dataclasses(Start | Input | Effects))
+def test_encodings_cover_every_dataclass_and_field():
+    keys_by_class = {kind: encoding.keys for kind, encoding in ENCODINGS.items()} | {Effects: EFFECT_KEYS}
+    assert keys_by_class.keys() == set(reachable_dataclasses(Start | Input | Effects))
+    for kind, keys in keys_by_class.items():
+        assert keys.keys() == {field.name for field in fields(kind)}
+        assert len(set(keys.values()) - {"type"}) == len(keys)
+    assert len({encoding.tag for encoding in ENCODINGS.values()}) == len(ENCODINGS)
 
 
-def test_stored_names_are_unchanged():
-    """Renaming one of these needs a new format, and a translation like that of format 1."""
-    assert {kind.__name__: " ".join(field.name for field in fields(kind)) for kind in {*STORED_TYPES, Effects}} == {
-        "AddressChanged": "address",
-        "AppendFailed": "error",
-        "Appended": "last_index",
-        "ClientResponse": "reply_to result",
-        "CommandSubmitted": "submission reply_to timeout_seconds",
-        "DownloadChanged": "progress",
-        "Effects": "journal vote reset_log log_repair records messages actions responses stop",
-        "EndTask": "task_id code error",
-        "FactsChanged": "facts",
-        "JournalEntry": "kind fields",
-        "MessageReceived": "envelope",
-        "PeersDiscovered": "addresses",
-        "PeersRestored": "addresses",
-        "Publish": "topic message",
-        "RequestReceived": "envelope reply_to",
-        "ResponseReceived": "request_id envelope error",
-        "RunnerChanged": "runner_id attempt status",
-        "SendRequest": "request_id address message timeout_seconds",
-        "SendResponse": "reply_to message",
+def test_released_tags_and_keys_are_unchanged():
+    assert {tag: " ".join(keys.values()) for tag, keys in ENCODINGS.values()} == {
         "Start": "",
-        "StopNode": "reason hint",
-        "Subscribe": "address topic enabled",
-        "TaskAdmitted": "task is_owner",
-        "TaskCancelled": "task_id",
-        "TaskEnded": "task",
         "Tick": "",
+        "Appended": "upto",
+        "AppendFailed": "error",
+        "Submitted": "submission reply_to timeout_seconds",
+        "Heard": "envelope",
+        "Asked": "envelope reply_to",
+        "Replied": "ask_id envelope why",
+        "RunnerChanged": "runner_id attempt status",
+        "DownloadChanged": "progress",
+        "FactsChanged": "facts",
+        "AddressChanged": "address",
+        "ChatAdmitted": "task is_mine",
+        "ChatCancelled": "task_id",
+        "ChatEnded": "task",
+        "Found": "addresses",
+        "Remembered": "addresses",
+        "Publish": "topic message",
+        "Ask": "ask_id address message timeout_seconds",
+        "Reply": "reply_to message",
+        "Follow": "address topic on",
+        "EndTask": "task_id code error",
+        "Answered": "reply_to answer",
+        "Note": "kind fields",
+        "Leave": "reason hint",
     }
-
-
-def test_format_1_names_are_translated():
-    fields_by_name = {kind.__name__: {field.name for field in fields(kind)} for kind in STORED_TYPES}
-    assert all(fields_by_name[name] >= set(keys.values()) for name, keys in FORMAT_1_TYPES.values())
-    step, step_input = decode_step(
-        b'{"input":{"type":"Replied","ask_id":1,"envelope":null,"why":"late"},"seconds":1,"at":"2026-01-01T00:00:00Z",'
-        b'"effects":{"leave":{"type":"Leave","reason":"r"},"note":[{"type":"Note","fields":{"type":"Note"}}]}}'
-    )
-    assert step_input == ResponseReceived(1, None, "late")
-    assert step.effects == {
-        "stop": {"type": "StopNode", "reason": "r"},
-        "journal": [{"type": "JournalEntry", "fields": {"type": "Note"}}],
-    }
+    assert list(EFFECT_KEYS.values()) == [
+        "note",
+        "vote",
+        "restart",
+        "repair",
+        "append",
+        "send",
+        "act",
+        "answer",
+        "leave",
+    ]
 
 
 def test_diff_json_reports_changed_paths():
-    before = {"actions": [{"type": "A", "n": 1}, {"type": "B"}], "same": [1], "gone": {"x": 1}}
-    after = {"actions": [{"type": "A", "n": 2}], "same": [1], "new": True}
+    before = {"act": [{"type": "A", "n": 1}, {"type": "B"}], "same": [1], "gone": {"x": 1}}
+    after = {"act": [{"type": "A", "n": 2}], "same": [1], "new": True}
     assert list(diff_json(before, after)) == [
-        ("actions[0].n", 1, 2),
-        ("actions[1]", {"type": "B"}, None),
+        ("act[0].n", 1, 2),
+        ("act[1]", {"type": "B"}, None),
         ("gone", {"x": 1}, None),
         ("new", None, True),
     ]
