@@ -28,7 +28,7 @@ def test_apply_converges_to_manifest_and_is_idempotent(home):
     ]  # fmt: skip
     reapplied = home.exo("apply", "-f", "-", stdin=MANIFEST).ok()
     assert {action for action, _ in parse_actions(reapplied)} == {"unchanged"}
-    assert home.exo("diff", "-f", "-", stdin=MANIFEST).ok().out.split() == ["ACTION", "INSTANCE", "MODEL", "WHY"]
+    assert home.exo("diff", "-f", "-", stdin=MANIFEST).ok().out.split() == ["ACTION", "INSTANCE", "MODEL", "REASON"]
 
     scaled_down = MANIFEST.replace("10m", "forever").replace("= 2", "= 1")
     assert parse_actions(home.exo("apply", "-f", "-", stdin=scaled_down).ok()) == [
