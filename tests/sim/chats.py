@@ -8,7 +8,7 @@ from exo_cli.engine.core.scheduler.request_migration import (
     Resume,
     Wait,
 )
-from exo_cli.engine.dataplane.requests import is_instance_ready
+from exo_cli.engine.core.state import is_serving
 from tests.sim.node import SimNode
 from tests.support.builders import make_task
 
@@ -31,9 +31,7 @@ class SimChat:
         self._target_incarnation, self.waiting_for = target.incarnation, ""
         if not self._is_target_reachable():
             self._interrupt("node_lost")
-        elif instance.instance_id not in (state := target.replica.state).instances or not is_instance_ready(
-            state, instance
-        ):
+        elif instance.instance_id not in (state := target.replica.state).instances or not is_serving(state, instance):
             self._interrupt("not_ready")
         else:
             self._attempts += 1

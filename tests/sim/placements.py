@@ -5,8 +5,7 @@ from collections import Counter
 from exo_cli.engine.core.desired_state import desired_instances, placement_instances
 from exo_cli.engine.core.events import Event, InstanceCreated, PendingReason
 from exo_cli.engine.core.placement import Plan, plan_placement
-from exo_cli.engine.core.placement.eligibility import is_serving
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import State, is_serving
 from tests.sim.world import World
 from tests.support.builders import make_place_command
 

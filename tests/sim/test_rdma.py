@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
-from exo_cli.engine.core.placement.eligibility import is_serving
+from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.topology import RdmaFacts, RdmaPort
 from tests.sim.test_placements import Cluster
 

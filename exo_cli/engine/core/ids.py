@@ -14,7 +14,6 @@ from pydantic import AfterValidator, StringConstraints
 _ID_CONSTRAINTS = StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,127}$")
 
 NodeId = NewType("NodeId", str)
-ClusterId = NewType("ClusterId", str)
 InstanceId = NewType("InstanceId", str)
 RunnerId = NewType("RunnerId", str)
 

@@ -65,6 +65,7 @@ from exo_cli.engine.core.state import (
     PendingPlacement,
     Runner,
     State,
+    is_serving,
 )
 from exo_cli.engine.core.tasks import GENERATION_TYPES, TaskStatus
 from exo_cli.engine.core.topology import edge_key
@@ -299,8 +300,7 @@ def _clear_failures_after_request(state: State, instance_id: str) -> None:
     failures, instance = state.failures.get(instance_id), state.instances.get(instance_id)
     if failures is None or failures.terminal or instance is None or instance.placement is None:
         return
-    runners = (state.runners.get(runner_id) for runner_id in instance.runner_ids)
-    if all(runner is not None and runner.status.type in SERVING for runner in runners):
+    if is_serving(state, instance):
         del state.failures[instance_id]
 
 
@@ -345,15 +345,11 @@ def _on_node_uncordoned(state: State, event: NodeUncordoned, index: int, at: dat
 
 
 def _on_edge_created(state: State, event: TopologyEdgeCreated, index: int, at: datetime | None) -> None:
-    state.edges[_edge_key(event)] = event.edge
+    state.edges[edge_key(event.edge.source, event.edge.sink, event.edge.address)] = event.edge
 
 
 def _on_edge_deleted(state: State, event: TopologyEdgeDeleted, index: int, at: datetime | None) -> None:
-    state.edges.pop(_edge_key(event), None)
-
-
-def _edge_key(event: TopologyEdgeCreated | TopologyEdgeDeleted) -> str:
-    return edge_key(event.edge.source, event.edge.sink, event.edge.address)
+    state.edges.pop(edge_key(event.edge.source, event.edge.sink, event.edge.address), None)
 
 
 def _on_term_started(state: State, event: TermStarted, index: int, at: datetime | None) -> None:

@@ -16,7 +16,7 @@ from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingRe
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel
-from exo_cli.engine.core.runners import RunnerStatus
+from exo_cli.engine.core.runners import SERVING, RunnerStatus
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
@@ -232,6 +232,15 @@ _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "ending
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 # Omitted while empty, so that format 1 snapshots are reproduced exactly.
 _DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements"})
+
+
+def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:
+    """Return whether every runner of an instance, other than `ignoring`, can accept requests."""
+    for shard in instance.shards:
+        runner = state.runners.get(shard.runner_id)
+        if shard.runner_id != ignoring and (runner is None or runner.status.type not in SERVING):
+            return False
+    return True
 
 
 def load(dumped: object) -> State:

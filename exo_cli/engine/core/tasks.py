@@ -163,17 +163,7 @@ GENERATION_TYPES_BY_KIND: Mapping[GenerationKind, type[GenerationTask]] = {
 }
 GENERATION_TYPES = frozenset(GENERATION_TYPES_BY_KIND.values())
 Task = Annotated[
-    TextGeneration
-    | ImageGeneration
-    | ImageEdits
-    | TextEmbedding
-    | CreateRunner
-    | DownloadModel
-    | ConnectToGroup
-    | LoadModel
-    | StartWarmup
-    | CancelTask
-    | Shutdown,
+    GenerationTask | CreateRunner | DownloadModel | ConnectToGroup | LoadModel | StartWarmup | CancelTask | Shutdown,
     Field(discriminator="type"),
 ]
 

@@ -23,9 +23,8 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
 )
-from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.reconciler import EndTask
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, Migration, TaskStatus
 from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests
 from exo_cli.engine.dataplane.streams import Stream, StreamRegistry, coalesce_frames, collect_frames
@@ -81,7 +80,7 @@ class RequestManager:
         """
         state = self._state()
         instance = state.instances.get(instance_id)
-        if instance is None or instance.shards[0].node_id != self._node_id or not is_instance_ready(state, instance):
+        if instance is None or instance.shards[0].node_id != self._node_id or not is_serving(state, instance):
             raise BadStateError(
                 f"instance {instance_id} is not ready to serve requests on this node", "exo runners", code="not_ready"
             )
@@ -174,9 +173,8 @@ class RequestManager:
             done, logged_error = done.model_copy(update={"reason": "error"}), _READER_LOST
         usage, error = done.usage, done.error
         if (stream := self.streams.find(done.task_id)) is not None:
-            if (
-                error and done.code in _INFRASTRUCTURE_ERROR_CODES and " while " not in error
-            ):  # watchdog errors name the phase
+            # Watchdog errors already name the phase.
+            if error and done.code in _INFRASTRUCTURE_ERROR_CODES and " while " not in error:
                 error += f", while {'prefilling' if stream.first_token_at is None else 'decoding'}"
             stream.finish(
                 trio.current_time(),
@@ -285,9 +283,3 @@ class RequestManager:
                         yield frame
                         return
                     yield frame
-
-
-def is_instance_ready(state: State, instance: Instance) -> bool:
-    """Return whether every runner of an instance can serve requests."""
-    runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
-    return all(runner is not None and runner.status.type in SERVING for runner in runners)

@@ -165,11 +165,9 @@ class Stream:
             generated=generated,
         )
         last = self._frames[-1] if len(self._frames) > COALESCE_THRESHOLD_FRAMES else None
-        combined = (
-            merge_chunks(last, chunk, last.sequence)
-            if last is not None and last.sequence > self._delivered_sequence
-            else None
-        )
+        combined = None
+        if last is not None and last.sequence > self._delivered_sequence:
+            combined = merge_chunks(last, chunk, last.sequence)
         if combined is None:
             self._put(chunk)
         else:
@@ -179,27 +177,19 @@ class Stream:
 
     def put_prompt_usage(self, usage: Usage) -> None:
         """Append a frame with the prompt's token counts."""
-        if self.is_open:
-            self._put(PromptChunk(task_id=self.task_id, sequence=self._next_sequence, usage=usage))
-            self._notify_readers()
+        self._put_if_open(PromptChunk(task_id=self.task_id, sequence=self._next_sequence, usage=usage))
 
     def put_tool_call(self, call: ToolCall) -> None:
         """Append a tool call frame."""
-        if self.is_open:
-            self._put(CallChunk(task_id=self.task_id, sequence=self._next_sequence, call=call))
-            self._notify_readers()
+        self._put_if_open(CallChunk(task_id=self.task_id, sequence=self._next_sequence, call=call))
 
     def put_progress(self, progress: ImageProgress) -> None:
         """Append a progress frame."""
-        if self.is_open:
-            self._put(ProgressChunk(task_id=self.task_id, sequence=self._next_sequence, progress=progress))
-            self._notify_readers()
+        self._put_if_open(ProgressChunk(task_id=self.task_id, sequence=self._next_sequence, progress=progress))
 
     def put_image(self, image: Image) -> None:
         """Append an image frame."""
-        if self.is_open:
-            self._put(ImageChunk(task_id=self.task_id, sequence=self._next_sequence, image=image))
-            self._notify_readers()
+        self._put_if_open(ImageChunk(task_id=self.task_id, sequence=self._next_sequence, image=image))
 
     def finish(
         self,
@@ -243,6 +233,10 @@ class Stream:
         """Set the error that `read` raises once the buffer is drained."""
         self.failure = failure
         self._notify_readers()
+
+    def _put_if_open(self, frame: Frame) -> None:
+        if self.is_open:
+            self.put_frames((frame,))
 
     def _put(self, frame: Frame) -> None:
         self._frames.append(frame)
@@ -323,11 +317,6 @@ class StreamRegistry:
     def close(self, task_id: str) -> None:
         """Remove a stream whose reader has finished or disconnected."""
         self._streams.pop(task_id, None)
-
-    @property
-    def open_count(self) -> int:
-        """The number of unfinished streams."""
-        return sum(stream.is_open for stream in self._streams.values())
 
     def open_ids(self) -> list[str]:
         """Return the task IDs of unfinished streams."""

@@ -22,7 +22,7 @@ class MemoryLog:
 
     header: SegmentHeader
     last_term: int
-    _first_index: int
+    first_index: int
     _base_term: int
     _segment_bytes: int
 
@@ -36,14 +36,9 @@ class MemoryLog:
         self._reset(header)
 
     @property
-    def first_index(self) -> int:
-        """Index of the oldest readable record, or of the next record if the log is empty."""
-        return self._first_index
-
-    @property
     def last_index(self) -> int:
         """Index of the last record, or the header's base index."""
-        return self._first_index + len(self._lines) - 1
+        return self.first_index + len(self._lines) - 1
 
     def append(self, records: Sequence[Record]) -> None:
         """Append a batch atomically."""
@@ -89,8 +84,8 @@ class MemoryLog:
     def rotate(self, header: SegmentHeader) -> None:
         """Start a new segment from a snapshot taken at the last record, retaining one previous segment."""
         assert header.base_index == self.last_index, "segments must be contiguous"
-        del self._lines[: self.header.base_index + 1 - self._first_index]
-        self._first_index, self._base_term = self.header.base_index + 1, self.header.base_term
+        del self._lines[: self.header.base_index + 1 - self.first_index]
+        self.first_index, self._base_term = self.header.base_index + 1, self.header.base_term
         self.header, self._segment_bytes = header, 0
 
     def restart(self, header: SegmentHeader) -> None:
@@ -101,7 +96,7 @@ class MemoryLog:
 
     def repair(self, common_index: int, records: Sequence[Record], header: SegmentHeader) -> None:
         """Replace the records after `common_index` with `records`, and start a segment at `header`."""
-        n_kept = common_index + 1 - self._first_index
+        n_kept = common_index + 1 - self.first_index
         self.abandoned.append(self._lines[n_kept:])
         del self._lines[n_kept:]
         self.append(records)
@@ -121,4 +116,4 @@ class MemoryLog:
         self.header = header
         self.last_term = self._base_term = header.base_term
         self._lines: list[bytes] = []
-        self._first_index, self._segment_bytes = header.base_index + 1, 0
+        self.first_index, self._segment_bytes = header.base_index + 1, 0

@@ -263,10 +263,10 @@ class _SegmentScanner:
             if len(unpadded) < len(raw) and (recovered := self._recover_line(unpadded)):
                 self.last_line = recovered
                 yield ScannedLine(recovered, self.line_number, self.offset, self.path, len(unpadded))
-                yield self._torn_tail(len(unpadded), len(raw) - len(unpadded))
+                yield TornTail(self.path, self.offset + len(unpadded), len(raw) - len(unpadded))
                 return
             if self._is_torn(raw, unpadded):
-                yield self._torn_tail(0, len(raw))
+                yield TornTail(self.path, self.offset, len(raw))
                 return
         if self._exceeds_skip_limit():
             raise BadDataError(
@@ -299,9 +299,6 @@ class _SegmentScanner:
             return crc_match is None
         return _ZERO_RUN in raw and (crc_match is None or crc_match.end() == len(raw) - 1)
 
-    def _torn_tail(self, valid_bytes: int, torn_bytes: int = 0) -> TornTail:
-        return TornTail(self.path, self.offset + valid_bytes, torn_bytes)
-
     def _bad_data_error(self, problem: str, *hints: str) -> BadDataError:
         details: dict[str, object] = {"path": self.path, "line": self.line_number, "byte": self.offset}
         match self.last_line:
@@ -329,11 +326,8 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
     """
     current: Path | None = path
     while current is not None:
-        batch = (
-            _read_compressed_lines(current)
-            if current.suffix == ZSTD_SUFFIX
-            else _tail_segment(current, directory, wait)
-        )
+        is_compressed = current.suffix == ZSTD_SUFFIX
+        batch = _read_compressed_lines(current) if is_compressed else _tail_segment(current, directory, wait)
         for number, raw in enumerate(batch, 1):
             if not (content := raw.strip() if directory is None else raw):
                 continue

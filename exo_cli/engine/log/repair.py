@@ -8,44 +8,22 @@ snapshot. The state always comes from the snapshot; the records only keep the hi
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import islice
-from typing import Protocol
 
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, decode_lines, encode_record
 from exo_cli.engine.core.protocol.messages import MAX_TERM_ENDS, GetSnapshot, LogRepair, Snapshot
+from exo_cli.engine.log.contract import EventLog
 
 MAX_REPAIR_BYTES = 2 << 20
 """Larger repairs are omitted, leaving a gap, because the snapshot must arrive within the request timeout."""
 
 
-class ReadableLog(Protocol):
-    """The read side of `ports.EventLog`."""
-
-    @property
-    def first_index(self) -> int:
-        """Index of the oldest readable record."""
-        ...
-
-    @property
-    def last_index(self) -> int:
-        """Index of the last record."""
-        ...
-
-    def term_at(self, index: int) -> int | None:
-        """Return the term at `index`, or None outside [first_index - 1, last_index]."""
-        ...
-
-    def read(self, first_index: int, *, limit_bytes: int) -> list[Record]:
-        """Return about `limit_bytes` of records starting at `first_index`."""
-        ...
-
-
-def build_snapshot_request(log: ReadableLog) -> GetSnapshot:
+def build_snapshot_request(log: EventLog) -> GetSnapshot:
     """Build a snapshot request that describes the follower's log."""
     return GetSnapshot(term_ends=tuple(islice(_iter_term_ends(log), MAX_TERM_ENDS)) or None)
 
 
-def attach_repair(log: ReadableLog, request: GetSnapshot, snapshot: Snapshot) -> Snapshot:
+def attach_repair(log: EventLog, request: GetSnapshot, snapshot: Snapshot) -> Snapshot:
     """Add a repair from the master's log to `snapshot`, if the two logs share a position."""
     follower_ends = dict(request.term_ends or ())
     shared = next((end for end in islice(_iter_term_ends(log), MAX_TERM_ENDS) if end[0] in follower_ends), None)
@@ -58,7 +36,7 @@ def attach_repair(log: ReadableLog, request: GetSnapshot, snapshot: Snapshot) ->
     return snapshot.model_copy(update={"repair": LogRepair(index=index, term=term, lines=lines)})
 
 
-def verify_repair(log: ReadableLog, repair: LogRepair, header: SegmentHeader) -> list[Record] | None:
+def verify_repair(log: EventLog, repair: LogRepair, header: SegmentHeader) -> list[Record] | None:
     """Return the records to append after the shared position, or None if the follower's log lacks that position.
 
     The list is empty unless the records are intact and lead exactly to the snapshot in `header`.
@@ -72,7 +50,7 @@ def verify_repair(log: ReadableLog, repair: LogRepair, header: SegmentHeader) ->
     return records if is_complete else []
 
 
-def _iter_term_ends(log: ReadableLog) -> Iterator[tuple[int, int]]:
+def _iter_term_ends(log: EventLog) -> Iterator[tuple[int, int]]:
     """Yield (term, last index), newest first. Terms never decrease, so each boundary takes a binary search."""
     first, index = max(0, log.first_index - 1), log.last_index
     while index >= first and (term := log.term_at(index)) is not None:

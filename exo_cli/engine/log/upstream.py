@@ -89,10 +89,8 @@ def _is_truncated(body: bytes) -> bool:
     unpacker = msgpack.Unpacker(io.BytesIO(body), max_buffer_size=RECORD_LIMIT_BYTES)
     try:
         unpacker.skip()
-    except msgpack.OutOfData:
-        return True
-    except (ValueError, msgpack.UnpackException):
-        return False
+    except (ValueError, msgpack.UnpackException) as error:
+        return isinstance(error, msgpack.OutOfData)
     return False
 
 

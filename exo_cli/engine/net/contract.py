@@ -37,14 +37,12 @@ class Transport(Protocol):
     @property
     def rejection_counts(self) -> dict[str, int]:
         """Connections and messages rejected since startup, by reason. Counts are best effort."""
-        ...
 
     async def serve(self, handler: Handler, data_handler: Handler, *, task_status: "trio.TaskStatus[None]") -> None:
         """Serve requests until canceled, at least 16 concurrently. `data_handler` serves the data socket.
 
         If a handler raises, the requester gets BrokenResourceError and serving continues.
         """
-        ...
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
         """Send a request to `address`, without retries, and return the response.
@@ -54,38 +52,30 @@ class Transport(Protocol):
             trio.TooSlowError: no response arrived within `timeout_seconds`.
             trio.ClosedResourceError: this transport was closed.
         """
-        ...
 
     def publish(self, topic: str, payload: bytes) -> None:
         """Send a message to the subscribers of `topic` (`events` or `gossip`). Never blocks; may drop the message."""
-        ...
 
     def subscribe(self, address: str, topic: str) -> None:
         """Subscribe to a topic of the node at `address`, reconnecting indefinitely while that node is down."""
-        ...
 
     def unsubscribe(self, address: str, topic: str) -> None:
         """Unsubscribe from a topic of the node at `address`."""
-        ...
 
     async def receive(self) -> list[TopicMessage]:
         """Wait for published messages and return all that are ready. Cancellation loses no messages."""
-        ...
 
     def reconnect(self) -> None:
         """Re-establish all outgoing connections. In-flight requests fail with BrokenResourceError."""
-        ...
 
     def rekey(self, secret: "Secret") -> None:
         """Switch to a new cluster secret and re-establish all connections.
 
         In-flight requests fail with BrokenResourceError.
         """
-        ...
 
     async def aclose(self) -> None:
         """Close all sockets. Pending calls raise ClosedResourceError."""
-        ...
 
 
 async def invoke_handler(handler: Handler, request: bytes) -> bytes:

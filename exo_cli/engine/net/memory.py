@@ -34,7 +34,7 @@ class MemoryNetwork:
     def __init__(self, *, seed: int = 0, faults: NetworkFaults | None = None) -> None:
         """`faults` may be replaced at any time."""
         self.faults = faults or NetworkFaults()
-        self._sampler = FaultSampler(seed)
+        self.sampler = FaultSampler(seed)
         self._transports: dict[str, MemoryTransport] = {}
         self._cut_links: set[tuple[str, str]] = set()
         self._attach_waiters = trio.lowlevel.ParkingLot()
@@ -79,18 +79,14 @@ class MemoryNetwork:
             is_cut = (source, transport.address) in self._cut_links or transport.secret != secret
             if is_cut or not transport.is_subscribed(source, topic):
                 continue
-            if not self.should_inject(self.faults.drop):
-                transport.deliver(source, (topic, payload), self._sampler.sample_delay(self.faults))
+            if not self.sampler.should_inject(self.faults.drop):
+                transport.deliver(source, (topic, payload), self.sampler.sample_delay(self.faults))
 
     async def simulate_transit(self, source: str, target: str) -> None:
         """Sleep for the one-way delay from `source` to `target`, or forever if the link is cut."""
-        await trio.sleep(self._sampler.sample_delay(self.faults))
+        await trio.sleep(self.sampler.sample_delay(self.faults))
         if (source, target) in self._cut_links:
             await trio.sleep_forever()
-
-    def should_inject(self, probability: float) -> bool:
-        """Return True with the given probability, using the network's seeded sampler."""
-        return self._sampler.should_inject(probability)
 
 
 @dataclass(slots=True, eq=False)
@@ -196,12 +192,12 @@ class MemoryTransport:
         await network.simulate_transit(self.address, peer.address)
         if peer.secret != self.secret:
             raise trio.BrokenResourceError(SECRET_MISMATCH)
-        if peer._closed or network.should_inject(faults.lose_request):
+        if peer._closed or network.sampler.should_inject(faults.lose_request):
             raise trio.BrokenResourceError("the connection was lost before the request arrived")
         with (peer._data if data else peer._control).submit(payload) as request:
             await request.done.wait()
         await network.simulate_transit(peer.address, self.address)
-        if request.response == FAILED_RESPONSE or network.should_inject(faults.lose_response):
+        if request.response == FAILED_RESPONSE or network.sampler.should_inject(faults.lose_response):
             raise trio.BrokenResourceError(f"{peer.address} failed to handle the request or disconnected")
         return request.response
 

@@ -25,7 +25,7 @@ from typing import Any
 
 import pynng
 
-from exo_cli.engine.core.errors import AuthError, ExoError, UsageError
+from exo_cli.engine.core.errors import AuthError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, join_address, port_in_use_error, split_address
 from exo_cli.engine.net.nng_patches import (
@@ -178,14 +178,9 @@ def _translate_to_trio_errors() -> Iterator[None]:
     try:
         yield
     except pynng.NNGException as error:
-        raise _to_trio_error(error) from error
+        import trio  # deferred because the blocking requester does not need it
 
-
-def _to_trio_error(error: pynng.NNGException) -> Exception:
-    import trio  # deferred because the blocking requester does not need it
-
-    error_class: type[Exception] = getattr(trio, _TRIO_ERRORS.get(type(error), "BrokenResourceError"))
-    return error_class(str(error))
+        raise getattr(trio, _TRIO_ERRORS.get(type(error), "BrokenResourceError"))(str(error)) from error
 
 
 class ReqRepContext:
@@ -514,7 +509,7 @@ def _to_milliseconds(seconds: float) -> int:
 
 def _build_url(address: str, port_offset: int, secret: Secret | None) -> str:
     host, port = split_address(address)
-    return f"{_url_scheme(secret)}://{join_address(_resolvable_host(host), port + port_offset)}"
+    return _format_url(host, port + port_offset, secret)
 
 
 def _resolvable_host(host: str) -> str:
@@ -531,22 +526,18 @@ def _resolvable_host(host: str) -> str:
     return host
 
 
-def _url_scheme(secret: Secret | None) -> str:
-    return "tcp" if secret is None else "tls+tcp"
+def _format_url(host: str, port: int, secret: Secret | None) -> str:
+    return f"{'tcp' if secret is None else 'tls+tcp'}://{join_address(_resolvable_host(host), port)}"
 
 
 def _listen(sock: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:
     try:
-        sock.listen(f"{_url_scheme(secret)}://{join_address(_resolvable_host(host), port)}")
+        sock.listen(_format_url(host, port, secret))
     except pynng.NNGException as error:
         sock.close()
-        raise _listen_error(error, host, port) from error
-
-
-def _listen_error(error: pynng.NNGException, host: str, port: int) -> ExoError:
-    address = join_address(host, port)
-    if isinstance(error, pynng.AddressInUse):
-        return port_in_use_error(host, port)
-    if isinstance(error, pynng.PermissionDenied):
-        return AuthError(f"cannot listen on {address}: permission denied", "exo node start")
-    return UsageError(f"cannot listen on {address}: {error}", "exo node start")
+        if isinstance(error, pynng.AddressInUse):
+            raise port_in_use_error(host, port) from error
+        address = join_address(host, port)
+        if isinstance(error, pynng.PermissionDenied):
+            raise AuthError(f"cannot listen on {address}: permission denied", "exo node start") from error
+        raise UsageError(f"cannot listen on {address}: {error}", "exo node start") from error

@@ -6,7 +6,7 @@ codes and counts attempts.
 """
 
 import logging
-import os
+import secrets
 from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
@@ -50,9 +50,7 @@ _MessageT = TypeVar("_MessageT", bound=FrozenModel)
 
 def generate_join_code() -> JoinCode:
     """Generate a random eight-character join code."""
-    return JoinCode(
-        "".join(JOIN_CODE_ALPHABET[int.from_bytes(os.urandom(8), "big") % len(JOIN_CODE_ALPHABET)] for _ in range(8))
-    )
+    return JoinCode("".join(secrets.choice(JOIN_CODE_ALPHABET) for _ in range(8)))
 
 
 class PairingServer:

@@ -6,12 +6,10 @@ PORT+2. Published messages can be dropped silently; the protocol above detects g
 
 import contextlib
 import functools
-import itertools
 import logging
 import selectors
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol
 
 import trio
 
@@ -57,20 +55,6 @@ from exo_cli.engine.system.installation import pip_command
 WaitReadable = Callable[[int], Awaitable[None]]
 
 
-class MessageSource(Protocol):
-    """A subscriber socket whose `descriptor` is readable while messages are queued."""
-
-    descriptor: int
-
-    def receive_ready(self) -> list[TopicMessage]:
-        """Return the queued messages without blocking. Raises ClosedResourceError."""
-        ...
-
-    async def receive_one(self) -> TopicMessage:
-        """Wait for one message. Cancellation loses no messages. Raises ClosedResourceError."""
-        ...
-
-
 class SubscriptionReader:
     """Multiplexes several subscriber sockets for a single receiving task.
 
@@ -78,7 +62,7 @@ class SubscriptionReader:
     stay in `_buffer` until they are returned, so cancellation loses none.
     """
 
-    def __init__(self, sources: Sequence[MessageSource], wait_readable: WaitReadable) -> None:
+    def __init__(self, sources: Sequence[Subscriber], wait_readable: WaitReadable) -> None:
         """Register all sources with one selector, so a single wait on the selector's descriptor covers them all."""
         self._sources = sources
         self._buffer: list[TopicMessage] = []
@@ -86,7 +70,8 @@ class SubscriptionReader:
         self._selector = selectors.DefaultSelector()
         for source in sources:
             self._selector.register(source.descriptor, selectors.EVENT_READ)
-        self._descriptor = _selector_fd(self._selector)
+        fileno = getattr(self._selector, "fileno", None)  # only epoll and kqueue selectors have one
+        self._descriptor: int | None = None if fileno is None else fileno()
 
     def disable_fd_polling(self) -> None:
         """Fall back to one async receive per message, for platforms where descriptor polling does not work."""
@@ -115,7 +100,7 @@ class SubscriptionReader:
             for source in self._sources:
                 nursery.start_soon(self._receive_one, source, nursery.cancel_scope)
 
-    async def _receive_one(self, source: MessageSource, cancel_scope: trio.CancelScope) -> None:
+    async def _receive_one(self, source: Subscriber, cancel_scope: trio.CancelScope) -> None:
         try:
             self._buffer.append(await source.receive_one())
         except trio.ClosedResourceError:
@@ -129,12 +114,6 @@ class SubscriptionReader:
             trio.lowlevel.notify_closing(self._descriptor)
             self._descriptor = None
         self._selector.close()
-
-
-def _selector_fd(selector: selectors.BaseSelector) -> int | None:
-    """Return the descriptor of an epoll or kqueue selector, or None for other selectors."""
-    fileno = getattr(selector, "fileno", None)
-    return None if fileno is None else int(fileno())
 
 
 _STALLED_SECONDS = 4.0  # below the timeout of consensus requests
@@ -283,22 +262,18 @@ class NngTransport:
         self._rejections = Counter[str]()
         self._reaper = HandshakeReaper(range(port, port + PORTS_PER_NODE))
         with contextlib.ExitStack() as stack:
-            self._control = stack.enter_context(
-                contextlib.closing(open_reply_socket(host, port + CONTROL_PORT_OFFSET, limits, secret))
-            )
-            self._publisher = stack.enter_context(
-                contextlib.closing(Publisher(host, port + PUBLISH_PORT_OFFSET, limits, secret))
-            )
-            self._data = stack.enter_context(
-                contextlib.closing(open_reply_socket(host, port + DATA_PORT_OFFSET, limits, secret))
-            )
+            self._control = open_reply_socket(host, port + CONTROL_PORT_OFFSET, limits, secret)
+            stack.callback(self._control.close)
+            self._publisher = Publisher(host, port + PUBLISH_PORT_OFFSET, limits, secret)
+            stack.callback(self._publisher.close)
+            self._data = open_reply_socket(host, port + DATA_PORT_OFFSET, limits, secret)
+            stack.callback(self._data.close)
             self._subscribers = {
                 topic: stack.enter_context(contextlib.closing(Subscriber(topic, buffer, limits, secret)))
                 for topic, buffer in (("events", limits.events_buffer), ("gossip", limits.gossip_buffer))
             }
-            self._reader = stack.enter_context(
-                contextlib.closing(SubscriptionReader(tuple(self._subscribers.values()), wait_readable))
-            )
+            self._reader = SubscriptionReader(tuple(self._subscribers.values()), wait_readable)
+            stack.callback(self._reader.close)
             self._exit_stack = stack.pop_all()  # LIFO: the reader closes before the sockets it polls
 
     @classmethod
@@ -374,13 +349,11 @@ class NngTransport:
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve control and data requests until canceled."""
-        workers = itertools.chain(
-            itertools.repeat((self._control, handler), CONTROL_WORKERS),
-            itertools.repeat((self._data, data_handler), DATA_WORKERS),
-        )
         async with trio.open_nursery() as nursery:
-            for sock, socket_handler in workers:
-                nursery.start_soon(self._run_worker, sock, socket_handler, nursery.cancel_scope)
+            for _ in range(CONTROL_WORKERS):
+                nursery.start_soon(self._run_worker, self._control, handler, nursery.cancel_scope)
+            for _ in range(DATA_WORKERS):
+                nursery.start_soon(self._run_worker, self._data, data_handler, nursery.cancel_scope)
             nursery.start_soon(self._reap_stalled_handshakes)
             nursery.start_soon(self._reconnect_idle_subscriptions)
             task_status.started()

@@ -22,11 +22,9 @@ class RunnerHandle(Protocol):
 
     async def send(self, command: "RunnerCommand") -> None:
         """Send a command to the runner. Raises BrokenResourceError if the process has exited."""
-        ...
 
     async def stop(self) -> None:
         """Stop and reap the runner, escalating from a stop command to SIGTERM and SIGKILL after timeouts."""
-        ...
 
 
 class RunnerHost(Protocol):
@@ -43,7 +41,6 @@ class RunnerHost(Protocol):
         The last report is always a StatusReport: RunnerShutdown after a requested stop, otherwise RunnerFailed with the
         signal or the last lines of output. Cancellation kills and reaps the process.
         """
-        ...
 
 
 class Store(Protocol):
@@ -55,19 +52,15 @@ class Store(Protocol):
         Raises:
             ExoError: NotFoundError, AuthError, UsageError or UnavailableError (offline), each with a hint.
         """
-        ...
 
     def find(self, card: "ModelCard", layers: range | None = None) -> Path | None:
         """Return the model's path if all files for `layers` (default: all layers) are present, else None."""
-        ...
 
     def local_layers(self, card: "ModelCard") -> "LayerRanges | None":
         """Return the layers present for a partially downloaded model, or None if the model is complete."""
-        ...
 
     def download_progress(self, card: "ModelCard", layers: range | None = None) -> tuple[int, int]:
         """Return (downloaded, total) bytes of the files for `layers`, or (0, 0) if not yet known."""
-        ...
 
     async def fetch(
         self, card: "ModelCard", on_progress: Callable[[int, int], None], layers: range | None = None
@@ -79,14 +72,11 @@ class Store(Protocol):
         Raises:
             ExoError: as for `resolve`; `details["permanent"]` is true if retrying cannot help.
         """
-        ...
 
     async def check_files(
         self, card: "ModelCard", on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> None:
         """Verify the files present for `layers`, discarding damaged downloads. Raises ExoError for other damage."""
-        ...
 
     async def compare_ranks(self, instance: "Instance") -> None:
         """Raise ExoError if this node's files differ from those of the instance's other ranks."""
-        ...

@@ -44,11 +44,8 @@ class MulticastDiscovery:
 
     def __init__(self, options: NodeOptions, paths: Paths, event_loop: EventLoop) -> None:
         self._options, self._paths, self._event_loop = options, paths, event_loop
-        self.disabled_reason, self.active_interfaces, self.interface_errors = (
-            "not started",
-            list[Interface](),
-            dict[str, str](),
-        )
+        self.disabled_reason = "not started"
+        self.active_interfaces, self.interface_errors = list[Interface](), dict[str, str]()
         self.has_secret = False
         self._key = b""
         self._interval_seconds = MIN_BEACON_SECONDS
@@ -115,10 +112,8 @@ class MulticastDiscovery:
             self.active_interfaces = [
                 interface for interface in available if interface.is_loopback == is_loopback_address(address)
             ]
-            await beacon.send(
-                encode_beacon(self._key, f"{self._boot_id} {address}", self._event_loop.now().at.timestamp()),
-                self.active_interfaces,
-            )
+            datagram = encode_beacon(self._key, f"{self._boot_id} {address}", self._event_loop.now().at.timestamp())
+            await beacon.send(datagram, self.active_interfaces)
             self.interface_errors = beacon.send_errors
             with trio.move_on_after(self._interval_seconds * uniform(0.8, 1.2)):
                 await self._reply_due.wait()
@@ -128,19 +123,16 @@ class MulticastDiscovery:
 
     def handle_datagram(self, datagram: bytes) -> None:
         """Authenticate an untrusted datagram and record the address it announces."""
+        event_loop = self._event_loop
         try:
-            boot_id, _, address = decode_beacon(self._key, datagram, self._event_loop.now().at.timestamp()).partition(
-                " "
-            )
+            boot_id, _, address = decode_beacon(self._key, datagram, event_loop.now().at.timestamp()).partition(" ")
             split_address(address)
         except ValueError as error:
-            self._event_loop.diagnostics.count_dropped(
-                error.reason if isinstance(error, InvalidMessageError) else "beacon_malformed"
-            )
+            reason = error.reason if isinstance(error, InvalidMessageError) else "beacon_malformed"
+            event_loop.diagnostics.count_dropped(reason)
             return
-        if boot_id in {self._boot_id, self._former_boot_id} or is_loopback_address(address) != is_loopback_address(
-            self._event_loop.replica.address
-        ):
+        is_own = boot_id in {self._boot_id, self._former_boot_id}
+        if is_own or is_loopback_address(address) != is_loopback_address(event_loop.replica.address):
             return
         if self._peers.get(address, ("", 0.0))[0] != boot_id:
             self._peers.pop(address, None)
@@ -281,10 +273,8 @@ class Discovery:
 
     def __init__(self, options: NodeOptions, paths: Paths, event_loop: EventLoop) -> None:
         self._options, self._replica, self._event_loop = options, event_loop.replica, event_loop
-        self._multicast, self.known_peers = (
-            MulticastDiscovery(options, paths, event_loop),
-            KnownPeerTracker(paths, event_loop),
-        )
+        self._multicast = MulticastDiscovery(options, paths, event_loop)
+        self.known_peers = KnownPeerTracker(paths, event_loop)
         self._isolation_report: str | None = None
 
     async def run(self) -> None:
@@ -381,14 +371,8 @@ class Discovery:
         multicast = self._multicast
         if multicast.disabled_reason:
             return f"beacon disabled: {multicast.disabled_reason}"
-        active = (
-            ", ".join(
-                interface.name
-                for interface in multicast.active_interfaces
-                if interface.name not in multicast.interface_errors
-            )
-            or "no interface"
-        )
+        names = (interface.name for interface in multicast.active_interfaces)
+        active = ", ".join(name for name in names if name not in multicast.interface_errors) or "no interface"
         failures = "".join(f", failed on {name} ({reason})" for name, reason in multicast.interface_errors.items())
         return (
             f"beacon on {active} (UDP {BEACON_PORT}){failures}: "

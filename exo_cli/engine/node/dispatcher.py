@@ -5,6 +5,7 @@ Messages from another protocol or cluster are rejected and counted.
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 from exo_cli.engine.core.consensus.effects import JournalEntry
 from exo_cli.engine.core.errors import UsageError
@@ -36,20 +37,15 @@ from exo_cli.engine.rpc.server import RpcRelay
 from exo_cli.engine.store.models import ModelStore
 
 
+@dataclass(eq=False)
 class RequestDispatcher:
     """Request handlers for a node's control and data sockets."""
 
-    def __init__(
-        self,
-        event_loop: EventLoop,
-        relay: RpcRelay,
-        requests: RequestManager,
-        store: ModelStore,
-        bandwidth: BandwidthServer,
-    ) -> None:
-        """Model files are served only if `store` is a `SharingStore`."""
-        self._event_loop, self._relay, self._requests, self._store = event_loop, relay, requests, store
-        self._bandwidth = bandwidth
+    _event_loop: EventLoop
+    _relay: RpcRelay
+    _requests: RequestManager
+    _store: ModelStore  # served to peers only if it is a `SharingStore`
+    _bandwidth: BandwidthServer
 
     async def handle_control(self, payload: bytes) -> bytes:
         """Handle a request on the control socket and return the encoded response."""

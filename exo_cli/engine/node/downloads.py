@@ -148,30 +148,25 @@ class DownloadManager:
                 tracker.layers = layers
             path = await self.find(instance)
             await self._enqueue(DownloadChanged(tracker.complete()))
+            return path
         except ExoError as error:
             permanent = error.details.get("permanent") is True
             # A permanent failure needs user action, and users see only this message, so append the hint.
-            remedy = f" ({error.hints[0]})" if permanent and error.hints else ""
-            await self._enqueue(DownloadChanged(tracker.failed_progress(error.message + remedy, permanent=permanent)))
+            message = error.message + (f" ({error.hints[0]})" if permanent and error.hints else "")
         except OSError as error:
-            await self._enqueue(DownloadChanged(tracker.failed_progress(str(error), permanent=False)))
+            message, permanent = str(error), False
         except Exception as error:
             _LOG.exception("the download of %a failed unexpectedly", instance.model_card.model_id)
-            message = f"{type(error).__name__}: {error}"
-            await self._enqueue(DownloadChanged(tracker.failed_progress(message, permanent=False)))
-        else:
-            return path
+            message, permanent = f"{type(error).__name__}: {error}", False
+        await self._enqueue(DownloadChanged(tracker.failed_progress(message, permanent=permanent)))
         return None
 
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
         if reads_model_files(instance.engine):
-            tracker.update(
-                *await trio.to_thread.run_sync(
-                    self._store.download_progress, instance.model_card, self._shard_layers(instance)
-                )
-            )
-            tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, instance.model_card)
+            card, layers = instance.model_card, self._shard_layers(instance)
+            tracker.update(*await trio.to_thread.run_sync(self._store.download_progress, card, layers))
+            tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, card)
 
     def _shard_layers(self, instance: Instance) -> range | None:
         shard = instance.shard_on_node(self._node_id)

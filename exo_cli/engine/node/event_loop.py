@@ -198,12 +198,9 @@ class EventLoop:
             NotFoundError: the log no longer retains `first_index`.
         """
         async with self._disk_lock:
-            last_index, read = (
-                self.replica.state.index,
-                partial(self.log.read, first_index, limit_bytes=READ_BATCH_BYTES),
-            )
-            if first_index > last_index:
+            if first_index > (last_index := self.replica.state.index):
                 return []
+            read = partial(self.log.read, first_index, limit_bytes=READ_BATCH_BYTES)
             records = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
         return [record for record in records if record.index <= last_index]
 
@@ -284,7 +281,8 @@ class EventLoop:
         if self.write_error:
             _LOG.warning("the event log is writable again")
             self.write_error = ""
-        self._notify_changed()
+        self._changed.set()
+        self._changed = trio.Event()
         return True
 
     async def _run_disk_io(self, operation: Callable[[], None]) -> None:
@@ -294,10 +292,6 @@ class EventLoop:
                     await trio.to_thread.run_sync(operation)
         else:
             operation()
-
-    def _notify_changed(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
 
     # Network -----------------------------------------------------------------------------------------------------
 
@@ -326,7 +320,7 @@ class EventLoop:
         """Send a request to a peer and return its response.
 
         Raises:
-            trio.BrokenResourceError, trio.TooSlowError: see `ports.Transport`.
+            trio.BrokenResourceError, trio.TooSlowError: see `Transport.request`.
             InvalidMessageError: the response is malformed or uses another protocol.
         """
         payload = encode_envelope(self.replica.build_envelope(message))

@@ -4,6 +4,7 @@ import socket
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Literal
 
 import trio
@@ -166,14 +167,11 @@ class ActionExecutor:
             process.handle = handle
             process.started.set()
 
-        async def on_report(report: Report) -> None:
-            await self._on_report(process, report)
-
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(process.send_commands)
                 with prevent_idle_sleep():  # a runner exists from the start of its download
-                    await self._host.run(assign, on_start, on_report)
+                    await self._host.run(assign, on_start, partial(self._on_report, process))
                 nursery.cancel_scope.cancel()
         finally:
             process.started.set()

@@ -8,6 +8,7 @@ import trio
 
 from exo_cli.engine.core.consensus.effects import AddressChanged
 from exo_cli.engine.core.consensus.election import has_slept
+from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.net.addresses import (
     default_route_ip,
     is_local_ip,
@@ -37,7 +38,7 @@ def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: boo
     def is_usable(ip: str) -> bool:
         return bool(ip) and not is_loopback(ip) and (":" in current or ":" not in ip)
 
-    routes = [ip for address in peer_addresses if is_usable(ip := source_ip(address.rpartition(":")[0].strip("[]")))]
+    routes = [ip for address in peer_addresses if is_usable(ip := source_ip(address_host(address)))]
     candidates = routes or list(filter(is_usable, [default_route_ip()]))
     return current if current in candidates or not candidates else candidates[0]
 

@@ -143,14 +143,9 @@ class Node:
         stack.callback(journal.close)
         self.transport = await open_transport(self.options, self.secret)
         try:
-            self.replica = create_replica(
-                self.node_id,
-                self.transport.address,
-                await self._probe_facts(self.transport.address),
-                state,
-                self.options.peers,
-                self.paths,
-            )
+            address = self.transport.address
+            facts = await self._probe_facts(address)
+            self.replica = create_replica(self.node_id, address, facts, state, self.options.peers, self.paths)
             recorder = None
             if (file := self.options.record) is not None:
                 recorder = stack.enter_context(closing(Recorder(file, self.replica, self.options.peers)))
@@ -359,7 +354,7 @@ class Node:
     @property
     def open_streams(self) -> int:
         """The number of unfinished response streams."""
-        return self.requests.streams.open_count
+        return len(self.requests.streams.open_ids())
 
     @property
     def dropped(self) -> dict[str, int]:

@@ -11,9 +11,10 @@ from exo_cli.engine.core.protocol.rpc import Reason
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import InstanceInfo
 from exo_cli.engine.core.replay.reports import Cause, Incident
-from exo_cli.engine.core.replay.signals import is_serving, summarize_error
+from exo_cli.engine.core.replay.signals import summarize_error
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
+from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.replay.incident_report import incident_mentions
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name

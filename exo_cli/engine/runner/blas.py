@@ -55,12 +55,8 @@ def _patched_wheel_library(cache_folder: Path) -> Path | None:
         return None
     stat = source.stat()
     target = cache_folder / f"openblas-{version(_PACKAGE)}-{stat.st_size}-{int(stat.st_mtime)}" / "libopenblas.so"
-    return (
-        create_once(
-            target.parent, lambda staging: _copy_with_unprefixed_symbols(source, staging, target.name, patchelf)
-        )
-        / target.name
-    )
+    create_once(target.parent, lambda staging: _copy_with_unprefixed_symbols(source, staging, target.name, patchelf))
+    return target
 
 
 def _copy_with_unprefixed_symbols(source: Path, staging: Path, name: str, patchelf: Path) -> None:
@@ -68,16 +64,9 @@ def _copy_with_unprefixed_symbols(source: Path, staging: Path, name: str, patche
     copy, names = staging / name, staging / "names"
     shutil.copyfile(source, copy)
     names.write_text("".join(f"{_PREFIX}{symbol} {symbol}\n" for symbol in _RENAMED_SYMBOLS))
-    subprocess.run(
-        [patchelf, "--rename-dynamic-symbols", names, copy],
-        check=True,
-        capture_output=True,
-        timeout=_PATCHELF_TIMEOUT_SECONDS,
-    )
-    # Change the soname, or the loader would treat the copy and the original as one library.
-    subprocess.run(
-        [patchelf, "--set-soname", name, copy], check=True, capture_output=True, timeout=_PATCHELF_TIMEOUT_SECONDS
-    )
+    # Also change the soname, or the loader would treat the copy and the original as one library.
+    for option in (("--rename-dynamic-symbols", str(names)), ("--set-soname", name)):
+        subprocess.run([patchelf, *option, copy], check=True, capture_output=True, timeout=_PATCHELF_TIMEOUT_SECONDS)
     copy.chmod(0o755)
 
 

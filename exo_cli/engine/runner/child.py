@@ -129,10 +129,8 @@ class RunnerLoop:
                 self._require_status(entry, "RunnerIdle")
                 self._report_status(RunnerConnecting())
                 resources = self._assigned_setting.resources
-                resources.ring_key, resources.rdma_devices = (
-                    None if key is None else parse_secret(key),
-                    entry.rdma_devices,
-                )
+                resources.ring_key = None if key is None else parse_secret(key)
+                resources.rdma_devices = entry.rdma_devices
                 self._engine.connect(ring, self._assigned_setting.shard.rank)
                 self._report_status(RunnerConnected())
             case Load(model_path=model_path, draft_path=draft_path, adapter_path=adapter_path):

@@ -152,11 +152,11 @@ def _sanitize_line(line: bytes) -> str:
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
-# -P keeps the working directory off the child's import path.
 # Matched by text: the ring's watchdog can only write to stderr, and released nodes reject new report fields.
 _NETWORK_ERROR = re.compile(
     r"rank \d+ (lost its connection|cannot join the ring|timed out after)|\[ring\]|while connecting to its group"
 )
+# -P keeps the working directory off the child's import path.
 RUNNER_ARGV = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 _MAX_MESSAGE_CHARACTERS = 4000
@@ -174,7 +174,7 @@ class ShutdownTimeouts:
 
 
 class ProcessHost:
-    """A `ports.RunnerHost` that starts runners as child processes."""
+    """A `RunnerHost` that starts runners as child processes."""
 
     def __init__(
         self,
@@ -230,7 +230,7 @@ def log_path(log_dir: Path, runner_id: str) -> Path:
 
 
 class RunnerSupervisor:
-    """The supervisor of one runner process. Implements `ports.RunnerHandle`."""
+    """The supervisor of one runner process. Implements `RunnerHandle`."""
 
     def __init__(
         self, process: trio.Process, log: RotatingFile, shutdown_timeouts: ShutdownTimeouts, watchdog: Watchdog
@@ -329,6 +329,9 @@ class RunnerSupervisor:
             is_paused = self._is_handling_reports or self._stopping.is_set()
             is_stopped = self._watchdog.is_following and _is_stopped(self.pid)
             error = None if is_paused else self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS, is_stopped=is_stopped)
+        self._kill(error)
+
+    def _kill(self, error: str) -> None:
         self._final_status = self._final_status or RunnerFailed(error_message=error)
         self._stopping.set()
         self._kill_process_group()
@@ -337,7 +340,8 @@ class RunnerSupervisor:
         await self._stopping.wait()
         with trio.move_on_after(self._shutdown_timeouts.stop_seconds):
             if isinstance(self._final_status, RunnerShutdown):
-                await self._try_send_stop()
+                with suppress(trio.BrokenResourceError):
+                    await self._outbox.send(Stop())
             await trio.sleep_forever()
         self._final_status = self._final_status or RunnerFailed(
             error_message="the runner closed its report pipe but did not exit"
@@ -348,12 +352,6 @@ class RunnerSupervisor:
         await trio.sleep(self._shutdown_timeouts.kill_seconds)
         wait_scope.cancel()  # The process is stuck in the kernel. Release the waiters anyway.
 
-    async def _try_send_stop(self) -> None:
-        try:
-            await self._outbox.send(Stop())
-        except trio.BrokenResourceError:
-            return
-
     async def _read_reports(self, on_report: "Callable[[Report], Awaitable[None]]") -> None:
         lines = LineBuffer(MAX_REPORT_BYTES)
         while chunk := await self._reports.receive():
@@ -362,11 +360,7 @@ class RunnerSupervisor:
                 for line in lines.feed(chunk):
                     await self._handle_report(REPORT_ADAPTER.validate_json(line), on_report)
             except (ValidationError, OverlongLineError) as error:
-                self._final_status = self._final_status or RunnerFailed(
-                    error_message=f"invalid report: {_describe_invalid_report(error)}"
-                )
-                self._stopping.set()
-                self._kill_process_group()
+                self._kill(f"invalid report: {_describe_invalid_report(error)}")
                 return
             self._is_handling_reports = False
         # Discard any line truncated by the exit. A runner that closed its pipe but is still alive must be stopped.

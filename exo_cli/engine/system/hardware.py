@@ -10,7 +10,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import lru_cache
@@ -24,7 +24,7 @@ from exo_cli import __version__
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.rdma import JACCL_BACKEND
-from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.core.topology import NodeFacts, address_host
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
@@ -185,7 +185,7 @@ def _process_memory_bytes(pid: int) -> int:
 
 def _link_megabits(address: str) -> int | None:
     """Return the link speed in Mbit/s of the interface for `host:port`, if known."""
-    host = address.rpartition(":")[0].strip("[]")
+    host = address_host(address)
     try:
         interfaces, stats = psutil.net_if_addrs(), psutil.net_if_stats()
     except OSError:
@@ -236,21 +236,15 @@ def install_fingerprint() -> str:
 
 
 def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
-    try:
+    with suppress(OSError, ValueError):
         match json.loads(file.read_bytes()):
-            case {
-                "installed": str(cached_fingerprint),
-                "found": {"names": list(names), "engines": list(engines)} as fields,
-            }:
+            case {"installed": installed, "found": {"names": list(names), "engines": list(engines)} as fields}:
                 limit = fields.get("working_set_bytes")
-                cached = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(fields))
-                return (
-                    cached if cached_fingerprint == fingerprint and (limit is None or isinstance(limit, int)) else None
-                )
+                if installed == fingerprint and (limit is None or isinstance(limit, int)):
+                    return Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(fields))
             case _:
-                return None
-    except (OSError, ValueError):
-        return None
+                pass
+    return None
 
 
 def _run_probe_process() -> Backends:
@@ -287,13 +281,6 @@ def _is_loopback(address: str) -> bool:
     return address.startswith("127.") or address == "::1"
 
 
-_ADDRESS_CLASSES: tuple[Callable[[str], bool], ...] = (
-    lambda address: ":" not in address and not address.startswith("169.254."),
-    lambda address: ":" in address and not address.startswith("fe80:"),
-    lambda address: ":" not in address,
-)
-
-
-def _address_priority(address: str) -> int:
+def _address_priority(address: str) -> tuple[bool, bool]:
     """Return a sort key that puts routable addresses before link-local ones, and IPv4 before IPv6."""
-    return next((rank for rank, matches in enumerate(_ADDRESS_CLASSES) if matches(address)), len(_ADDRESS_CLASSES))
+    return address.startswith(("169.254.", "fe80:")), ":" in address

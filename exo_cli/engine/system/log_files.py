@@ -39,15 +39,12 @@ def read_lines_after(
         with path.open("rb") as file:
             inode, size = os.fstat(file.fileno()).st_ino, os.fstat(file.fileno()).st_size
             if cursor is None:
-                lines, cursor = _read_lines(
-                    file, LogCursor(inode, max(0, size - MAX_READ_BYTES)), include_partial=include_partial
-                )
-                return lines, cursor
-            if cursor.inode != inode:
+                cursor = LogCursor(inode, max(0, size - MAX_READ_BYTES))
+            elif cursor.inode != inode:
                 return _read_rotated_tail(path, cursor), LogCursor(inode, 0)
-            return _read_lines(
-                file, cursor if cursor.offset <= size else LogCursor(inode, 0), include_partial=include_partial
-            )
+            elif cursor.offset > size:
+                cursor = LogCursor(inode, 0)
+            return _read_lines(file, cursor, include_partial=include_partial)
     except FileNotFoundError:
         return [], cursor  # not created yet, or being rotated
 

@@ -267,12 +267,8 @@ def _hashed_socket_name(path: Path) -> str:
 
 def _is_default_data_dir(data: Path) -> bool:
     """Return whether `data` is this user's default data directory, ignoring HOME."""
-    return (
-        data
-        == Path(_passwd_home())
-        / (".local/share" if sys.platform == "linux" else "Library/Application Support")
-        / APP_NAME
-    )
+    base = ".local/share" if sys.platform == "linux" else "Library/Application Support"
+    return data == Path(_passwd_home()) / base / APP_NAME
 
 
 def _passwd_home() -> str:

@@ -21,8 +21,7 @@ def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
     """Return (total, available) memory of the host, capped by the tightest cgroup limit."""
     total, available = _host_memory_bytes(root)
     for limit, used in _cgroup_memory_limits(root):
-        if limit < total:
-            total = limit
+        total = min(total, limit)
         available = min(available, max(0, limit - used))
     return total, available
 

@@ -241,9 +241,7 @@ class Effects:
     reset_log: SegmentHeader | None = None
     log_repair: LogRepair | None = None
     records: list[Record] = field(default_factory=list[Record])
-    messages: list[Publish | SendRequest | SendResponse | Subscribe] = field(
-        default_factory=list[Publish | SendRequest | SendResponse | Subscribe]
-    )
+    messages: list[Publish | SendRequest | SendResponse | Subscribe] = field(default_factory=list)
     actions: list[Action | CancelDownload | EndTask] = field(default_factory=list[Action | CancelDownload | EndTask])
     responses: list[ClientResponse] = field(default_factory=list[ClientResponse])
     stop: StopNode | None = None

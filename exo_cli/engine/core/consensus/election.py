@@ -49,26 +49,20 @@ class _Campaign:
     votes: set[str] = field(default_factory=set[str])
 
 
+@dataclass(eq=False)
 class Election:
     """Runs campaigns, grants votes and decides when this node takes over or steps down."""
 
-    def __init__(
-        self,
-        context: ReplicaContext,
-        identity: IdentityGuard,
-        transitions: RoleTransitions,
-        progress: ProgressTracker,
-        last_vote: Vote,
-    ) -> None:
-        """Start from the persisted vote, with no campaign in progress."""
-        self._context, self.last_vote = context, last_vote
-        self._identity = identity
-        self._transitions = transitions
-        self._progress = progress
-        self._highest_voter_term = -1  # a campaign can only win a term above this
-        self.is_expected_master = self.has_masterless_peer = False
-        self._current_campaign: _Campaign | None = None
-        self._last_tick: Now | None = None
+    _context: ReplicaContext
+    _identity: IdentityGuard
+    _transitions: RoleTransitions
+    _progress: ProgressTracker
+    last_vote: Vote
+    is_expected_master: bool = False
+    has_masterless_peer: bool = False
+    _highest_voter_term: int = -1  # a campaign can only win a term above this
+    _current_campaign: _Campaign | None = None
+    _last_tick: Now | None = None
 
     def reset_vote(self, effects: Effects) -> None:
         """Clear the vote and any campaign on joining another cluster."""
@@ -126,13 +120,8 @@ class Election:
 
     def _campaign(self, now: Now, effects: Effects, *, pre_vote: bool) -> None:
         context, state = self._context, self._context.state
-        term = (
-            max(
-                self.term,
-                self._highest_voter_term if term_epoch(self._highest_voter_term) == term_epoch(self.term) else -1,
-            )
-            + 1
-        )
+        is_same_epoch = term_epoch(self._highest_voter_term) == term_epoch(self.term)
+        term = max(self.term, self._highest_voter_term if is_same_epoch else -1) + 1
         self._current_campaign = _Campaign(term, pre_vote, now.seconds + CAMPAIGN_TIMEOUT_SECONDS, {context.node_id})
         if not pre_vote:
             self._persist_vote(term, context.node_id, effects)
@@ -166,12 +155,9 @@ class Election:
     def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
         """Count a granted vote toward the current campaign."""
         self._highest_voter_term = max(self._highest_voter_term, body.taken)
-        if (
-            self._current_campaign is not None
-            and (body.term, body.trial) == (self._current_campaign.term, self._current_campaign.pre_vote)
-            and body.granted
-        ):
-            self._current_campaign.votes.add(source)
+        campaign = self._current_campaign
+        if campaign is not None and body.granted and (body.term, body.trial) == (campaign.term, campaign.pre_vote):
+            campaign.votes.add(source)
             self._tally_votes(now, effects)
 
     def _tally_votes(self, now: Now, effects: Effects) -> None:
@@ -258,10 +244,8 @@ class Election:
         else:
             # On a tie, the longer-serving master wins. Compare the terms in which each became master, because either
             # may already have raised its current term on seeing the other.
-            remains_master = (len(self._progress.match_indexes(now.seconds)), -context.master_since_term) > (
-                follower_count,
-                -other.since,
-            )
+            own_follower_count = len(self._progress.match_indexes(now.seconds))
+            remains_master = (own_follower_count, -context.master_since_term) > (follower_count, -other.since)
         if not remains_master:
             self._transitions.step_down(other.address, now, effects)
         elif term > own_term:

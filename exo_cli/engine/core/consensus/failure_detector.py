@@ -67,16 +67,12 @@ class FailureDetector:
 
         Call this on every tick: a long gap between calls counts as a suspend.
         """
-        slept_seconds = (
-            now - self._last_tick_at
-            if now - self._last_tick_at > SUSPECT_SECONDS and self._last_tick_at > float("-inf")
-            else 0.0
-        )
-        if slept_seconds:
-            for peer in self.peers.values():
-                peer.seen_at = max(peer.seen_at, min(now, peer.seen_at + slept_seconds))
-        self._last_tick_at = now
-        return slept_seconds
+        gap_seconds, self._last_tick_at = now - self._last_tick_at, now
+        if not SUSPECT_SECONDS < gap_seconds < float("inf"):
+            return 0.0
+        for peer in self.peers.values():
+            peer.seen_at = max(peer.seen_at, min(now, peer.seen_at + gap_seconds))
+        return gap_seconds
 
     def is_suspect(self, node_id: str, now: float) -> bool:
         """Return whether a peer has missed three heartbeats."""
@@ -107,12 +103,11 @@ class FailureDetector:
 
     def is_indirectly_reachable(self, node_id: str, state: State, now: float) -> bool:
         """Return whether another follower of the master reports that it can still reach `node_id`."""
-        others = [
-            peer
+        return any(
+            peer.unreachable_peers is not None and node_id not in peer.unreachable_peers
             for peer_id, peer in self.peers.items()
             if peer_id != node_id and self._follows_master(peer_id, state, now)
-        ]
-        return any(peer.unreachable_peers is not None and node_id not in peer.unreachable_peers for peer in others)
+        )
 
     def peer_addresses(self, state: State, node_id: str) -> dict[str, str]:
         """Map each member other than `node_id` to its last observed address, or else its advertised one."""

@@ -136,11 +136,8 @@ class Follower:
             return
         address = addresses[self._hello_attempts % len(addresses)]
         self._hello_attempts += 1
-        backoff_seconds = min(
-            MAX_HELLO_INTERVAL_SECONDS,
-            HELLO_INTERVAL_SECONDS * 2 ** min(8, self._hello_attempts // max(1, 3 * len(addresses))),
-        )
-        self._next_hello_at = now.seconds + backoff_seconds
+        doublings = min(8, self._hello_attempts // (3 * len(addresses)))
+        self._next_hello_at = now.seconds + min(MAX_HELLO_INTERVAL_SECONDS, HELLO_INTERVAL_SECONDS * 2**doublings)
         self.send_request(address, self._build_hello(), effects)
 
     def add_peer(self, address: str) -> None:
@@ -167,9 +164,8 @@ class Follower:
     def send_request(self, address: str, message: Message, effects: Effects) -> None:
         """Queue a request to a peer. Its response or failure arrives as `ResponseReceived`."""
         self.last_request_id += 1
-        request = self._inflight[self.last_request_id] = SendRequest(
-            self.last_request_id, address, message, REQUEST_TIMEOUT_SECONDS
-        )
+        request = SendRequest(self.last_request_id, address, message, REQUEST_TIMEOUT_SECONDS)
+        self._inflight[request.request_id] = request
         effects.messages.append(request)
 
     def request_address(self, request_id: int) -> str:

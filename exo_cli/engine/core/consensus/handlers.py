@@ -1,6 +1,7 @@
 """Handlers for published messages, responses and requests from peers."""
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import (
@@ -44,40 +45,26 @@ from exo_cli.engine.core.scheduler.partition_merge import diff_placements
 from exo_cli.engine.core.state import MAX_OUTCOMES, State, load
 
 
+@dataclass(eq=False)
 class PeerMessageHandler:
     """Handles published messages and responses: joining, log catch-up and snapshot installation."""
 
-    def __init__(
-        self,
-        context: ReplicaContext,
-        election: Election,
-        identity: IdentityGuard,
-        merger: ClusterMerger,
-        transitions: RoleTransitions,
-        master_role: MasterRole,
-        proposals: PendingProposals,
-    ) -> None:
-        """Connect the handler to the replica's components.
-
-        `_verified_index` is where the state hash was last compared with the master's. `_matched_term` is the last term
-        in which the local log was confirmed to match the master's.
-        """
-        self._context = context
-        self._election = election
-        self._identity = identity
-        self._merger = merger
-        self._transitions = transitions
-        self._master_role = master_role
-        self._proposals = proposals
-        self._verified_index = self._matched_term = -1
+    _context: ReplicaContext
+    _election: Election
+    _identity: IdentityGuard
+    _merger: ClusterMerger
+    _transitions: RoleTransitions
+    _master_role: MasterRole
+    _proposals: PendingProposals
+    _verified_index: int = -1  # where the state hash was last compared with the master's
+    _matched_term: int = -1  # the last term in which the local log was confirmed to match the master's
 
     def handle_message(self, envelope: Envelope, now: Now, effects: Effects) -> None:
         """Handle a published peer heartbeat, master heartbeat or record batch."""
         body = envelope.body
         if envelope.cluster != self._context.cluster_id or envelope.source == self._context.node_id:
-            effects.journal.append(
-                JournalEntry("dropped", {"why": "other cluster" if envelope.cluster else "no cluster"})
-            )
+            reason = "other cluster" if envelope.cluster else "no cluster"
+            effects.journal.append(JournalEntry("dropped", {"why": reason}))
             return
         if isinstance(body, PeerHeartbeat):
             self._handle_peer_heartbeat(envelope, body, now, effects)
@@ -129,10 +116,9 @@ class PeerMessageHandler:
 
     def handle_response(self, response: ResponseReceived, now: Now, effects: Effects) -> None:
         """Dispatch the response to one of this node's requests, or its failure."""
-        address = self._context.follower.request_address(response.request_id)
-        body = self._context.follower.handle_response(
-            response.request_id, response.envelope, response.error, now, effects
-        )
+        follower = self._context.follower
+        address = follower.request_address(response.request_id)
+        body = follower.handle_response(response.request_id, response.envelope, response.error, now, effects)
         match body:
             case Welcome():
                 self._handle_welcome(body, address, now, effects)
@@ -144,15 +130,15 @@ class PeerMessageHandler:
                 pass  # requested as a follower; this node has since decided its forwarded commands itself
             case Snapshot():
                 self._install_snapshot(body, now, effects)
-            case LogTail() if not self._election.is_stale(self._context.follower.link.term):
+            case LogTail() if not self._election.is_stale(follower.link.term):
                 self._resubmit_if_new_term(self._context.state.index, now, effects)
-                self._append_records(self._context.follower.receive_records(body, effects), effects)
+                self._append_records(follower.receive_records(body, effects), effects)
                 self._join_if_caught_up(now, effects)
             case VoteResponse() if response.envelope is not None:
                 self._election.handle_vote_response(response.envelope.source, body, now, effects)
             case SubmitResponse():
                 self._proposals.handle_master_response(body, now, effects)
-                self._context.follower.flush_outbox(now, effects)
+                follower.flush_outbox(now, effects)
             case _:
                 pass
 
@@ -182,20 +168,16 @@ class PeerMessageHandler:
         at once if the peer expects it to be master, otherwise after a timeout.
         """
         self._identity.clear_rejection()
-        if response.envelope is not None and response.envelope.cluster == self._context.state.cluster_id:
-            self._election.is_expected_master |= rejection.details.get("expects") == self._context.node_id
-            self._election.has_masterless_peer = self._context.protocol_version >= 2
-        peer_can_bootstrap = rejection.details.get("seeks") is True
-        if (
-            self._context.is_master
-            or response.envelope is None
-            or not self._context.can_bootstrap
-            or not peer_can_bootstrap
-        ):
+        context, envelope, details = self._context, response.envelope, rejection.details
+        if envelope is None:
             return
-        own_priority = (self._context.state.index < 0, self._context.node_id)
-        if own_priority < (rejection.details.get("fresh") is True, response.envelope.source):
-            self._transitions.become_master(self._context.log.term + 1, now, effects, sole_voter=True)
+        if envelope.cluster == context.state.cluster_id:
+            self._election.is_expected_master |= details.get("expects") == context.node_id
+            self._election.has_masterless_peer = context.protocol_version >= 2
+        if context.is_master or not context.can_bootstrap or details.get("seeks") is not True:
+            return
+        if (context.state.index < 0, context.node_id) < (details.get("fresh") is True, envelope.source):
+            self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
 
     def _resubmit_if_new_term(self, after_index: int, now: Now, effects: Effects) -> None:
         """Resubmit the reports beyond `after_index`, once per term, when the log matches a new master's."""
@@ -321,23 +303,15 @@ def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
     ]
 
 
+@dataclass(eq=False)
 class PeerRequestHandler:
     """Serves peer requests. Any node handles `Hello` and votes; only the master serves commands and its log."""
 
-    def __init__(
-        self,
-        context: ReplicaContext,
-        election: Election,
-        identity: IdentityGuard,
-        merger: ClusterMerger,
-        master_role: MasterRole,
-    ) -> None:
-        """Connect the handler to the replica's components."""
-        self._context = context
-        self._election = election
-        self._identity = identity
-        self._merger = merger
-        self._master_role = master_role
+    _context: ReplicaContext
+    _election: Election
+    _identity: IdentityGuard
+    _merger: ClusterMerger
+    _master_role: MasterRole
 
     def handle_request(self, request: RequestReceived, now: Now, effects: Effects) -> None:
         """Validate and dispatch a peer's request."""
@@ -375,17 +349,15 @@ class PeerRequestHandler:
             case SubmitRequest():
                 self._master_role.handle_forwarded_commands(body, request.reply_to, now, effects)
             case GetSnapshot():
-                context.reply(request.reply_to, self._build_snapshot(), effects)
+                state = context.state
+                snapshot = Snapshot(index=state.index, term=state.term, state=state.dump(), state_hash=state.hash())
+                context.reply(request.reply_to, snapshot, effects)
             case GetLogTail():
                 # The I/O layer fills in the lines from the log, up to this head.
                 context.reply(request.reply_to, LogTail(head=context.state.index, term=context.log.term), effects)
             case _:
                 rejection = ErrorResponse(code="unexpected", reason=f"{body.type} is not a request")
                 context.reply(request.reply_to, rejection, effects)
-
-    def _build_snapshot(self) -> Snapshot:
-        state = self._context.state
-        return Snapshot(index=state.index, term=state.term, state=state.dump(), state_hash=state.hash())
 
     def _handle_hello(
         self, request: RequestReceived, hello: Hello, now: Now, effects: Effects

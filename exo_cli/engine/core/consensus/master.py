@@ -84,27 +84,23 @@ class MasterRole:
 
     def report_node(self, now: Now, effects: Effects) -> None:
         """Report this node's incarnation and facts, to join the cluster or to update them."""
-        self.reported_facts = self._context.facts
-        self._submit_report(
-            ReportNode(node_id=self._context.node_id, incarnation=self._context.incarnation, facts=self._context.facts),
-            now,
-            effects,
-        )
+        context = self._context
+        self.reported_facts = context.facts
+        report = ReportNode(node_id=context.node_id, incarnation=context.incarnation, facts=context.facts)
+        self.submit_reports([report], now, effects)
 
     def submit_reports(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
         """Submit this node's own reports, in order."""
+        context = self._context
         for command in commands:
-            self._submit_report(command, now, effects)
-
-    def _submit_report(self, command: Command, now: Now, effects: Effects) -> None:
-        effects.journal += failure_journal_entries(command, self._context.state)
-        submission = self._context.reports.add(command, By(node=self._context.node_id))
-        if self._context.reports.postponed:
-            self._context.reports.postpone(submission.command_id)
-        elif self._context.is_master:
-            self.decide(submission, now, effects)
-        else:
-            self._context.follower.forward(submission, now, effects)
+            effects.journal += failure_journal_entries(command, context.state)
+            submission = context.reports.add(command, By(node=context.node_id))
+            if context.reports.postponed:
+                context.reports.postpone(submission.command_id)
+            elif context.is_master:
+                self.decide(submission, now, effects)
+            else:
+                context.follower.forward(submission, now, effects)
 
     def decide(self, submission: Submission, now: Now, effects: Effects) -> None:
         """Validate a command and propose its events. The result is sent once the records are durable."""
@@ -155,16 +151,11 @@ class MasterRole:
             return reject_no_quorum(unreachable)
         if isinstance(command, ReconcilePlacement):
             return decide(with_reachable_nodes(state, partial(self._is_reachable, now)), command, command_id)
+        busy = self._busy_instances() if isinstance(command, PlaceInstance | MoveInstance | UnloadInstance) else ()
         if not isinstance(command, PlaceInstance | MoveInstance):
-            return decide(
-                state, command, command_id, self._busy_instances() if isinstance(command, UnloadInstance) else ()
-            )
+            return decide(state, command, command_id, busy)
         peers = [peer_id for peer_id in state.nodes if peer_id != context.node_id]
-        busy, unreachable = (
-            self._busy_instances(),
-            [peer_id for peer_id in peers if not context.membership.is_alive(peer_id, now.seconds)],
-        )
-        if unreachable:
+        if unreachable := [peer_id for peer_id in peers if not context.membership.is_alive(peer_id, now.seconds)]:
             live_state = state.copy()
             for node_id in unreachable:
                 del live_state.nodes[node_id]
@@ -223,10 +214,15 @@ class MasterRole:
             subject, changed = (outcome.subject, outcome.changed) if outcome else (None, "changed")
             if command_id in self._noop_subjects:
                 subject, changed = self._noop_subjects.pop(command_id), "unchanged"
-            result = _committed_result(command_id, index, subject, changed)
-            self._proposals.resolve(
-                result.model_copy(update={"replicated": index <= replicated_index and not is_alone}), effects
+            result = CommandResult(
+                command_id=command_id,
+                status="committed",
+                index=index,
+                subject=subject,
+                changed=changed,
+                replicated=index <= replicated_index and not is_alone,
             )
+            self._proposals.resolve(result, effects)
 
     def handle_append_failure(self, dropped: Sequence[Record], error: str, effects: Effects) -> None:
         """Postpone or reject the commands whose records could not be written."""
@@ -318,12 +314,10 @@ class MasterRole:
     def _busy_instances(self) -> set[str]:
         """Return the instances that have running requests, or whose rank 0 node has not reported yet."""
         context = self._context
-        owners = (
-            (instance.instance_id, instance.shards[0].node_id) for instance in context.tentative.instances.values()
-        )
+        owners = {key: instance.shards[0].node_id for key, instance in context.tentative.instances.items()}
         remote = {
             instance_id
-            for instance_id, node_id in owners
+            for instance_id, node_id in owners.items()
             if node_id != context.node_id and context.membership.is_busy(node_id, instance_id)
         }
         return remote | set(context.reconciler.busy_instances)
@@ -354,7 +348,3 @@ def _needs_deduplication(submission: Submission) -> bool:
 def _is_client_command(command: Command) -> bool:
     """Return whether the command is a user request rather than a node report or maintenance."""
     return not isinstance(command, _IDEMPOTENT_COMMANDS | ReportTask)
-
-
-def _committed_result(command_id: str, index: int, subject: str | None, changed: str) -> CommandResult:
-    return CommandResult(command_id=command_id, status="committed", index=index, subject=subject, changed=changed)

@@ -4,8 +4,6 @@ A peer heartbeat in the master's term proves that the peer's log matches up to i
 term proves nothing. Records on a quorum survive the master, because only a node that has them can be elected.
 """
 
-from collections.abc import Collection
-
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, Now, Publish
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS
@@ -38,6 +36,7 @@ class ProgressTracker:
         if follower_count:
             context.set_fully_replicated_index(self._min_match_index())
             effects.messages.append(Publish("events", self._build_master_heartbeat()))
+        unreachable = context.membership.unreachable_peers(context.state, context.node_id, now.seconds)
         heartbeat = PeerHeartbeat(
             address=context.address,
             term=context.state.term,
@@ -47,11 +46,7 @@ class ProgressTracker:
             leads=follower_count,
             since=context.master_since_term,
             busy=self.reported_busy_instances[:MAX_REPORTED_BUSY] or None,
-            misses=tuple(
-                context.membership.unreachable_peers(context.state, context.node_id, now.seconds)[
-                    :MAX_REPORTED_UNREACHABLE
-                ]
-            ),
+            misses=tuple(unreachable[:MAX_REPORTED_UNREACHABLE]),
         )
         effects.messages.append(Publish("gossip", heartbeat))
 
@@ -120,7 +115,7 @@ class ProgressTracker:
         state, match_indexes = self._context.state, self.match_indexes(now)
         if self._context.log.unstable or self._config_change_index > self.replicated_index(now):
             return None
-        desired = self._desired_voters(state, match_indexes, now)
+        desired = self._desired_voters(state, now)
         missing = [voter for voter in desired if voter not in state.voters]
         extra = sorted(
             (voter for voter in state.voters if voter not in desired), key=lambda voter: voter in match_indexes
@@ -133,30 +128,26 @@ class ProgressTracker:
 
     def choose_successor(self, now: float) -> str | None:
         """Pick a stable, eligible follower to take over if this master is configured as a non-voter."""
-        state, members = self._context.state, self._context.membership
+        state = self._context.state
         own_node = state.nodes.get(self._context.node_id)
         if own_node is None or own_node.facts.votes is not False or state.successor:
             return None
-        followers = (candidate for candidate in sorted(self.match_indexes(now)) if candidate != self._context.node_id)
-        eligible = (
-            candidate
-            for candidate in followers
-            if state.nodes[candidate].facts.votes is not False and candidate not in state.cordons
-        )
-        return next(
-            (candidate for candidate in eligible if now - members.peers[candidate].alive_since >= MIN_STABLE_SECONDS),
-            None,
-        )
+        return next((follower for follower in self._stable_followers(now) if follower not in state.cordons), None)
 
-    def _desired_voters(self, state: State, match_indexes: Collection[str], now: float) -> list[str]:
-        members, master = self._context.membership, self._context.node_id
-        eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
-        current = [candidate for candidate in state.voters if candidate in eligible and candidate != master]
-        stable = [
-            candidate
-            for candidate in sorted(match_indexes)
-            if candidate in eligible - {master, *current}
-            and now - members.peers[candidate].alive_since >= MIN_STABLE_SECONDS
+    def _stable_followers(self, now: float) -> list[str]:
+        """Return the live followers that may vote and have been in contact for a while, in ID order."""
+        context = self._context
+        return [
+            follower
+            for follower in sorted(self.match_indexes(now).keys() - {context.node_id})
+            if context.state.nodes[follower].facts.votes is not False
+            and now - context.membership.peers[follower].alive_since >= MIN_STABLE_SECONDS
         ]
+
+    def _desired_voters(self, state: State, now: float) -> list[str]:
+        master = self._context.node_id
+        eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
+        current = [voter for voter in state.voters if voter in eligible and voter != master]
+        stable = [follower for follower in self._stable_followers(now) if follower not in current]
         voters = [master, *current, *stable][:TARGET_VOTER_COUNT]
         return voters if len(voters) == TARGET_VOTER_COUNT else [master]

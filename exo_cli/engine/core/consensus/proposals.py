@@ -74,11 +74,8 @@ class PendingProposals:
             rejection = result.refusal if result.status == "refused" else None
             if rejection is not None:
                 effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
-            if (
-                rejection is not None
-                and rejection.code == "read_only"
-                and self._context.reports.is_pending(result.command_id)
-            ):
+            is_read_only = rejection is not None and rejection.code == "read_only"
+            if is_read_only and self._context.reports.is_pending(result.command_id):
                 follower.delay_submit(now)
             elif result.status != "unknown":
                 resolved_ids.add(result.command_id)

@@ -57,13 +57,8 @@ class ReportTracker:
 
     def discard_replicated(self, index: int) -> None:
         """Drop the settled reports up to `index`, which every live node has."""
-        self._remove(
-            [
-                command_id
-                for command_id in self._settled
-                if command_id in self._acknowledged_indexes and self._acknowledged_indexes[command_id] <= index
-            ]
-        )
+        replicated = (key for key, logged_index in self._acknowledged_indexes.items() if logged_index <= index)
+        self._remove([command_id for command_id in replicated if command_id in self._settled])
 
     def unsettle_runner_reports(self, after_index: int) -> list[ReportRunner]:
         """Mark the settled runner reports beyond `after_index` as unsettled, and return them."""
@@ -107,16 +102,14 @@ def failure_journal_entries(command: Command, state: State) -> Iterator[JournalE
     match command:
         case ReportRunner(status=RunnerFailed() as status):
             instance = state.instance_of_runner(command.runner_id)
-            yield JournalEntry(
-                "failed",
-                {
-                    "index": state.index,
-                    "id": command.runner_id,
-                    "instance": instance.instance_id if instance else "",
-                    "attempt": command.attempt,
-                    "error": status.error_message or "",
-                },
-            )
+            fields: dict[str, object] = {
+                "index": state.index,
+                "id": command.runner_id,
+                "instance": instance.instance_id if instance else "",
+                "attempt": command.attempt,
+                "error": status.error_message or "",
+            }
+            yield JournalEntry("failed", fields)
         case ReportDownload(progress=progress) if progress.kind == DownloadKind.FAILED:
             yield JournalEntry(
                 "failed", {"index": state.index, "id": progress.name, "error": progress.error_message or ""}

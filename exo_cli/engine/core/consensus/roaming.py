@@ -73,18 +73,10 @@ class AddressAnnouncer:
         for address in targets:
             if address != context.address:
                 follower.send_once(address, AddressUpdate(address=context.address), effects)
-        if self._needs_report:
+        if not context.is_member or context.has_queued_node_report:
+            return
+        if context.state.nodes[context.node_id].facts.addresses != context.facts.addresses:
             self._master_role.report_node(now, effects)
-
-    @property
-    def _needs_report(self) -> bool:
-        """Whether the log has a stale address for this node, and no report is on its way."""
-        context = self._context
-        return (
-            context.is_member
-            and not context.has_queued_node_report
-            and context.state.nodes[context.node_id].facts.addresses != context.facts.addresses
-        )
 
 
 def handle_address_update(context: ReplicaContext, envelope: Envelope, address: str, effects: Effects) -> None:

@@ -1,5 +1,7 @@
 """Transitions between the master and follower roles."""
 
+from dataclasses import dataclass
+
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Subscribe
 from exo_cli.engine.core.consensus.master import MasterRole
@@ -11,19 +13,16 @@ from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.protocol.commands import Submission
 
 
+@dataclass(eq=False)
 class RoleTransitions:
     """Changes this node's role and carries pending commands over to the new master."""
 
-    def __init__(
-        self, context: ReplicaContext, master_role: MasterRole, proposals: PendingProposals, progress: ProgressTracker
-    ) -> None:
-        """Connect to the components that a role change affects."""
-        self._context = context
-        self._master_role = master_role
-        self._proposals = proposals
-        self._progress = progress
-        self._is_sole_voter = True
-        self._suspended_term: int | None = None
+    _context: ReplicaContext
+    _master_role: MasterRole
+    _proposals: PendingProposals
+    _progress: ProgressTracker
+    _is_sole_voter: bool = True
+    _suspended_term: int | None = None
 
     def become_master(self, term: int, now: Now, effects: Effects, *, sole_voter: bool = False) -> None:
         """Start a term as master and decide all pending commands. `sole_voter` removes the other voters."""

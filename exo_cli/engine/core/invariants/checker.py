@@ -123,10 +123,6 @@ def _get_instance_keys(event: InstanceCreated) -> tuple[Key, ...]:
     return (("instance", instance.instance_id), *(("runner", runner_id) for runner_id in instance.runner_ids))
 
 
-def _get_download_keys(event: NodeDownloadProgress) -> tuple[Key, ...]:
-    return (("download", event.download_progress.name),)
-
-
 def _get_node_keys(
     event: NodeJoined | NodeGatheredInfo | NodeTimedOut | NodeCordoned | NodeUncordoned,
 ) -> tuple[Key, ...]:
@@ -142,7 +138,7 @@ REFERENCED_ENTITIES: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
     TaskCreated: _get_task_keys,
     TaskStatusUpdated: lambda event: (("task", event.task_id),),
     TaskDeleted: lambda event: (("task", event.task_id),),
-    NodeDownloadProgress: _get_download_keys,
+    NodeDownloadProgress: lambda event: (("download", event.download_progress.name),),
     InstanceCreated: _get_instance_keys,
     InstanceDeleted: lambda event: (("instance", event.instance_id),),
     KeepAliveChanged: lambda event: (("instance", event.instance_id),),
@@ -243,6 +239,10 @@ class _Violation:
     def key(self) -> Key:
         return (self.rule.kind, self.id)
 
+    @property
+    def entity(self) -> Key:
+        return (self.rule.entity_type, self.id)
+
 
 # The IDs to recheck for each rule after an event, and the entities the event removes.
 AffectedEntities = tuple[Sequence[tuple[ConvergenceRule, Iterable[str]]], Sequence[Key]]
@@ -337,24 +337,16 @@ class InvariantChecker:
             self._traces.mark_removed(removed, index)
 
     def _report_safety_violation(self, violation: SafetyViolation, index: int) -> None:
-        trace, (_, entity_id) = self._traces.get_trace(violation.entity), violation.entity
-        self.findings.add(
-            Finding(
-                violation.kind,
-                entity_id,
-                index,
-                violation.reason,
-                violation.remedy,
-                index,
-                trace,
-                violation.inspect_command,
-            )
-        )
+        kind, entity, reason, remedy, inspect_command = violation
+        trace = self._traces.get_trace(entity)
+        self.findings.add(Finding(kind, entity[1], index, reason, remedy, index, trace, inspect_command))
 
     def advance_time(self, state: State, at: datetime) -> None:
         """Advance the clock to `at` and report violations whose deadline has passed."""
-        if self._deadline_queue and self._is_overdue(self._deadline_queue[0], at):
-            self._report_overdue_violations(state, at)
+        while self._deadline_queue and (deadline := self._deadline_queue[0].deadline) is not None and deadline < at:
+            violation = self._deadline_queue.popleft()
+            if not violation.reported and self._violations.get(violation.key) is violation:
+                self._report_violation(state, violation)
 
     def finish(self, state: State) -> None:
         """Attach traces to active findings at the end of the log. Without timestamps, also report open violations."""
@@ -362,9 +354,7 @@ class InvariantChecker:
             if not (self._timed or violation.reported or violation.resolving) and violation.rule.report_at_end:
                 self._report_violation(state, violation)
             if violation.reported:
-                self.findings.active[violation.key].events = self._traces.get_trace(
-                    (violation.rule.entity_type, violation.id)
-                )
+                self.findings.active[violation.key].events = self._traces.get_trace(violation.entity)
         for node_id in self._unjoined_nodes:
             self.findings.active[_GHOST_NODE, node_id].events = self._traces.get_trace(("node", node_id))
 
@@ -379,9 +369,7 @@ class InvariantChecker:
     def _resolve_violation(self, violation: _Violation, index: int) -> None:
         del self._violations[violation.key]
         if violation.reported:
-            self.findings.resolve(
-                violation.key, index, self._traces.get_trace((violation.rule.entity_type, violation.id))
-            )
+            self.findings.resolve(violation.key, index, self._traces.get_trace(violation.entity))
 
     def _report_violation(self, state: State, violation: _Violation) -> None:
         violation.reported = True
@@ -410,15 +398,6 @@ class InvariantChecker:
         self._deadline_queue = deque(violation for violation in self._violations.values() if not violation.reported)
         for violation in self._deadline_queue:
             violation.deadline = at + CONVERGENCE_TIMEOUT
-
-    def _is_overdue(self, violation: _Violation, at: datetime) -> bool:
-        return violation.deadline is not None and violation.deadline < at
-
-    def _report_overdue_violations(self, state: State, at: datetime) -> None:
-        while self._deadline_queue and self._is_overdue(self._deadline_queue[0], at):
-            violation = self._deadline_queue.popleft()
-            if not violation.reported and self._violations.get(violation.key) is violation:
-                self._report_violation(state, violation)
 
     def _check_membership(self, state: State, event: MembershipEvent, index: int) -> None:
         """Report a ghost node when late facts revive a node that has not joined; resolve it on a join or timeout.

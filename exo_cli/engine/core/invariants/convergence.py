@@ -83,13 +83,12 @@ def explain_stale_runner(context: ViolationContext) -> str:
         case _:
             cause = f"its {'instance' if context.state.instance_of_runner(context.id) is None else 'node'} was removed"
     if runner.since_index > context.index:
-        return (
-            f"runner {context.id} {_describe_last_status(context, runner)}, "
-            f"after {cause}, and no RunnerShutdown followed"
-        )
-    if isinstance(runner.status, RunnerFailed):
-        return f"runner {context.id} {_describe_last_status(context, runner)}, {cause}, and no RunnerShutdown followed"
-    return f"runner {context.id} was {runner.status.type} when {cause}, and no RunnerShutdown followed"
+        history = f"{_describe_last_status(context, runner)}, after {cause}"
+    elif isinstance(runner.status, RunnerFailed):
+        history = f"{_describe_last_status(context, runner)}, {cause}"
+    else:
+        history = f"was {runner.status.type} when {cause}"
+    return f"runner {context.id} {history}, and no RunnerShutdown followed"
 
 
 def _describe_last_status(context: ViolationContext, runner: Runner) -> str:
@@ -106,20 +105,15 @@ def _describe_late_status(context: ViolationContext, event: RunnerStatusUpdated)
     if (shard := state.shard_of_runner(context.id)) is not None:
         return f"reported {status_type}{_describe_missing_node(context, shard.node_id)}"
     deleted_index = state.past_instances.get(instance_id_from_runner_id(context.id))
-    return f"reported {status_type}" + (
-        ", but belongs to no instance"
-        if deleted_index is None
-        else f" after its instance was deleted at record {deleted_index}"
-    )
+    if deleted_index is None:
+        return f"reported {status_type}, but belongs to no instance"
+    return f"reported {status_type} after its instance was deleted at record {deleted_index}"
 
 
 def _describe_missing_node(context: ViolationContext, node_id: str) -> str:
-    lost_index = context.get_removal_index(("node", node_id))
-    return (
-        ", but its node is not a cluster member"
-        if lost_index is None
-        else f" after its node was lost at record {lost_index}"
-    )
+    if (lost_index := context.get_removal_index(("node", node_id))) is None:
+        return ", but its node is not a cluster member"
+    return f" after its node was lost at record {lost_index}"
 
 
 def explain_overdue_runner(context: ViolationContext) -> str:
@@ -134,11 +128,8 @@ def explain_orphan_task(context: ViolationContext) -> str:
     prefix = f"task {context.id} is {task.task_status}"
     if instance_id in context.state.instances:
         runner_id = find_failed_runner(context.state, instance_id)
-        runner = context.state.runners[runner_id] if runner_id is not None else None
-        return (
-            f"{prefix}, but runner {runner_id} "
-            f"{_describe_last_status(context, runner) if runner is not None else 'has failed'}"
-        )
+        status = _describe_last_status(context, context.state.runners[runner_id]) if runner_id else "has failed"
+        return f"{prefix}, but runner {runner_id} {status}"
     if isinstance(context.event, InstanceDeleted):
         return f"{prefix}, and was left open when its instance {instance_id} was deleted"
     deleted_index = context.state.past_instances.get(instance_id)
@@ -182,6 +173,9 @@ class ReverseIndex:
             self._add_instance(instance)
         for task_id, task in state.tasks.items():
             self.tasks_by_instance.setdefault(task.instance_id, {})[task_id] = None
+
+    def task_ids(self, instance_id: str) -> tuple[str, ...]:
+        return tuple(self.tasks_by_instance.get(instance_id, ()))
 
     def on_instance_created(self, state: State, event: InstanceCreated) -> None:
         """Index an instance's runners, replacing any instance with the same ID."""
@@ -248,9 +242,9 @@ class ConvergenceRule(NamedTuple):
     affected_ids: Mapping[type[Event], AffectedIdsFn]
     all_ids: Callable[[State], Iterable[str]]
     holds: Callable[[State, str], bool]
-    is_immediate: Callable[[State, Event], bool]
     explain: Callable[[ViolationContext], str]
     remedy: str
+    is_immediate: Callable[[State, Event], bool] = lambda _state, _event: False
     inspect_command: str | None = None
     report_at_end: bool = True
 
@@ -302,7 +296,7 @@ def _get_failed_runner_tasks(reverse_index: ReverseIndex, state: State, event: R
     if not had_failed and type(event.runner_status) is not RunnerFailed:
         return ()
     instance = state.instance_of_runner(event.runner_id)
-    return tuple(reverse_index.tasks_by_instance.get(instance.instance_id, ())) if instance is not None else ()
+    return reverse_index.task_ids(instance.instance_id) if instance is not None else ()
 
 
 def _get_affected_task(
@@ -394,10 +388,6 @@ def _is_task_for_unknown_instance(state: State, event: Event) -> bool:
     return event.task.instance_id not in state.instances and event.task.instance_id not in state.past_instances
 
 
-def _never_immediate(state: State, event: Event) -> bool:
-    return False
-
-
 RESTART_NODE_REMEDY = "restart that node: its stale state is removed when it leaves"
 
 CONVERGENCE_RULES = (
@@ -417,7 +407,6 @@ CONVERGENCE_RULES = (
         affected_ids={RunnerStatusUpdated: _get_shutting_down_runner, **_RUNNERS_AFFECTED_BY_PLACEMENT},
         all_ids=lambda state: state.runners,
         holds=_is_not_shutting_down,
-        is_immediate=_never_immediate,
         explain=explain_overdue_runner,
         remedy="exo runners restart {id}",
         report_at_end=False,
@@ -430,12 +419,8 @@ CONVERGENCE_RULES = (
             TaskStatusUpdated: _get_affected_task,
             TaskDeleted: _get_affected_task,
             RunnerStatusUpdated: _get_failed_runner_tasks,
-            InstanceCreated: lambda reverse_index, _, event: tuple(
-                reverse_index.tasks_by_instance.get(event.instance.instance_id, ())
-            ),
-            InstanceDeleted: lambda reverse_index, _, event: tuple(
-                reverse_index.tasks_by_instance.get(event.instance_id, ())
-            ),
+            InstanceCreated: lambda reverse_index, _, event: reverse_index.task_ids(event.instance.instance_id),
+            InstanceDeleted: lambda reverse_index, _, event: reverse_index.task_ids(event.instance_id),
         },
         all_ids=lambda state: state.tasks,
         holds=_can_task_progress,
@@ -455,7 +440,6 @@ CONVERGENCE_RULES = (
         },
         all_ids=lambda state: [f"{node}/{model}" for node, models in state.downloads.items() for model in models],
         holds=_download_has_node,
-        is_immediate=_never_immediate,
         explain=explain_ghost_download,
         remedy=RESTART_NODE_REMEDY,
         inspect_command="exo node list",
@@ -472,7 +456,6 @@ CONVERGENCE_RULES = (
         },
         all_ids=lambda state: [node_id for edge in state.edges.values() for node_id in (edge.source, edge.sink)],
         holds=_is_member_or_has_no_edges,
-        is_immediate=_never_immediate,
         explain=explain_ghost_node_edges,
         remedy=RESTART_NODE_REMEDY,
         inspect_command="exo node list",

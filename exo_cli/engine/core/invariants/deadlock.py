@@ -38,14 +38,8 @@ def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterat
         if is_stuck(state, instance, at, upstream=not timed):
             since_index = max((runner.since_index for runner in runners), default=state.index)
             remedy = f"exo runners restart {shlex.quote(instance.instance_id)}"
-            yield Finding(
-                NO_PROGRESS,
-                instance.instance_id,
-                since_index,
-                _explain_deadlock(state, instance, at, timed),
-                remedy,
-                events=[since_index],
-            )
+            why = _explain_deadlock(state, instance, at, timed)
+            yield Finding(NO_PROGRESS, instance.instance_id, since_index, why, remedy, events=[since_index])
 
 
 def _explain_deadlock(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:

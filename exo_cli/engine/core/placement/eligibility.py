@@ -4,24 +4,17 @@ Times use the master's clock and come from the log, so a new master reaches the 
 a second are logged only when they finish; `busy` has the instances for which nodes report running requests.
 """
 
-from collections.abc import Collection, Iterable, Iterator
-from datetime import datetime
+from collections.abc import Collection, Iterable
+from datetime import UTC, datetime
 
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
 
 def is_idle(state: State, instance: Instance, busy: Collection[str]) -> bool:
     """Return whether an instance is serving and has no requests. A starting instance is never idle."""
     return is_serving(state, instance) and not is_in_use(state, instance, busy)
-
-
-def is_serving(state: State, instance: Instance) -> bool:
-    """Return whether all runners of an instance can accept requests."""
-    runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
-    return all(runner is not None and runner.status.type in SERVING for runner in runners)
 
 
 def is_in_use(state: State, instance: Instance, busy: Collection[str]) -> bool:
@@ -47,14 +40,10 @@ def is_expired(state: State, instance: Instance, now: datetime, busy: Collection
     return since is not None and (now - since).total_seconds() >= instance.keep_alive_seconds
 
 
-def least_recently_used(state: State, busy: Collection[str]) -> Iterator[Instance]:
-    """Yield the idle instances, least recently used first."""
-    idle = [instance for instance in state.instances.values() if is_idle(state, instance, busy)]
-    since = {instance.instance_id: idle_since(state, instance) for instance in idle}
-    undated = [instance for instance in idle if since[instance.instance_id] is None]
-    dated = [(time, instance) for instance in idle if (time := since[instance.instance_id]) is not None]
-    yield from undated
-    yield from (instance for _, instance in sorted(dated, key=lambda pair: pair[0]))
+def least_recently_used(state: State, busy: Collection[str]) -> list[Instance]:
+    """Return the idle instances, least recently used first."""
+    idle = (instance for instance in state.instances.values() if is_idle(state, instance, busy))
+    return sorted(idle, key=lambda instance: idle_since(state, instance) or datetime.min.replace(tzinfo=UTC))
 
 
 def cordoned_nodes(state: State, node_ids: Iterable[str] = ()) -> list[str]:
@@ -65,11 +54,8 @@ def cordoned_nodes(state: State, node_ids: Iterable[str] = ()) -> list[str]:
 
 def format_cordoned(node_ids: list[str]) -> str:
     """Format node IDs as a clause such as `node a is cordoned`."""
-    return f"{'node' if len(node_ids) == 1 else 'nodes'} {', '.join(node_ids)} {_is_or_are(node_ids)} cordoned"
-
-
-def _is_or_are(node_ids: list[str]) -> str:
-    return "is" if len(node_ids) == 1 else "are"
+    names = ", ".join(node_ids)
+    return f"node {names} is cordoned" if len(node_ids) == 1 else f"nodes {names} are cordoned"
 
 
 def find_replacement(state: State, instance_id: str) -> Instance | None:

@@ -18,7 +18,7 @@ from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.feasibility import build_problem, reject_infeasible, validate_sharding
 from exo_cli.engine.core.placement.memory import NodeMemory, has_failed_permanently, node_memory, shard_bytes
 from exo_cli.engine.core.placement.plan import Plan
-from exo_cli.engine.core.placement.selection import best_plan, choose_plan
+from exo_cli.engine.core.placement.selection import best_plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.throughput import DecodeModel, ring_hops
 from exo_cli.engine.core.placement_options import PlacementOptions, option_values, options_of
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -118,34 +118,29 @@ def explain_plan(plan: Plan, nearest: Nearest | None = None) -> Fit:
     problem = plan.problem
     shards = {shard.node_id: (shard.layers, shard.memory_bytes) for shard in plan.shards}
     name = (problem.command.adapter or problem.card).model_id
-    summary = {"model": name, "strategy": problem.strategy, "context_tokens": plan.context_tokens}
     memory = _build_node_fits(problem.state, problem.memory, shards, problem.node_ids)
-    return _build_fit(summary, memory, plan.missing_bytes, nearest)
+    return _build_fit(name, problem.strategy, plan.context_tokens, memory, plan.missing_bytes, nearest)
 
 
 def explain_instance(state: State, instance: Instance) -> Fit:
     """Build the memory report of a placed instance, counting its own memory as reserved."""
     shards = {shard.node_id: (shard.layers, shard_bytes(instance, shard)) for shard in instance.shards}
-    summary = {
-        "model": instance.served_card.model_id,
-        "strategy": instance.strategy,
-        "context_tokens": instance.context_tokens,
-    }
-    return _build_fit(summary, _build_node_fits(state, node_memory(state, instance.engine), shards, ()), 0, None)
+    memory = _build_node_fits(state, node_memory(state, instance.engine), shards, ())
+    return _build_fit(instance.served_card.model_id, instance.strategy, instance.context_tokens, memory, 0, None)
 
 
 def _build_fit(
-    summary: dict[str, object], memory: tuple[NodeFit, ...], missing_bytes: int, nearest: Nearest | None
+    model: str, strategy: str, context: int, memory: tuple[NodeFit, ...], missing_bytes: int, nearest: Nearest | None
 ) -> Fit:
-    return Fit.model_validate(
-        {
-            **summary,
-            "needed_bytes": sum(node.needed_bytes or 0 for node in memory),
-            "usable_bytes": {node.node_id: node.usable_bytes for node in memory},
-            "missing_bytes": missing_bytes,
-            "memory": memory,
-            "nearest": nearest,
-        }
+    return Fit(
+        model=model,
+        strategy=strategy,
+        context_tokens=context,
+        needed_bytes=sum(node.needed_bytes or 0 for node in memory),
+        usable_bytes={node.node_id: node.usable_bytes for node in memory},
+        missing_bytes=missing_bytes,
+        memory=memory,
+        nearest=nearest,
     )
 
 
@@ -289,16 +284,12 @@ def suggest_alternative(state: State, command: PlaceInstance) -> Nearest | None:
             names = [shard.node_id for shard in plan.shards]
             nodes = ", ".join(names) if len(names) <= _MAX_NODES_LISTED else f"{len(names)} nodes"
             change = description.format(context=plan.context_tokens, nodes=nodes)
-            suggested = (
-                relaxed
-                if command.context_tokens is None
-                else _amend_command(relaxed, context_tokens=plan.context_tokens)
-            )
+            context_tokens = None if command.context_tokens is None else plan.context_tokens
+            suggested = _amend_command(relaxed, context_tokens=context_tokens)
             return Nearest(what=f"it fits {change}", command=format_place_command(suggested))
     others = sorted(state.instances.values(), key=_instance_bytes)
     for instance in others[:_MAX_DELETE_CANDIDATES]:
-        remaining = {name: other for name, other in state.instances.items() if other is not instance}
-        if _find_fitting_plan(replace(state, instances=remaining), command):
+        if _find_fitting_plan(without_instances(state, [instance]), command):
             description = f"it fits once {instance.instance_id} ({instance.served_card.model_id}) is deleted"
             return Nearest(what=description, command=f"exo delete {instance.instance_id}")
     return None
@@ -337,10 +328,8 @@ def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInsta
     if command.context_tokens is not None:
         yield "with {context} tokens of context", _amend_command(command, context_tokens=None)
     if command.layers is not None:
-        yield (
-            "with layers split by available memory",
-            _amend_command(command, layers=None, min_nodes=len(command.nodes)),
-        )
+        unpinned = _amend_command(command, layers=None, min_nodes=len(command.nodes))
+        yield "with layers split by available memory", unpinned
     if command.min_nodes > 1:
         yield "on {nodes}", _amend_command(command, min_nodes=1)
     if command.nodes:

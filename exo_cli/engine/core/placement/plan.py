@@ -72,14 +72,8 @@ def build_plan(
     problem: PlacementProblem, context_tokens: int, node_ids: Sequence[str], layers: Sequence[range]
 ) -> Plan:
     """Build the plan that assigns `layers[rank]` to `node_ids[rank]`."""
-    return Plan(
-        problem,
-        context_tokens,
-        tuple(
-            _plan_shard(problem, context_tokens, node_ids, rank, shard_layers)
-            for rank, shard_layers in enumerate(layers)
-        ),
-    )
+    shards = (_plan_shard(problem, context_tokens, node_ids, rank, each) for rank, each in enumerate(layers))
+    return Plan(problem, context_tokens, tuple(shards))
 
 
 def _plan_shard(

@@ -7,6 +7,7 @@ much faster links, fewest stranded nodes and most free memory. The search is pol
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.instance import Instance
@@ -191,12 +192,9 @@ def _best_overcommitted_plan(problem: PlacementProblem, context_tokens: int) -> 
         return reject_unreachable(problem.state, problem.node_ids, reason)
     ranks = max(options, key=lambda capacities: sum(capacity.spare_bytes for capacity in capacities))
     n_layers = problem.card.n_layers
-    return _plan_from_ranks(
-        problem,
-        context_tokens,
-        # Split by memory, since a split by speed would add to the shortfall.
-        [replace(capacity, max_layers=n_layers, max_layers_as_rank0=n_layers, speed=0.0) for capacity in ranks],
-    )
+    # Split by memory, since a split by speed would add to the shortfall.
+    unlimited = [replace(capacity, max_layers=n_layers, max_layers_as_rank0=n_layers, speed=0.0) for capacity in ranks]
+    return _plan_from_ranks(problem, context_tokens, unlimited)
 
 
 def _plan_explicit_layers(problem: PlacementProblem, counts: Sequence[int]) -> Plan | Rejection:
@@ -212,8 +210,7 @@ def _plan_explicit_layers(problem: PlacementProblem, counts: Sequence[int]) -> P
     if not any(group.connects(names) for group in problem.groups):
         reason = f"--layers: {', '.join(names)} cannot reach each other in this order"
         return reject_unreachable(problem.state, names, reason)
-    ends = [sum(counts[: rank + 1]) for rank in range(len(counts))]
-    layers = [range(end - count, end) for end, count in zip(ends, counts, strict=True)]
+    layers = [range(start, end) for start, end in pairwise(accumulate(counts, initial=0))]
     plans = [
         build_plan(problem, context_tokens, names, layers)
         for context_tokens in candidate_context_lengths(problem.command)

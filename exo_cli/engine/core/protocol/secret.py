@@ -1,7 +1,6 @@
 """The cluster secret: a 32-byte key, shared by all nodes, that grants full access to the cluster."""
 
 import base64
-import binascii
 import hashlib
 import hmac
 
@@ -49,7 +48,7 @@ def parse_secret(text: str) -> Secret:
     prefix, encoded = text[: len(_PREFIX)], text[len(_PREFIX) :].strip()
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         key = b""
     if prefix != _PREFIX or len(key) != SECRET_BYTES:
         raise ValueError("not a valid cluster secret")

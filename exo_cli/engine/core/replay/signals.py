@@ -29,7 +29,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -97,15 +97,6 @@ def summarize_error(message: str | None) -> str:
     lines = [line.strip() for line in (message or "").strip().splitlines()] or ["no reason given"]
     text = " ".join([lines[0], *lines[1:][-1:]])
     return text if len(text) <= MAX_ERROR_CHARS else f"{text[: MAX_ERROR_CHARS - 3]}..."
-
-
-def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:
-    """Return whether every runner of an instance, other than `ignoring`, is ready or running."""
-    for shard in instance.shards:
-        runner = state.runners.get(shard.runner_id)
-        if shard.runner_id != ignoring and (runner is None or runner.status.type not in SERVING):
-            return False
-    return True
 
 
 def iter_snapshot_signals(state: State) -> Iterator[Signal]:

@@ -9,22 +9,16 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.events import DeleteReason, NodeCordoned, NodeUncordoned
+from exo_cli.engine.core.events import DeleteReason, Event, NodeCordoned, NodeUncordoned
 from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_plan
-from exo_cli.engine.core.placement.eligibility import (
-    find_replacement,
-    is_drain_overdue,
-    is_draining,
-    is_in_use,
-    is_serving,
-)
+from exo_cli.engine.core.placement.eligibility import find_replacement, is_drain_overdue, is_draining, is_in_use
 from exo_cli.engine.core.placement.memory import has_failed_permanently
 from exo_cli.engine.core.protocol.commands import CordonNode, MoveInstance, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
 DRAIN_GRACE_SECONDS = 2.0
@@ -49,18 +43,11 @@ def decide_uncordon(state: State, command: UncordonNode) -> Decision:
     if command.node_id not in state.cordons:
         return () if command.node_id in state.nodes else _reject_unknown_node(command.node_id)
     other_cordons = state.cordons.keys() - {command.node_id}
-    retained = [
-        instance for instance in instances_on_node(state, command.node_id) if not other_cordons & set(instance.node_ids)
-    ]
-    replacements = [
-        replacement for instance in retained if (replacement := find_replacement(state, instance.instance_id))
-    ]
-    events = [
-        event
-        for instance in replacements
-        if not is_serving(state, instance)
-        for event in deletion_events(state, instance.instance_id, DeleteReason.EVICTED)
-    ]
+    events: list[Event] = []
+    for instance in instances_on_node(state, command.node_id):
+        replacement = find_replacement(state, instance.instance_id)
+        if replacement and other_cordons.isdisjoint(instance.node_ids) and not is_serving(state, replacement):
+            events += deletion_events(state, replacement.instance_id, DeleteReason.EVICTED)
     return (*events, NodeUncordoned(node_id=command.node_id))
 
 
@@ -175,11 +162,10 @@ class DrainTracker:
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
     ) -> Iterator[MoveInstance]:
         """Yield the migration steps that are due. `now` is monotonic seconds; `at` is the master's wall-clock time."""
-        draining = (
-            [instance for instance in state.instances.values() if is_draining(state, instance)]
-            if self._may_have_migrations(state)
-            else []
-        )
+        if not state.cordons and not any(instance.replaces for instance in state.instances.values()):
+            self._idle_since, self._last_planned_index = {}, {}
+            return
+        draining = [instance for instance in state.instances.values() if is_draining(state, instance)]
         busy_ids, idle_since = get_busy() if draining else (), dict[str, float]()
         self._last_planned_index = {
             instance.instance_id: self._last_planned_index.get(instance.instance_id, -1) for instance in draining
@@ -202,6 +188,3 @@ class DrainTracker:
             if is_due:
                 yield MoveInstance(instance_id=instance_id, at=at)
         self._idle_since = idle_since
-
-    def _may_have_migrations(self, state: State) -> bool:
-        return bool(state.cordons) or any(instance.replaces for instance in state.instances.values())

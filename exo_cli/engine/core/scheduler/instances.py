@@ -65,6 +65,7 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
 
 
 def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
+    layer_counts = {shard.node_id: len(shard.layers) for shard in instance.shards}
     return (
         instance.model_card.model_id == command.model_card.model_id
         and instance.engine == command.engine
@@ -76,9 +77,7 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
         and len(instance.shards) >= command.min_nodes
         and command.strategy in (None, AUTO_STRATEGY, instance.strategy)
         and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
-        and (
-            command.layers is None or _layer_counts(instance) == dict(zip(command.nodes, command.layers, strict=False))
-        )
+        and (command.layers is None or layer_counts == dict(zip(command.nodes, command.layers, strict=False)))
         and (command.context_tokens is None or command.context_tokens <= instance.context_tokens)
     )
 
@@ -91,10 +90,6 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
     if isinstance(plan, Rejection) or (extended := extend_context(plan)) is plan:
         return command
     return with_context(command, extended.context_tokens)
-
-
-def _layer_counts(instance: Instance) -> dict[str, int]:
-    return {shard.node_id: len(shard.layers) for shard in instance.shards}
 
 
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
@@ -131,10 +126,8 @@ def find_retried_placement(state: State, command: PlaceInstance, command_id: str
 
 def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
     """Return the events that create an instance. A placement does not inherit earlier download failures."""
-    return (
-        *(_retry_download_events(state, instance) if instance.placement else ()),
-        InstanceCreated(instance=instance),
-    )
+    retries = _retry_download_events(state, instance) if instance.placement else ()
+    return (*retries, InstanceCreated(instance=instance))
 
 
 def replacement_command(instance: Instance) -> PlaceInstance:
@@ -243,12 +236,9 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
 
 
 def _retry_download_events(state: State, instance: Instance) -> tuple[Event, ...]:
-    events: list[Event] = []
-    for progress in state.downloads_of(instance):
-        if progress.kind == DownloadKind.FAILED:
-            reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False}
-            events.append(NodeDownloadProgress(download_progress=progress.model_copy(update=reset)))
-    return tuple(events)
+    reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False}
+    failed = (progress for progress in state.downloads_of(instance) if progress.kind == DownloadKind.FAILED)
+    return tuple(NodeDownloadProgress(download_progress=copy_with(progress, reset)) for progress in failed)
 
 
 def decide_forget_runner(state: State, command: ForgetRunner) -> Decision:

@@ -77,10 +77,6 @@ class KeyedBackoff:
         """Return the keys that have recorded failures."""
         return set(self._failures)
 
-    def next_retry_at(self, now: float) -> float:
-        """Return the next time after `now` at which a backoff expires, or inf if there is none."""
-        return min((retry_at for _, retry_at in self._failures.values() if retry_at > now), default=inf)
-
 
 @dataclass(slots=True)
 class LocalRunner:
@@ -256,15 +252,7 @@ def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
 
 _FORMING_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting"})
 _IN_GROUP_STATUSES = frozenset(
-    {
-        "RunnerConnecting",
-        "RunnerConnected",
-        "RunnerLoading",
-        "RunnerLoaded",
-        "RunnerWarmingUp",
-        "RunnerReady",
-        "RunnerRunning",
-    }
+    {"RunnerConnecting", "RunnerConnected", "RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", *SERVING}
 )
 
 
@@ -276,11 +264,7 @@ def _create_runner(view: PlannerView) -> Iterator[Action]:
         failures = view.state.failures.get(instance.instance_id)
         if failures is not None and failures.terminal:
             continue
-        own_status = view.runner_status(shard.runner_id)
-        sibling_statuses = [
-            view.runner_status(runner_id) for runner_id in instance.runner_ids if runner_id != shard.runner_id
-        ]
-        if "RunnerFailed" in sibling_statuses and own_status != "RunnerFailed":
+        if "RunnerFailed" in view.statuses(instance) and view.runner_status(shard.runner_id) != "RunnerFailed":
             continue
         if not view.local.start_backoff.may_proceed(instance.instance_id, view.now):
             continue
@@ -306,12 +290,8 @@ def _download_model(view: PlannerView) -> Iterator[Action]:
 def _connect_group(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
         # Wait until reports are acknowledged: all ranks, including this one, read ring endpoints from the state.
-        if (
-            runner.pending_command
-            or runner.unacked_reports
-            or runner.status_name != "RunnerIdle"
-            or runner.shard.world_size == 1
-        ):
+        is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
+        if not is_idle or runner.unacked_reports or runner.shard.world_size == 1:
             continue
         statuses = view.statuses(runner.instance)
         if _has_sibling_in_stale_group(view, runner) or not all(status in _FORMING_STATUSES for status in statuses):

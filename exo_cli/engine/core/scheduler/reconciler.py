@@ -58,25 +58,19 @@ class DownloadTracker:
         """
         model_id, max_bytes = progress.model_id, self._max_downloaded_bytes.get(progress.model_id, -1)
         self._max_downloaded_bytes[model_id] = max(max_bytes, progress.downloaded_bytes)
-        is_finished = progress.kind != DownloadKind.ONGOING
-        if not is_finished:
+        backoff = self._local.download_backoff
+        if progress.kind == DownloadKind.ONGOING:
             self._local.downloading.add(model_id)  # may be unplanned, if files were missing at load time
-        if (
-            not is_finished
-            and self._local.download_backoff.attempts(model_id)
-            and progress.downloaded_bytes <= max_bytes
-        ):
-            return []
-        if not is_finished and model_id in self._inflight_reports:
-            return []  # at most one progress report is in flight
+            is_repeated = backoff.attempts(model_id) and progress.downloaded_bytes <= max_bytes
+            if is_repeated or model_id in self._inflight_reports:  # at most one progress report is in flight
+                return []
         self._inflight_reports.add(model_id)
         if progress.kind == DownloadKind.COMPLETED:
-            self._local.download_backoff.reset(model_id)
-        if progress.kind == DownloadKind.FAILED:
-            if progress.permanent:
-                self._local.download_backoff.block(model_id)
-            else:
-                self._local.download_backoff.record_failure(model_id, now)
+            backoff.reset(model_id)
+        elif progress.kind == DownloadKind.FAILED and progress.permanent:
+            backoff.block(model_id)
+        elif progress.kind == DownloadKind.FAILED:
+            backoff.record_failure(model_id, now)
         return [ReportDownload(progress=progress)]
 
     def settle_report(self, report: ReportDownload) -> None:
@@ -192,10 +186,8 @@ class Reconciler:
         should_debounce = transition in {("RunnerLoading", "RunnerLoading"), ("RunnerRunning", "RunnerReady")}
         if should_debounce or status.type == "RunnerRunning":
             debounced = self._debounced.get(runner_id)
-            is_unchanged = debounced is not None and debounced.status.type == status.type
-            self._debounced[runner_id] = _DebouncedStatus(
-                status, debounced.since if is_unchanged and debounced else now
-            )
+            since = debounced.since if debounced and debounced.status.type == status.type else now
+            self._debounced[runner_id] = _DebouncedStatus(status, since)
             return []
         self._debounced.pop(runner_id, None)
         return [self._build_runner_report(runner_id, attempt, status)]
@@ -240,12 +232,8 @@ class Reconciler:
             if now - since >= STABLE_SECONDS and (runner := self.local.runners.get(runner_id)):
                 self.local.start_backoff.reset(runner.instance.instance_id)
         for admitted in self.admitted_tasks.values():
-            if (
-                admitted.is_owner
-                and not admitted.start_reported
-                and not admitted.aborting
-                and now - admitted.admitted_at >= DEBOUNCE_SECONDS
-            ):
+            is_unreported = admitted.is_owner and not admitted.start_reported and not admitted.aborting
+            if is_unreported and now - admitted.admitted_at >= DEBOUNCE_SECONDS:
                 admitted.start_reported = True
                 running = admitted.task.model_copy(update={"task_status": TaskStatus.RUNNING})
                 reports.append(ReportTask(task=running, ends=False))
@@ -298,16 +286,12 @@ class Reconciler:
         return aborts
 
     def _find_runner_error(self, admitted: AdmittedTask, state: State) -> str | None:
-        instance = state.instances[admitted.task.instance_id]
-        for runner_id in instance.runner_ids:
-            local_runner = self.local.runners.get(runner_id)
-            logged_runner = state.runners.get(runner_id)
-            status = local_runner.status if local_runner else (logged_runner.status if logged_runner else None)
+        for runner_id in state.instances[admitted.task.instance_id].runner_ids:
+            if (runner := self.local.runners.get(runner_id) or state.runners.get(runner_id)) is None:
+                return f"runner {runner_id} was shut down"
+            status, attempt = runner.status, runner.attempt
             if isinstance(status, RunnerFailed):
                 return f"runner {runner_id} failed: {status.error_message or 'no reason given'}"
-            if status is None and local_runner is None:
-                return f"runner {runner_id} was shut down"
-            attempt = local_runner.attempt if local_runner else (logged_runner.attempt if logged_runner else None)
             if attempt is not None and admitted.attempts.setdefault(runner_id, attempt) != attempt:
                 return f"runner {runner_id} was shut down and restarted"
             if status is not None and status.type in {"RunnerShuttingDown", "RunnerShutdown"}:
@@ -345,13 +329,8 @@ class Reconciler:
                 runner = local.runners[action.runner_id or ""]
                 runner.pending_command = action.type
                 if isinstance(action, ConnectToGroup):
-                    logged_runners = {
-                        runner_id: state.runners.get(runner_id) for runner_id in runner.instance.runner_ids
-                    }
                     runner.group_attempts = {
-                        runner_id: logged_runner.attempt
-                        for runner_id, logged_runner in logged_runners.items()
-                        if logged_runner is not None
+                        key: state.runners[key].attempt for key in runner.instance.runner_ids if key in state.runners
                     }
                 logged_runner = state.runners.get(runner.runner_id)
                 if isinstance(action, Shutdown) and logged_runner and logged_runner.status.type == "RunnerShuttingDown":

@@ -22,12 +22,11 @@ from exo_cli.engine.core.instance import Instance, Placement, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.capability_match import has_multimodal
-from exo_cli.engine.core.placement.eligibility import is_serving
 from exo_cli.engine.core.placement.feasibility import downloaded_fraction, find_broken_links
 from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
-from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.strategies import load_strategy
 
 LARGE_DOWNLOAD_BYTES = 1 << 30
@@ -90,11 +89,8 @@ def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) ->
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     """Return whether an instance that left its original nodes waits for a failing or large download."""
     original = instance.placement.original_shards if instance.placement else None
-    if (
-        original is None
-        or {shard.node_id for shard in original} == set(instance.node_ids)
-        or is_serving(state, instance)
-    ):
+    has_moved = original is not None and {shard.node_id for shard in original} != set(instance.node_ids)
+    if not has_moved or is_serving(state, instance):
         return False
     return any(
         progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > LARGE_DOWNLOAD_BYTES

@@ -14,8 +14,8 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Phase, RequestTiming, Run, Workload, summarize_runs
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
-from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
@@ -64,7 +64,7 @@ class BenchmarkHandlers:
         item = items[0] if name is None else resolve_instance_or_host(name, state)
         instance_id = item["instance_id"]
         instance = state.instances.get(instance_id)
-        if instance is None or not is_instance_ready(state, instance):
+        if instance is None or not is_serving(state, instance):
             message = f"instance {instance_id} is not ready: {item['progress']}"
             raise BadStateError(message, f"exo wait {instance_id}", code="not_ready")
         if "completion" not in (served := instance_capabilities(state, instance)):

@@ -30,9 +30,8 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_item, instance_status
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
-from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
-from exo_cli.engine.dataplane.requests import is_instance_ready
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
@@ -156,7 +155,7 @@ class RequestRouter:
                 for item in state.pending_placements.values()
                 if _can_serve(state, item.instance, request, *requirements)
             ]
-            ready = [instance for instance in instances if is_instance_ready(state, instance)]
+            ready = [instance for instance in instances if is_serving(state, instance)]
             if model is None:
                 _require_single_model([*(ready or instances), *(item.instance for item in pending)], request.capability)
             if ready:
@@ -219,7 +218,7 @@ class RequestRouter:
             for instance in state.instances.values()
             if instance.served_card.model_id == current.served_card.model_id
         ]
-        context_sizes = [instance.context_tokens for instance in replicas if is_instance_ready(state, instance)]
+        context_sizes = [instance.context_tokens for instance in replicas if is_serving(state, instance)]
         return min((size for size in context_sizes if size > current.context_tokens), default=None)
 
     async def _place_on_demand(

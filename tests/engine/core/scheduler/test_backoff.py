@@ -1,6 +1,5 @@
 """KeyedBackoff: per-key exponential backoff from 0.5 s to 10 s."""
 
-from math import inf
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -22,13 +21,12 @@ def test_first_attempt_is_immediate_and_keys_are_independent():
     backoff = KeyedBackoff()
     assert backoff.may_proceed("k", 0.0)
     assert backoff.attempts("k") == 0
-    assert backoff.next_retry_at(0.0) == inf
     backoff.record_failure("k", 0.0)
     assert not backoff.may_proceed("k", 0.49)
     assert backoff.may_proceed("k", 0.5)
     assert backoff.may_proceed("other", 0.0)
     assert backoff.keys() == {"k"}
-    assert backoff.next_retry_at(0.0) == 0.5
+    assert backoff.retry_at("k") == 0.5
 
 
 def test_blocked_key_proceeds_only_after_reset():
