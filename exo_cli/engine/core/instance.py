@@ -191,7 +191,6 @@ class Instance(ResolvedOptions, _InstanceFields):
         return self, *filter(None, (self.draft_instance, self.adapter_instance))
 
     def cards_on_node(self, node_id: str) -> list[ModelCard]:
-        """Return the models whose files a node needs for this instance."""
         return [component.model_card for component in self.components if component.shard_on_node(node_id)]
 
     def shard_on_node(self, node_id: str) -> Shard | None:
@@ -199,7 +198,6 @@ class Instance(ResolvedOptions, _InstanceFields):
         return next((shard for shard in self.shards if shard.node_id == node_id), None)
 
     def shard_for_runner(self, runner_id: str) -> Shard | None:
-        """Return the shard assigned to a runner, if any."""
         return next((shard for shard in self.shards if shard.runner_id == runner_id), None)
 
     @property

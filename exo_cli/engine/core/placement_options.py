@@ -48,15 +48,12 @@ class Option:
     value_type: type = str
 
     def is_set(self, value: object) -> bool:
-        """Return whether a value differs from the default."""
         return value is not None and value != self.default
 
     def flag_for(self, value: object) -> str:
-        """Return the flag that sets the option to `value`."""
         return self.flag.replace("--", "--no-") if value is False else self.flag
 
     def format(self, value: Any) -> list[str]:
-        """Return the command-line arguments that set the option to `value`."""
         if self.value_type is bool:
             return [self.flag_for(value)]
         if self.value_type is tuple:

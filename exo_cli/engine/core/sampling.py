@@ -24,7 +24,6 @@ class Sampling(FrozenModel):
     seed: int | None = Field(default=None, ge=0, lt=2**32)
 
     def with_defaults(self, other: "Sampling") -> "Sampling":
-        """Return these parameters with unset values filled in from `other`."""
         return other.model_copy(update=self.model_dump(exclude_none=True))
 
 

@@ -167,7 +167,6 @@ class State:
         return not (self.nodes.keys() | set(self.voters)) - {node_id}
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
-        """Return the instance that a runner belongs to, or None if there is none."""
         instance_id = instance_id_from_runner_id(runner_id)
         instance = self.instances.get(instance_id)
         if instance is not None and instance.shard_for_runner(runner_id):
@@ -209,7 +208,6 @@ class State:
         return tombstone is not None and tombstone.reason is not DeleteReason.REQUESTED
 
     def latest_tombstone(self, model_id: str) -> Ending | None:
-        """Return the tombstone of a model's most recently deleted instance, if any."""
         return next(
             (tombstone for tombstone in reversed(self.endings.values()) if tombstone.model_id == model_id), None
         )

@@ -259,17 +259,14 @@ class ChatParams(ToolParams):
 
     @property
     def kind(self) -> GenerationKind:
-        """The task type that is admitted and logged for this request."""
         return "TextGeneration"
 
     @property
     def capability(self) -> Capability:
-        """The capability that an instance needs to serve this request."""
         return "completion" if all(image.optional for image in self.images) else "vision"
 
     @property
     def images(self) -> list[InputImage]:
-        """The images of all messages."""
         return [image for message in self.messages for image in message.images]
 
 
@@ -291,12 +288,10 @@ class ImageParams(FrozenModel):
 
     @property
     def kind(self) -> GenerationKind:
-        """The task type that is admitted and logged for this request."""
         return "ImageGeneration" if self.image is None else "ImageEdits"
 
     @property
     def capability(self) -> Capability:
-        """The capability that an instance needs to serve this request."""
         return "image" if self.image is None else "image_edit"
 
 
@@ -319,12 +314,10 @@ class EmbeddingParams(FrozenModel):
 
     @property
     def kind(self) -> GenerationKind:
-        """The task type that is admitted and logged for this request."""
         return "TextEmbedding"
 
     @property
     def capability(self) -> Capability:
-        """The capability that an instance needs to serve this request."""
         return "embedding" if self.query is None else "rerank"
 
 

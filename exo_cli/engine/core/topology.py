@@ -28,7 +28,6 @@ class Endpoint(FrozenModel):
 
     @property
     def host(self) -> str:
-        """The address without its port."""
         return address_host(self.address)
 
 

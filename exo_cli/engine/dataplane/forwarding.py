@@ -99,7 +99,6 @@ class RemoteRequests:
         raise AssertionError("no poll group has capacity")
 
     async def _run_poll_loop(self, key: tuple[str, str | int], group: "_PollGroup") -> None:
-        """Poll a group's streams together until none remain."""
         while group.streams:
             try:
                 with group.poll_scope():
@@ -137,7 +136,6 @@ class _PollGroup:
 
     @property
     def last_sequences(self) -> dict[str, int]:
-        """The last sequence number received for each task."""
         return {task_id: stream.last_sequence for task_id, stream in self.streams.items()}
 
     @contextmanager
@@ -156,7 +154,6 @@ class _PollGroup:
         return stream
 
     def remove_stream(self, task_id: str) -> None:
-        """Remove a stream, and cancel the poll if it was the last."""
         if self.streams.pop(task_id, None) is not None and not self.streams:
             self._cancel_scope.cancel()
 
@@ -178,7 +175,6 @@ class _PollGroup:
                 )
 
     def fail_all(self, error: Exception) -> None:
-        """Fail every stream in the group with `error`."""
         for task_id in list(self.streams):
             self._fail_stream(task_id, error)
 

@@ -101,7 +101,6 @@ class RequestManager:
         return stream
 
     async def admit_as_worker(self, admit: AdmitTask) -> None:
-        """Admit a task for which this node runs a rank other than 0."""
         task = GENERATION_TYPES_BY_KIND[admit.kind](task_id=admit.task_id, instance_id=admit.instance_id)
         self._tasks[admit.task_id] = task
         await self._submit_input(TaskAdmitted(task, is_owner=False))
@@ -230,7 +229,6 @@ class RequestManager:
     # Between nodes -----------------------------------------------------------------------------------------------
 
     async def handle_peer_request(self, body: Message) -> Message:
-        """Handle a peer's request to admit, cancel or poll a task."""
         match body:
             case StartGeneration():
                 try:

@@ -127,7 +127,6 @@ class Stream:
 
     @property
     def is_open(self) -> bool:
-        """Whether the stream has no terminal frame yet."""
         return self.finished_at is None
 
     @property
@@ -141,7 +140,6 @@ class Stream:
         return self.buffered_bytes > MAX_BUFFERED_BYTES
 
     def count_tokens(self, tokens: int, now: float) -> None:
-        """Add to the generated token count and record the time of the first token."""
         if tokens:
             self.tokens += tokens
             self.first_token_at = self.first_token_at or now
@@ -176,19 +174,15 @@ class Stream:
         self._notify_readers()
 
     def put_prompt_usage(self, usage: Usage) -> None:
-        """Append a frame with the prompt's token counts."""
         self._put_if_open(PromptChunk(task_id=self.task_id, sequence=self._next_sequence, usage=usage))
 
     def put_tool_call(self, call: ToolCall) -> None:
-        """Append a tool call frame."""
         self._put_if_open(CallChunk(task_id=self.task_id, sequence=self._next_sequence, call=call))
 
     def put_progress(self, progress: ImageProgress) -> None:
-        """Append a progress frame."""
         self._put_if_open(ProgressChunk(task_id=self.task_id, sequence=self._next_sequence, progress=progress))
 
     def put_image(self, image: Image) -> None:
-        """Append an image frame."""
         self._put_if_open(ImageChunk(task_id=self.task_id, sequence=self._next_sequence, image=image))
 
     def finish(
@@ -281,12 +275,10 @@ class StreamRegistry:
     """A node's streams, keyed by task ID."""
 
     def __init__(self) -> None:
-        """Start with no streams."""
         self._streams: dict[str, Stream] = {}
         self._readers = trio.lowlevel.ParkingLot()
 
     def open(self, task_id: str, instance_id: str) -> Stream:
-        """Create the stream for a new task ID."""
         assert task_id not in self._streams, f"task {task_id} already has a stream"
         stream = Stream(task_id, instance_id, on_update=self._notify_readers)
         self._streams[task_id] = stream
@@ -311,7 +303,6 @@ class StreamRegistry:
         return True
 
     def find(self, task_id: str) -> Stream | None:
-        """Return a task's stream, or None if it is unknown or expired."""
         return self._streams.get(task_id)
 
     def close(self, task_id: str) -> None:
@@ -319,7 +310,6 @@ class StreamRegistry:
         self._streams.pop(task_id, None)
 
     def open_ids(self) -> list[str]:
-        """Return the task IDs of unfinished streams."""
         return [task_id for task_id, stream in self._streams.items() if stream.is_open]
 
     def abandoned_ids(self, now: float) -> list[str]:
@@ -337,7 +327,6 @@ class StreamRegistry:
                 stream.finish(now, "cancelled", usage=Usage(tokens=stream.tokens))
 
     def remove_expired(self, now: float) -> None:
-        """Remove streams that finished more than `RETENTION_SECONDS` ago."""
         for task_id, stream in list(self._streams.items()):
             if stream.finished_at is not None and now - stream.finished_at > RETENTION_SECONDS:
                 del self._streams[task_id]

@@ -91,7 +91,6 @@ class DiskLog:
 
     @property
     def first_index(self) -> int:
-        """Index of the oldest readable record, or of the next record if the log is empty."""
         return self._segments[0].first_index
 
     def append(self, records: Sequence[Record]) -> None:

@@ -88,7 +88,6 @@ class Journal:
                 return
 
     def close(self) -> None:
-        """Flush the counters and buffered lines, and close the file."""
         if self._counts:
             self._record_counts(None)
         self.flush()

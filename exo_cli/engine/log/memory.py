@@ -27,7 +27,6 @@ class MemoryLog:
     _segment_bytes: int
 
     def __init__(self, header: SegmentHeader, *, limits: LogLimits | None = None) -> None:
-        """Create an empty log that starts at `header`."""
         self.limits = limits or LogLimits()
         self.warnings: list[str] = []
         self.abandoned: list[list[bytes]] = []
@@ -37,11 +36,9 @@ class MemoryLog:
 
     @property
     def last_index(self) -> int:
-        """Index of the last record, or the header's base index."""
         return self.first_index + len(self._lines) - 1
 
     def append(self, records: Sequence[Record]) -> None:
-        """Append a batch atomically."""
         lines = [encode_record(record) for record in records]
         for index, (record, line) in enumerate(zip(records, lines, strict=True), self.last_index + 1):
             assert record.index == index, f"record {record.index} is out of order, expected {index}"
@@ -71,14 +68,12 @@ class MemoryLog:
         return records
 
     def term_at(self, index: int) -> int | None:
-        """Return the term at `index`, or None outside [first_index - 1, last_index]."""
         if not self.first_index - 1 <= index <= self.last_index:
             return None
         return self._base_term if index < self.first_index else self.read(index, limit_bytes=1)[0].term
 
     @property
     def is_full(self) -> bool:
-        """Whether the newest segment is due for rotation."""
         return self._segment_bytes >= self.limits.segment_bytes
 
     def rotate(self, header: SegmentHeader) -> None:

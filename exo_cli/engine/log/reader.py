@@ -70,7 +70,6 @@ class TornTail(NamedTuple):
     bytes: int
 
     def __str__(self) -> str:
-        """Format a one-line warning."""
         if self.bytes:
             return f"{self.path} has a torn tail: incomplete record of {self.bytes} bytes at byte {self.offset}"
         return f"{self.path} has a torn tail: unexpected end of file at byte {self.offset}"
@@ -191,7 +190,6 @@ class _SegmentScanner:
         self.last_line = SegmentFooter(index=start.record, term=0, state_hash="")
 
     def scan(self) -> Iterator[ScanItem]:
-        """Yield the segment's lines and its torn tail, if any."""
         # Hot loop: the position lives in locals and is stored on `self` only for the slow path.
         path, new, number, offset, last = self.path, tuple.__new__, self.line_number, self.offset, self.last_line
         batch, tail = self._read_batch(), b"" if last is None else b"\n"

@@ -130,12 +130,10 @@ class _JsonArrayReader:
 
     @property
     def position(self) -> int:
-        """The number of characters consumed."""
         return self._buffer_start + self._cursor
 
     @property
     def buffered_chars(self) -> int:
-        """The number of characters buffered but not yet consumed."""
         return len(self._text) - self._cursor
 
     def next_char(self) -> str:

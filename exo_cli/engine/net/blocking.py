@@ -92,7 +92,6 @@ class BlockingRequester:
                 raise ConnectionError(f"the service at {self.address} is not an exo node")
 
     def close(self) -> None:
-        """Close all connections."""
         for sock in self._sockets.values():
             sock.close()
         self._sockets.clear()

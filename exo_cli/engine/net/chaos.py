@@ -59,11 +59,9 @@ class FaultyTransport:
         self._transport.publish(topic, payload)
 
     def subscribe(self, address: str, topic: str) -> None:
-        """Subscribe to a topic of the node at `address`."""
         self._transport.subscribe(address, topic)
 
     def unsubscribe(self, address: str, topic: str) -> None:
-        """Unsubscribe from a topic of the node at `address`."""
         self._transport.unsubscribe(address, topic)
 
     async def receive(self) -> list[TopicMessage]:
@@ -80,13 +78,10 @@ class FaultyTransport:
         return ready
 
     def reconnect(self) -> None:
-        """Re-establish the wrapped transport's outgoing connections."""
         self._transport.reconnect()
 
     def rekey(self, secret: Secret) -> None:
-        """Switch the wrapped transport to a new cluster secret."""
         self._transport.rekey(secret)
 
     async def aclose(self) -> None:
-        """Close the wrapped transport."""
         await self._transport.aclose()

@@ -34,7 +34,6 @@ class FaultSampler:
     """A seeded, deterministic source of fault decisions and delays."""
 
     def __init__(self, seed: int) -> None:
-        """Seed the random number generator."""
         self._random = random.Random(seed)
 
     def should_inject(self, probability: float) -> bool:
@@ -51,7 +50,6 @@ class DelayQueue:
     """A bounded queue that delays published messages while preserving FIFO order per channel."""
 
     def __init__(self) -> None:
-        """Create an empty queue."""
         self._heap: list[tuple[float, int, TopicMessage]] = []
         self._sequence = itertools.count()
         self._last_due: dict[str, float] = {}
@@ -70,7 +68,6 @@ class DelayQueue:
         return self._heap[0][0] if self._heap else math.inf
 
     def pop_ready(self, now: float) -> list[TopicMessage]:
-        """Remove and return the messages due by `now`, in order."""
         messages: list[TopicMessage] = []
         while self.next_due <= now:
             messages.append(heapq.heappop(self._heap)[2])

@@ -30,7 +30,6 @@ class HandshakeReaper:
     """
 
     def __init__(self, ports: Collection[int]) -> None:
-        """Watch connections to the local `ports`."""
         self._ports = ports
         self._first_seen: dict[_ConnectionKey, float] = {}
         self._logged_hosts: set[str] = set()

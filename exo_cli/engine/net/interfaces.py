@@ -21,7 +21,6 @@ class Interface:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether all of the interface's addresses are loopback addresses."""
         return all(ipaddress.ip_address(address).is_loopback for address in (*self.ipv4, *self.ipv6))
 
 

@@ -49,7 +49,6 @@ class MemoryNetwork:
             self._cut_links.update(itertools.product(left, right))
 
     def heal(self) -> None:
-        """Restore all cut links."""
         self._cut_links.clear()
 
     def attach(self, transport: "MemoryTransport") -> None:
@@ -60,7 +59,6 @@ class MemoryNetwork:
         self._attach_waiters.unpark_all()
 
     def detach(self, transport: "MemoryTransport") -> None:
-        """Remove a transport from the network."""
         self._transports.pop(transport.address, None)
 
     async def dial(self, address: str, timeout_seconds: float) -> "MemoryTransport":
@@ -170,7 +168,6 @@ class MemoryTransport:
         *,
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve control and data requests until canceled."""
         with self._cancel_on_close():
             async with trio.open_nursery() as nursery:
                 for _ in range(CONTROL_WORKERS):
@@ -180,7 +177,6 @@ class MemoryTransport:
                 task_status.started()
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
-        """Send a request, without retries, and return the response. See `Transport.request` for errors."""
         with self._cancel_on_close():
             deadline = trio.current_time() + timeout_seconds
             peer = await self._network.dial(address, min(timeout_seconds, DIAL_TIMEOUT_SECONDS))
@@ -202,23 +198,19 @@ class MemoryTransport:
         return request.response
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send a message to the subscribers of `topic`."""
         self._check_open()
         assert topic in TOPICS, f"unknown topic {topic}"
         self._network.publish(self.address, topic, payload)
 
     def subscribe(self, address: str, topic: str) -> None:
-        """Subscribe to a topic of the node at `address`."""
         self._check_open()
         self._subscriptions.add((address, topic))
 
     def unsubscribe(self, address: str, topic: str) -> None:
-        """Unsubscribe from a topic of the node at `address`."""
         self._check_open()
         self._subscriptions.discard((address, topic))
 
     def is_subscribed(self, address: str, topic: str) -> bool:
-        """Return whether this transport subscribes to `topic` of the node at `address`."""
         return (address, topic) in self._subscriptions
 
     def deliver(self, source: str, message: TopicMessage, delay_seconds: float) -> None:
@@ -227,7 +219,6 @@ class MemoryTransport:
         self._receive_waiters.unpark_all()
 
     async def receive(self) -> list[TopicMessage]:
-        """Wait for published messages and return all that are due."""
         with self._cancel_on_close():
             await trio.lowlevel.checkpoint_if_cancelled()
             while self._inbox.next_due > trio.current_time():
@@ -240,11 +231,9 @@ class MemoryTransport:
         """Do nothing: this transport has no connections."""
 
     def rekey(self, secret: Secret) -> None:
-        """Switch to a new cluster secret."""
         self.secret = secret
 
     async def aclose(self) -> None:
-        """Detach from the network and fail all pending calls."""
         self._closed = True
         self._network.detach(self)
         for scope in self._cancel_scopes:

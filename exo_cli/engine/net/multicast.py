@@ -150,7 +150,6 @@ class Beacon:
                 nursery.start_soon(_receive_loop, channel.receiver, on_datagram)
 
     def close(self) -> None:
-        """Close all sockets."""
         for channel in self._channels:
             channel.close()
 

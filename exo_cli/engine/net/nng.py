@@ -67,7 +67,6 @@ class NngSocket:
 
     @property
     def rejection_counts(self) -> Counter[str]:
-        """The number of failed connections, by reason."""
         return count_rejections(self._socket)
 
     @property
@@ -275,14 +274,12 @@ class Publisher(NngSocket):
     """A PUB socket that never blocks on its subscribers."""
 
     def __init__(self, host: str, port: int, limits: TransportLimits, secret: Secret | None) -> None:
-        """Listen for subscribers on `host:port`."""
         self._socket = pynng.Pub0(
             send_buffer_size=limits.publish_buffer, tls_config=psk_tls_config(secret, is_server=True)
         )
         _listen(self._socket, host, port, secret)
 
     def send(self, topic: str, payload: bytes) -> None:
-        """Queue a message for all subscribers of `topic`."""
         with _translate_to_trio_errors():
             self._socket.send(b"%b|%b" % (topic.encode(), payload), block=False)
 
@@ -316,13 +313,11 @@ class Subscriber:
                 )
 
     def unsubscribe(self, address: str) -> None:
-        """Disconnect from a node's publisher."""
         dialer = self._dialers.pop(address, None)
         if dialer is not None:
             close_endpoint(dialer, GRACE_SECONDS)
 
     def rekey(self, secret: Secret) -> None:
-        """Reconnect to all publishers with a new secret."""
         addresses = tuple(self._dialers)
         for address in addresses:
             self.unsubscribe(address)
@@ -331,7 +326,6 @@ class Subscriber:
             self.subscribe(address)
 
     def reconnect(self) -> None:
-        """Reconnect to all publishers."""
         for address in tuple(self._dialers):
             self._redial(address)
 
@@ -369,7 +363,6 @@ class Subscriber:
         return self._topic, message[len(self._topic) + 1 :]
 
     def close(self) -> None:
-        """Close the socket and all its connections."""
         close_socket(self._socket)
 
 
@@ -392,7 +385,6 @@ class BlockingRequestSocket:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the socket is currently connected."""
         return bool(self._socket.pipes)
 
     @property
@@ -418,7 +410,6 @@ class BlockingRequestSocket:
         return response
 
     def close(self) -> None:
-        """Close the socket."""
         close_socket(self._socket)
 
 

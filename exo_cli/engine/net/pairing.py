@@ -75,7 +75,6 @@ class PairingServer:
 
     @property
     def invitation(self) -> Invitation | None:
-        """The currently open invitation, if any."""
         return self._invitations.get_active(trio.current_time())
 
     async def invite(self, host: str, generate_code: Callable[[], JoinCode] = generate_join_code) -> Invitation:

@@ -21,7 +21,6 @@ class SessionKey:
     """The key that both sides derive if they know the same join code."""
 
     def __init__(self, shared_secret: bytes) -> None:
-        """Wrap the shared secret produced by SPAKE2."""
         self._shared_secret = shared_secret
 
     @property

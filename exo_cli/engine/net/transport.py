@@ -78,7 +78,6 @@ class SubscriptionReader:
         self._descriptor = None
 
     async def receive(self) -> list[TopicMessage]:
-        """Wait for at least one message and return all that are ready."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while True:
             for source in self._sources:
@@ -136,7 +135,6 @@ class PeerConnection:
         self._socket = open_request_socket(address, port_offset, limits, secret, self._forward_pipe_event)
 
     def rekey(self, secret: Secret) -> None:
-        """Reconnect with a new cluster secret."""
         self._secret = secret
         self._socket.rekey(secret)
 
@@ -151,7 +149,6 @@ class PeerConnection:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a request is in flight."""
         return self._in_flight > 0
 
     @property
@@ -311,7 +308,6 @@ class NngTransport:
 
     @property
     def rejection_counts(self) -> dict[str, int]:
-        """Connections and messages rejected since startup, by reason."""
         if self._closed:
             return {}
         return dict(sum((sock.rejection_counts for sock in self._listeners), self._rejections))
@@ -348,7 +344,6 @@ class NngTransport:
         *,
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve control and data requests until canceled."""
         async with trio.open_nursery() as nursery:
             for _ in range(CONTROL_WORKERS):
                 nursery.start_soon(self._run_worker, self._control, handler, nursery.cancel_scope)
@@ -400,7 +395,6 @@ class NngTransport:
         return FAILED_RESPONSE
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
-        """Send a request, without retries, and return the response. See `Transport.request` for errors."""
         if len(payload) > self._limits.message_bytes:
             raise ValueError(f"a request of {len(payload)} bytes exceeds the limit of {self._limits.message_bytes}")
         key = (address, DATA_PORT_OFFSET if data else CONTROL_PORT_OFFSET)
@@ -456,16 +450,13 @@ class NngTransport:
             _log.warning("cannot subscribe to %r: %s", address, error)
 
     def unsubscribe(self, address: str, topic: str) -> None:
-        """Unsubscribe from a topic of the node at `address`."""
         self._check_open()
         self._subscribers[topic].unsubscribe(address)
 
     async def receive(self) -> list[TopicMessage]:
-        """Wait for published messages and return all that are ready."""
         return await self._reader.receive()
 
     def reconnect(self) -> None:
-        """Re-establish all outgoing connections."""
         self._check_open()
         for subscriber in self._subscribers.values():
             subscriber.reconnect()
@@ -476,7 +467,6 @@ class NngTransport:
             self._peers.popitem()[1].close()
 
     def rekey(self, secret: Secret) -> None:
-        """Switch to a new cluster secret and re-establish all connections."""
         self._check_open()
         self._rejections = Counter(self.rejection_counts)  # rekeying resets nng's counters
         self._secret = secret

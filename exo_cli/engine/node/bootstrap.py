@@ -59,7 +59,6 @@ class StateBuilder:
         self.state = State()
 
     def visit(self, line: SegmentLine) -> None:
-        """Load a header's snapshot or apply a record. Lines must arrive in log order."""
         if isinstance(line, SegmentHeader):
             self.state = load(line.state)
         elif isinstance(line, Record):

@@ -55,14 +55,12 @@ class MulticastDiscovery:
 
     @property
     def peer_addresses(self) -> tuple[str, ...]:
-        """The addresses that peers announced recently."""
         now = trio.current_time()
         return tuple(
             address for address, (_, last_seen) in self._peers.items() if now - last_seen < PEER_EXPIRY_SECONDS
         )
 
     async def run(self) -> None:
-        """Send and receive beacons until cancelled."""
         secret = self._load_secret()
         if secret is None:
             return
@@ -83,7 +81,6 @@ class MulticastDiscovery:
             beacon.close()
 
     def rekey(self, secret: Secret) -> None:
-        """Derive the key for outgoing and incoming beacons from `secret`."""
         self._key = derive_beacon_key(secret)
 
     def restart(self) -> None:
@@ -287,11 +284,9 @@ class Discovery:
             nursery.start_soon(self._monitor_isolation)
 
     def rekey(self, secret: Secret) -> None:
-        """Switch multicast discovery to a new secret."""
         self._multicast.rekey(secret)
 
     def restart_beacons(self) -> None:
-        """Announce this node again after a network change."""
         self._multicast.restart()
 
     @property

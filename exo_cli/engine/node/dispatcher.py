@@ -48,11 +48,9 @@ class RequestDispatcher:
     _bandwidth: BandwidthServer
 
     async def handle_control(self, payload: bytes) -> bytes:
-        """Handle a request on the control socket and return the encoded response."""
         return await self._handle(payload, self._dispatch_control)
 
     async def handle_data(self, payload: bytes) -> bytes:
-        """Handle a request on the data socket and return the encoded response."""
         return await self._handle(payload, self._dispatch_data)
 
     async def _handle(self, payload: bytes, dispatch: Callable[[Envelope], Awaitable[Message]]) -> bytes:

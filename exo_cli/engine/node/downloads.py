@@ -118,7 +118,6 @@ class DownloadManager:
         await self._enqueue(DownloadChanged(DownloadTracker(self._node_id, model_id).pending_progress()))
 
     def cancel(self, model_id: str) -> None:
-        """Cancel the model's download if it is running."""
         if model_id in self._active:
             self._active[model_id].scope.cancel()
 
@@ -221,16 +220,13 @@ class DownloadTracker:
         return self._snapshot(DownloadKind.ONGOING)
 
     def complete(self) -> DownloadProgress:
-        """Mark all bytes as downloaded and return the final report."""
         self._downloaded = self._total
         return self._snapshot(DownloadKind.COMPLETED)
 
     def pending_progress(self) -> DownloadProgress:
-        """Return the report for a paused download."""
         return self._snapshot(DownloadKind.PENDING)
 
     def failed_progress(self, error: str, *, permanent: bool) -> DownloadProgress:
-        """Return the report for a failed download."""
         return self._snapshot(DownloadKind.FAILED).model_copy(
             update={"error_message": error[:500], "permanent": permanent}
         )

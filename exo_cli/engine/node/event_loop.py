@@ -93,7 +93,6 @@ class Diagnostics:
             self._warn(entry.kind, template, str(entry.fields.get("address", "")), str(entry.fields.get("why", "")))
 
     def count_dropped(self, reason: str) -> None:
-        """Count a discarded message."""
         self.dropped[reason] += 1
         self.journal.increment(reason)
 
@@ -120,7 +119,6 @@ class ResponseFuture:
     """The single pending response to a local command or a peer request."""
 
     def __init__(self, envelope: Envelope | None = None) -> None:
-        """`envelope` is the peer's request, if any."""
         self.envelope = envelope
         self.result: CommandResult | Message | None = None
         self.done = trio.Event()
@@ -170,19 +168,15 @@ class EventLoop:
         self._disk_lock = trio.Lock()
 
     def now(self) -> Now:
-        """Read the monotonic and wall clocks."""
         return Now(trio.current_time(), datetime.fromtimestamp(time_ns() / 1e9, UTC))
 
     async def enqueue(self, event: Input) -> None:
-        """Queue an input for the replica."""
         await self._send_input.send(event)
 
     async def start(self) -> None:
-        """Start the replica and perform its initial effects."""
         await self._apply_effects(self._state_machine.start(self.now()))
 
     async def run(self) -> None:
-        """Process queued inputs until cancelled."""
         async for event in self._inputs:
             await self._apply_effects(self._state_machine.step(event, self.now()))
 

@@ -64,12 +64,10 @@ class _RunnerProcess:
     wakeup: trio.Event = field(default_factory=trio.Event)
 
     def enqueue(self, command: RunnerCommand) -> None:
-        """Queue a command for in-order delivery to the runner."""
         self.commands.append(command)
         self.wakeup.set()
 
     async def send_commands(self) -> None:
-        """Send queued commands until the process exits."""
         await self.started.wait()
         while self.handle is not None:
             await self.wakeup.wait()

@@ -69,7 +69,6 @@ class LinkProber:
         self._settled = trio.Event()
 
     async def run(self) -> None:
-        """Probe until cancelled."""
         replica, tracker = self._replica, self._tracker
         async with trio.open_nursery() as nursery:
             while True:

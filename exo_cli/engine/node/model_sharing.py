@@ -66,7 +66,6 @@ class SharingStore(ModelStore):
         self._server = ModelServer(self, node_id, state, self._coordinators)
 
     async def handle_request(self, source: str, body: ModelRequest) -> Message:
-        """Answer a peer's request for model metadata or files."""
         return await self._server.handle_request(source, body)
 
     # Metadata
@@ -126,7 +125,6 @@ class SharingStore(ModelStore):
     # Integrity
 
     async def pin(self, card: ModelCard) -> ModelCard:
-        """Pin a local model and offer it to peers."""
         if (card := await super().pin(card)).digest:
             self._server.offer(card)
         return card

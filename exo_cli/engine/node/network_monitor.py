@@ -53,7 +53,6 @@ class NetworkMonitor:
         self._isolated_polls = 0
 
     async def run(self) -> None:
-        """Poll until cancelled."""
         while True:
             before = self._event_loop.now()
             await trio.sleep(POLL_SECONDS)

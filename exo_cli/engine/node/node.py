@@ -111,7 +111,6 @@ class Node:
     _link_prober: LinkProber
 
     def __init__(self, options: NodeOptions, paths: Paths, on_ready: Callable[[rpc.Node], None] | None) -> None:
-        """Load the node's identity and secret. `main` opens the log and sockets."""
         self.options, self.paths, self._on_ready = options, paths, on_ready
         self.node_id = load_or_create_node_id(paths)
         self.secret = None if options.solo else read_secret(paths.secret)
@@ -321,7 +320,6 @@ class Node:
         return threads_per_runner(usable_cpu_count(), len(self.replica.reconciler.local.runners))
 
     async def submit(self, submission: Submission) -> CommandResult:
-        """Submit a command to the master and wait for its result."""
         future = ResponseFuture()
         await self.event_loop.enqueue(CommandSubmitted(submission, future, SUBMIT_TIMEOUT_SECONDS))
         await future.done.wait()
@@ -346,14 +344,12 @@ class Node:
         return await request_over_best_link(self.event_loop, address, message, seconds)
 
     async def measure_links(self) -> None:
-        """Measure this node's outgoing links again, and wait until the state reflects the results."""
         await self._link_prober.measure_all()
 
     # RPC context
 
     @property
     def open_streams(self) -> int:
-        """The number of unfinished response streams."""
         return len(self.requests.streams.open_ids())
 
     @property
@@ -363,17 +359,14 @@ class Node:
 
     @property
     def runner_log_dir(self) -> Path:
-        """The directory of runner log files."""
         return self.paths.runner_logs
 
     @property
     def address(self) -> str:
-        """The address that peers connect to."""
         return self.replica.address
 
     @property
     def node_log_path(self) -> Path:
-        """The file that receives the node's log output."""
         return self.output.path
 
     @property
@@ -388,43 +381,33 @@ class Node:
 
     @property
     def runner_memory(self) -> dict[str, Memory]:
-        """The latest memory report of each live runner, by runner ID."""
         return self.executor.runner_memory
 
     def now(self) -> Now:
-        """Return the monotonic and wall-clock time."""
         return self.event_loop.now()
 
     async def read_records(self, first_index: int) -> list[Record]:
-        """Read a batch of committed records. Raises NotFoundError if `first_index` is no longer retained."""
         return await self.event_loop.read_records(first_index)
 
     async def request_peer(self, address: str, message: Message, seconds: float) -> Envelope:
-        """Send a request to a peer's control socket and wait up to `seconds` for the response."""
         return await self.event_loop.request(address, message, seconds)
 
     def count_dropped(self, reason: str) -> None:
-        """Count a dropped message or rejected connection."""
         self.event_loop.diagnostics.count_dropped(reason)
 
     def discovery_status(self) -> rpc.Discovery:
-        """Return the peer discovery fields of `exo node show`."""
         return self.discovery.status_item()
 
     def isolation_problem(self) -> str:
-        """Return why this node appears to be cut off from its cluster, or "" if it does not."""
         return self.discovery.isolation_problem()
 
     async def lost_peers(self) -> dict[str, str]:
-        """Return the names of lost peers that may rejoin, by node ID."""
         return await self.discovery.known_peers.lost_peers()
 
     def forget_lost_peers(self) -> None:
-        """Remove lost peers from the known peers."""
         self.discovery.known_peers.forget_lost()
 
     def rekey(self, secret: Secret) -> None:
-        """Switch discovery and the transport to a new secret."""
         self.secret = secret
         self.discovery.rekey(secret)
         self.transport.rekey(secret)
@@ -434,15 +417,12 @@ class Node:
         return self._speed_probe.start(self._nursery, self._report_facts)
 
     def engine_name(self, requested: str | None) -> str:
-        """Return the requested engine, else the node's default, else `AUTO`."""
         return requested or self.options.engine or AUTO
 
     async def wait_changed(self, seconds: float) -> None:
-        """Wait for the next state change, for at most `seconds`."""
         await self.event_loop.wait_changed(seconds)
 
     def has_runner_process(self, instance_id: str) -> bool:
-        """Return whether the instance has a live runner process on this node."""
         return any(instance_id_from_runner_id(runner_id) == instance_id for runner_id in self.executor.pids)
 
     def _hello_item(self) -> rpc.Hello:

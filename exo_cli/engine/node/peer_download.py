@@ -175,7 +175,6 @@ class PeerDownloader:
     # Peer queries
 
     async def _query_peers(self, addresses: Mapping[str, str]) -> dict[str, ModelInventory]:
-        """Return the inventory of each reachable peer that shares models, by node ID."""
         assert self.card.revision is not None, "only models with a commit or digest are shared"
         request = GetModelInventory(
             model_id=self.card.model_id, commit=self.card.revision, waits=self.coordinator.status == "waiting"

@@ -75,11 +75,9 @@ class Recorder:
         self._write_line(encode_recording_header(header))
 
     def start(self, now: Now) -> Effects:
-        """Start the replica and record its effects."""
         return self._run_and_record(Start(), now, partial(self._replica.start, now))
 
     def step(self, event: Input, now: Now) -> Effects:
-        """Step the replica and record the input and its effects."""
         return self._run_and_record(event, now, partial(self._replica.step, event, now))
 
     def close(self) -> None:

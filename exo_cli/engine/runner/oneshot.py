@@ -131,7 +131,6 @@ def _run_model_job(job: Callable[[], object]) -> int:
 
 
 def _exit_with_parent(parent_pid: int) -> None:
-    """Poll the parent process and exit when it dies."""
     while os.getppid() == parent_pid:
         time.sleep(1.0)
     os._exit(1)

@@ -82,7 +82,6 @@ class PipeReader:
         self._receive_scope.cancel()
 
     def close(self) -> None:
-        """Close the pipe."""
         self._stream.close()
 
     def _read_remaining(self) -> bytes:
@@ -130,19 +129,16 @@ class OutputTail:
     """The last lines of a byte stream, truncated and with control characters replaced for display."""
 
     def __init__(self) -> None:
-        """Create an empty tail."""
         self._lines: deque[str] = deque(maxlen=TAIL_LINES)
         self._partial_line = b""
 
     def feed(self, chunk: bytes) -> None:
-        """Append a chunk of output."""
         *lines, self._partial_line = (self._partial_line + chunk).replace(b"\r", b"\n").split(b"\n")
         self._partial_line = self._partial_line[-4 * TAIL_LINE_CHARACTERS :]
         self._lines.extend(line for line in map(_sanitize_line, lines[-4 * TAIL_LINES :]) if line)
 
     @property
     def text(self) -> str:
-        """The retained lines, oldest first."""
         lines = [*self._lines, *([last] if (last := _sanitize_line(self._partial_line)) else [])]
         return "\n".join(lines[-TAIL_LINES:])
 

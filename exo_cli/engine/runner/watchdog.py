@@ -62,7 +62,6 @@ class Watchdog:
     """A tracker of one runner's outstanding work and the time since its last progress."""
 
     def __init__(self, timeouts: StallTimeouts) -> None:
-        """Start with no outstanding work."""
         self._timeouts = timeouts
         self._pending_setup: type[RunnerCommand] | None = None
         self._tasks: dict[str, None] = {}
@@ -72,7 +71,6 @@ class Watchdog:
         self._silent_seconds = 0.0
 
     def on_command(self, command: RunnerCommand) -> None:
-        """Record a command sent to the runner."""
         if isinstance(command, Assign):
             shard = command.instance.shard_for_runner(command.runner_id)
             # Other ranks report no steps. If one of them stalls, rank 0 stalls too.

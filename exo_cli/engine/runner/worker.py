@@ -80,7 +80,6 @@ class Inbox:
         self.may_reject = True
 
     def start(self) -> None:
-        """Start the daemon reader thread."""
         threading.Thread(target=self._read_commands, name="commands", daemon=True).start()
 
     def next(self) -> InboxEntry:
@@ -100,7 +99,6 @@ class Inbox:
         return isinstance(self._peeked, Generate | SkippedTask)
 
     def is_idle(self) -> bool:
-        """Return whether no task is running or queued."""
         return not self._cancel_flags
 
     def is_stopping(self) -> bool:
@@ -112,7 +110,6 @@ class Inbox:
         return self._stopping.is_set() or self._cancel_flags.get(task_id, False)
 
     def finish(self, task_id: str) -> None:
-        """Remove a task from the open tasks."""
         with self._lock:
             self._cancel_flags.pop(task_id, None)
 
@@ -208,12 +205,10 @@ class ReportWriter:
     """A thread-safe frame writer. It exits the process if the node closes the pipe."""
 
     def __init__(self, descriptor: int) -> None:
-        """Write to `descriptor`."""
         self._descriptor = descriptor
         self._lock = threading.Lock()
 
     def send(self, frame: FrozenModel) -> None:
-        """Write one frame."""
         line = memoryview(encode(frame))
         with self._lock:
             try:
@@ -237,7 +232,6 @@ class Worker:
     """
 
     def __init__(self, engine: Engine, rank: int, inbox: Inbox, writer: ReportWriter) -> None:
-        """Start with no running tasks."""
         self._engine, self._rank = engine, rank
         self._inbox, self._writer = inbox, writer
         self._digests: dict[str, str] = {}
@@ -245,12 +239,10 @@ class Worker:
 
     @property
     def n_running(self) -> int:
-        """The number of running tasks."""
         return len(self._digests)
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the engine can accept another request."""
         return self.n_running < self._engine.max_concurrent_requests
 
     def add_request(self, command: Generate) -> None:
@@ -328,7 +320,6 @@ class Worker:
                 self._finish_task(task_id, result)
 
     def _finish_task(self, task_id: str, result: GenerationResult | Exception) -> None:
-        """Update the usage counters and send the task's Done."""
         if isinstance(result, Exception):
             oneshot.print_redacted_traceback(result)
             code = result.code if isinstance(result, EngineError) else DEFAULT_ERROR_CODE

@@ -50,7 +50,6 @@ def read_lines_after(
 
 
 def _read_rotated_tail(path: Path, cursor: LogCursor) -> list[str]:
-    """Return the unread lines of a file that was rotated since `cursor` was taken."""
     try:
         with rotated_path(path).open("rb") as file:
             is_same_file = os.fstat(file.fileno()).st_ino == cursor.inode
@@ -73,7 +72,6 @@ _STDIO_FDS = (1, 2)
 
 
 def _create_handler(stream: TextIO) -> "logging.StreamHandler[TextIO]":
-    """Create a logging handler that prefixes each line with a UTC timestamp."""
     handler, formatter = logging.StreamHandler(stream), logging.Formatter(_FORMAT, "%Y-%m-%dT%H:%M:%SZ")
     formatter.converter = time.gmtime
     handler.setFormatter(formatter)
@@ -104,7 +102,6 @@ class NodeLogFile:
         logging.getLogger().addHandler(self._handler)
 
     def rotate_if_full(self) -> None:
-        """Rotate the file if it exceeds its size limit."""
         with suppress(OSError):
             if self._descriptors and os.fstat(self._descriptors[0]).st_size > self._limit_bytes:
                 new_fd = _rotate(self.path, rotated_path(self.path))
@@ -148,7 +145,6 @@ class RotatingFile:
         return True
 
     def close(self) -> None:
-        """Close the file, ignoring I/O errors."""
         if self._fd is not None:
             fd, self._fd = self._fd, None
             with suppress(OSError):

@@ -85,7 +85,6 @@ class NodeOptions:
         ]
 
     def runner_argv(self, prefix_cache_dir: Path) -> list[str]:
-        """Return the command-line arguments passed to every runner on this node."""
         cache_args = (
             [PREFIX_CACHE_FLAG, str(prefix_cache_dir), str(self.prefix_cache_bytes)] if self.prefix_cache_bytes else []
         )

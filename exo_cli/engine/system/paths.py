@@ -158,17 +158,14 @@ class Paths:
 
     @property
     def log(self) -> Path:
-        """The directory of event log segments."""
         return self.data / "log"
 
     @property
     def node_id(self) -> Path:
-        """The file that holds this node's ID."""
         return self.data / "node-id"
 
     @property
     def secret(self) -> Path:
-        """The file that holds the secret of this node's cluster."""
         return self.data / "secret"
 
     @property
@@ -183,7 +180,6 @@ class Paths:
 
     @property
     def journal(self) -> Path:
-        """The journal directory."""
         return self.state / "journal"
 
     def output(self, *, solo: bool = False) -> Path:
@@ -192,7 +188,6 @@ class Paths:
 
     @property
     def runner_logs(self) -> Path:
-        """The directory of runner log files."""
         return self.state / "runners"
 
     @property
@@ -207,7 +202,6 @@ class Paths:
 
     @property
     def blas(self) -> Path:
-        """The directory of the BLAS library prepared for MLX."""
         return self.cache / "blas"
 
     @property
@@ -369,11 +363,9 @@ class PidLock:
             self._fd = None
 
     def __enter__(self) -> "PidLock":
-        """Return the lock, which is already held."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Release the lock."""
         self.release()
 
 

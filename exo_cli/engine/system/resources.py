@@ -93,7 +93,6 @@ def _read_int(file: Path) -> int | None:
 
 
 def _read_stat_file(file: Path) -> dict[str, int]:
-    """Parse a file of `NAME NUMBER` lines. An unreadable file counts as empty."""
     values: dict[str, int] = {}
     with suppress(OSError):
         for line in file.read_text().splitlines():

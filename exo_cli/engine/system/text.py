@@ -20,7 +20,6 @@ class TextError(ValueError):
     """An encoding or syntax error at a 1-based line and column."""
 
     def __init__(self, reason: str, preceding_text: str) -> None:
-        """Locate the error at the end of `preceding_text`."""
         super().__init__(reason)
         self.line = preceding_text.count("\n") + 1
         self.column = len(preceding_text) - preceding_text.rfind("\n")

@@ -35,7 +35,6 @@ class RdmaStatus:
 
     @property
     def facts(self) -> RdmaFacts:
-        """What the node publishes."""
         problem = self.problems[0].detail[:256] if self.problems else None
         return RdmaFacts(os_version=self.os_version, ports=self.ports, problem=problem)
 

@@ -63,7 +63,6 @@ class ReplicaContext:
 
     @property
     def is_master(self) -> bool:
-        """Whether this node is the master."""
         return self.log.is_master
 
     @property
@@ -101,11 +100,9 @@ class ReplicaContext:
         return self.facts.protocol or 1
 
     def set_facts(self, facts: NodeFacts) -> None:
-        """Replace this node's hardware and address facts."""
         self.facts = self.follower.facts = facts
 
     def set_address(self, address: str) -> None:
-        """Replace the address that this node advertises."""
         self.former_addresses = (self.former_addresses | {self.address}) - {address}
         self.address = address
         self.follower.change_address(address)
@@ -175,5 +172,4 @@ class ReplicaContext:
         )
 
     def reply(self, reply_to: object, message: Message, effects: Effects) -> None:
-        """Queue a response to a peer's request."""
         effects.messages.append(SendResponse(reply_to, message))

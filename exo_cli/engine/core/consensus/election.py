@@ -79,7 +79,6 @@ class Election:
         return term < self.term
 
     def has_master(self, now: float) -> bool:
-        """Return whether this node is the master or recently heard from one."""
         return self._context.is_master or now - self._context.last_master_contact <= SUSPECT_SECONDS
 
     def tick(self, now: Now, slept_seconds: float, effects: Effects) -> None:
@@ -153,7 +152,6 @@ class Election:
         return VoteResponse(term=body.term, trial=body.trial, granted=granted, taken=self.term)
 
     def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
-        """Count a granted vote toward the current campaign."""
         self._highest_voter_term = max(self._highest_voter_term, body.taken)
         campaign = self._current_campaign
         if campaign is not None and body.granted and (body.term, body.trial) == (campaign.term, campaign.pre_vote):

@@ -36,7 +36,6 @@ class FailureDetector:
     """Tracks the liveness of peers as seen from this node."""
 
     def __init__(self) -> None:
-        """Start with no known peers."""
         self.peers: dict[str, PeerStatus] = {}
         self._last_tick_at = float("-inf")
 
@@ -59,7 +58,6 @@ class FailureDetector:
                 self.peers[node_id] = PeerStatus(0, "", now)
 
     def timed_out_peers(self, now: float, timeout_seconds: float = LOST_SECONDS) -> list[str]:
-        """Return the peers last seen more than `timeout_seconds` ago."""
         return [node_id for node_id, peer in self.peers.items() if now - peer.seen_at > timeout_seconds]
 
     def compensate_for_suspend(self, now: float) -> float:
@@ -123,5 +121,4 @@ class FailureDetector:
         return peer is None or peer.busy_instances is None or instance_id in peer.busy_instances
 
     def remove(self, node_id: str) -> None:
-        """Stop tracking a peer."""
         self.peers.pop(node_id, None)

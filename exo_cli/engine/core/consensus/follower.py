@@ -91,7 +91,6 @@ class Follower:
         self._submitting = False
 
     def hears_master(self, now: float) -> bool:
-        """Return whether the master was heard from recently."""
         return now - self.link.master_seen_at <= MASTER_TIMEOUT_SECONDS
 
     def tick(self, now: Now, effects: Effects) -> None:
@@ -141,7 +140,6 @@ class Follower:
         self.send_request(address, self._build_hello(), effects)
 
     def add_peer(self, address: str) -> None:
-        """Remember an address to try when looking for a master."""
         self.link.peers[address] = None
 
     def contact_master(self, address: str, effects: Effects) -> None:
@@ -247,7 +245,6 @@ class Follower:
         self.reorder_buffer = ReorderBuffer(self.reorder_buffer.next_index)
 
     def request_snapshot(self, effects: Effects) -> None:
-        """Request a snapshot from the master to replace the local log."""
         self.link.phase = "joining"
         self.send_request(self.link.master_address, GetSnapshot(), effects)
 
@@ -319,7 +316,6 @@ class Follower:
         self.flush_outbox(now, effects)
 
     def delay_submit(self, now: Now) -> None:
-        """Back off before forwarding more commands to the master."""
         self._next_submit_at = now.seconds + SUBMIT_RETRY_SECONDS
 
     def flush_outbox(self, now: Now, effects: Effects) -> None:

@@ -60,7 +60,6 @@ class PeerMessageHandler:
     _matched_term: int = -1  # the last term in which the local log was confirmed to match the master's
 
     def handle_message(self, envelope: Envelope, now: Now, effects: Effects) -> None:
-        """Handle a published peer heartbeat, master heartbeat or record batch."""
         body = envelope.body
         if envelope.cluster != self._context.cluster_id or envelope.source == self._context.node_id:
             reason = "other cluster" if envelope.cluster else "no cluster"
@@ -115,7 +114,6 @@ class PeerMessageHandler:
             effects.records += records
 
     def handle_response(self, response: ResponseReceived, now: Now, effects: Effects) -> None:
-        """Dispatch the response to one of this node's requests, or its failure."""
         follower = self._context.follower
         address = follower.request_address(response.request_id)
         body = follower.handle_response(response.request_id, response.envelope, response.error, now, effects)
@@ -249,7 +247,6 @@ class PeerMessageHandler:
         return True
 
     def _restore_state(self, state: State, term: int, effects: Effects) -> None:
-        """Replace the local state with a snapshot's and restart the log from it."""
         if self._context.state.cluster_id != state.cluster_id:
             self._election.reset_vote(effects)
         previous_position = {"index": self._context.state.index, "term": self._context.state.term}
@@ -257,7 +254,6 @@ class PeerMessageHandler:
         effects.reset_log = self._context.build_header(previous_position)
 
     def subscribe_to_new_members(self, records: Iterable[Record], effects: Effects) -> None:
-        """Subscribe to the gossip of the nodes that join in these records."""
         for record in records:
             event = record.event
             if isinstance(event, NodeJoined) and event.node_id != self._context.node_id and event.facts.addresses:
@@ -314,7 +310,6 @@ class PeerRequestHandler:
     _master_role: MasterRole
 
     def handle_request(self, request: RequestReceived, now: Now, effects: Effects) -> None:
-        """Validate and dispatch a peer's request."""
         context, body = self._context, request.envelope.body
         if isinstance(body, Hello):
             context.reply(request.reply_to, self._handle_hello(request, body, now, effects), effects)

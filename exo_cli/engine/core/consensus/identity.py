@@ -166,7 +166,6 @@ class ClusterMerger:
         self._merge_started_at: float | None = None
 
     def update_peers(self, update: PeersDiscovered | PeersRestored) -> None:
-        """Add discovered or restored peer addresses to those that are probed."""
         follower = self._context.follower
         if isinstance(update, PeersDiscovered):
             self._discovery_enabled = True
@@ -223,7 +222,6 @@ class ClusterMerger:
         )
 
     def record_seed_cluster(self, welcome: Welcome, address: str) -> None:
-        """Remember the sender's cluster ID if `address` is a seed."""
         if address in self.seeds:
             self._seed_cluster_id = welcome.cluster_id
 

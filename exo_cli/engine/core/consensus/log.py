@@ -18,7 +18,6 @@ class ReplicaLog:
     """A node's term, role and last index, and the `unstable` records that are not yet durable."""
 
     def __init__(self, node_id: str, term: int, last_index: int) -> None:
-        """Start as a follower whose log ends at (`term`, `last_index`)."""
         self.node_id = node_id
         self.term = term
         self.is_master = False
@@ -26,12 +25,10 @@ class ReplicaLog:
         self.unstable: list[Record] = []
 
     def become_master(self, term: int) -> None:
-        """Become the master of a higher term."""
         assert term > self.term, f"term {term} does not follow {self.term}"
         self.term, self.is_master = term, True
 
     def step_down(self) -> None:
-        """Become a follower in the current term."""
         assert not self.unstable, "cannot step down with unstable records"
         self.is_master = False
 
@@ -48,7 +45,6 @@ class ReplicaLog:
         return records
 
     def append(self, records: list[Record]) -> None:
-        """Append consecutive records received from the master."""
         for record in records:
             assert record.index == self.last_index + 1, f"record {record.index} does not follow {self.last_index}"
             self.last_index = record.index
@@ -68,7 +64,6 @@ class ReplicaLog:
         return dropped
 
     def restore(self, term: int, last_index: int) -> None:
-        """Reset the log to a snapshot's position, as a follower."""
         self.is_master = False
         self.term, self.last_index, self.unstable = term, last_index, []
 
@@ -80,7 +75,6 @@ class ReorderBuffer:
     """Delivers out-of-order and duplicated records exactly once, in index order."""
 
     def __init__(self, next_index: int) -> None:
-        """Start delivery at `next_index`."""
         self.next_index = next_index
         self._buffered: dict[int, Record] = {}
 

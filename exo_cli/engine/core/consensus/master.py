@@ -51,7 +51,6 @@ class MasterRole:
     """Decides commands while this node is master, and forwards them to the master otherwise."""
 
     def __init__(self, context: ReplicaContext, proposals: PendingProposals, progress: ProgressTracker) -> None:
-        """Connect the role to the trackers of client requests and of replication progress."""
         self._context = context
         self._proposals = proposals
         self._progress = progress
@@ -64,7 +63,6 @@ class MasterRole:
         self._rescheduler = RescheduleTracker()
 
     def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
-        """Track a local client's command, then decide it or forward it to the master."""
         submission = request.submission
         deadline = now.seconds + request.timeout_seconds
         self._proposals.register(PendingRequest(request.reply_to, (submission,), deadline, is_peer=False))
@@ -90,7 +88,6 @@ class MasterRole:
         self.submit_reports([report], now, effects)
 
     def submit_reports(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
-        """Submit this node's own reports, in order."""
         context = self._context
         for command in commands:
             effects.journal += failure_journal_entries(command, context.state)
@@ -301,7 +298,6 @@ class MasterRole:
         )
 
     def _unload_idle_instances(self, now: Now, effects: Effects) -> None:
-        """Unload the instances whose keep-alive has expired."""
         state = self._context.tentative
         candidates = [candidate for candidate in state.instances.values() if candidate.keep_alive_seconds is not None]
         busy = self._busy_instances() if candidates else ()

@@ -19,7 +19,6 @@ class ProgressTracker:
     """Publishes this node's heartbeats and, on the master, tracks how much of the log each follower has."""
 
     def __init__(self, context: ReplicaContext) -> None:
-        """Start with a heartbeat due immediately."""
         self._context = context
         self._config_change_index = -1
         self._last_heartbeat_index = -1

@@ -32,13 +32,11 @@ class PendingProposals:
     """Matches command results to pending requests, and responds to each request exactly once."""
 
     def __init__(self, context: ReplicaContext) -> None:
-        """Start with no pending requests or cached results."""
         self._context = context
         self._pending: list[PendingRequest] = []
         self._result_cache: dict[str, CommandResult] = {}
 
     def cached_result(self, command_id: str) -> CommandResult | None:
-        """Return the result of a recently resolved command, if any."""
         return self._result_cache.get(command_id)
 
     def register(self, request: PendingRequest) -> None:

@@ -88,7 +88,6 @@ class Replica:
 
     @property
     def node_id(self) -> str:
-        """This node's ID."""
         return self.context.node_id
 
     @property
@@ -98,22 +97,18 @@ class Replica:
 
     @property
     def facts(self) -> NodeFacts:
-        """This node's latest hardware and address facts."""
         return self.context.facts
 
     @property
     def cluster_id(self) -> str:
-        """The cluster that this node belongs to, or is joining."""
         return self.context.cluster_id
 
     @property
     def is_master(self) -> bool:
-        """Whether this node is the master."""
         return self.context.is_master
 
     @property
     def is_member(self) -> bool:
-        """Whether the log contains this incarnation of the node."""
         return self.context.is_member
 
     @property
@@ -123,21 +118,17 @@ class Replica:
 
     @property
     def membership(self) -> FailureDetector:
-        """The failure detector."""
         return self.context.membership
 
     @property
     def reconciler(self) -> Reconciler:
-        """The reconciler of local runners, downloads and tasks."""
         return self.context.reconciler
 
     @property
     def address(self) -> str:
-        """The address that this node advertises."""
         return self.context.address
 
     def blocking_voters(self, now: float) -> list[str]:
-        """Return the unreachable voters that block a strict cluster, if it has lost its quorum."""
         return self.context.blocking_voters(now)
 
     def start(self, now: Now) -> Effects:
@@ -155,7 +146,6 @@ class Replica:
         return effects
 
     def step(self, event: Input, now: Now) -> Effects:
-        """Process one input and return the effects to execute."""
         effects = Effects()
         match event:
             case Tick():
@@ -281,11 +271,9 @@ class Replica:
     # Messages ----------------------------------------------------------------------------------------------------
 
     def build_header(self) -> SegmentHeader:
-        """Build the header of a log segment that starts at the committed state."""
         return self.context.build_header()
 
     def build_envelope(self, body: Message) -> Envelope:
-        """Wrap a message with this node's cluster, identity and version."""
         return Envelope(
             cluster=self.cluster_id,
             source=self.node_id,

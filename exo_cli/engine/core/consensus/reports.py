@@ -87,7 +87,6 @@ class ReportTracker:
         return command_id in self._submissions
 
     def take_postponed(self) -> list[Submission]:
-        """Remove and return the reports queued for retry."""
         postponed, self.postponed = self.postponed, []
         return postponed
 

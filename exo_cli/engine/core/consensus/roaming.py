@@ -24,7 +24,6 @@ class AddressAnnouncer:
         self._next_announce_at = float("inf")
 
     def change_address(self, address: str, now: Now, effects: Effects) -> None:
-        """Advertise `address` from now on."""
         context = self._context
         effects.journal.append(JournalEntry("address changed", {"address": address, "why": f"was {context.address}"}))
         context.set_address(address)

@@ -62,14 +62,12 @@ class EventTraces:
     """
 
     def __init__(self) -> None:
-        """Start with no traces."""
         self._active: dict[Key, array[int]] = {}
         self._removed: dict[Key, array[int]] = {}
         self._truncations: Counter[Key] = Counter()
         self._removal_indexes: dict[Key, int] = {}
 
     def add(self, key: Key, index: int) -> None:
-        """Append a record index to an entity's trace."""
         trace = self._active.get(key)
         if trace is None:
             trace = self._active[key] = self._removed.pop(key, _EMPTY_TRACE) or array("Q")
@@ -257,7 +255,6 @@ class InvariantChecker:
     """
 
     def __init__(self, state: State, findings: Findings, *, timed: bool = True) -> None:
-        """Start from the log's base state and report to `findings`."""
         self.findings = findings
         self._timed = timed
         self._traces = EventTraces()
@@ -287,7 +284,6 @@ class InvariantChecker:
         return set(self._violations)
 
     def find_longest_trace(self) -> tuple[Key, int] | None:
-        """Return the entity with the longest truncated trace and its event count, if any."""
         return self._traces.find_longest()
 
     def before_apply(self, state: State, event: Event, index: int, at: datetime | None) -> AffectedEntities:

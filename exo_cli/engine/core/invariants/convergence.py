@@ -166,7 +166,6 @@ class ReverseIndex:
     """
 
     def __init__(self, state: State) -> None:
-        """Build the index from a state."""
         self.runners_by_node: dict[str, dict[str, None]] = {}
         self.tasks_by_instance: dict[str, dict[str, None]] = {}
         for instance in state.instances.values():
@@ -183,7 +182,6 @@ class ReverseIndex:
         self._add_instance(event.instance)
 
     def on_instance_deleted(self, state: State, event: InstanceDeleted) -> None:
-        """Remove an instance's runners from the index."""
         self._remove_instance(state, event.instance_id)
 
     def on_task_created(self, state: State, event: TaskCreated) -> None:
@@ -192,7 +190,6 @@ class ReverseIndex:
         self.tasks_by_instance.setdefault(event.task.instance_id, {})[event.task_id] = None
 
     def on_task_deleted(self, state: State, event: TaskDeleted) -> None:
-        """Remove a task from the index."""
         self._remove_task(state, event.task_id)
 
     def _add_instance(self, instance: Instance) -> None:
@@ -326,7 +323,6 @@ def _get_lost_node_and_neighbors(reverse_index: ReverseIndex, state: State, even
 
 
 def _restrict_to_new_nodes(get_affected_ids: AffectedIdsFn) -> AffectedIdsFn:
-    """Wrap `get_affected_ids` to ignore events from nodes already in the state."""
     return lambda reverse_index, state, event: (
         () if event.node_id in state.nodes else get_affected_ids(reverse_index, state, event)
     )

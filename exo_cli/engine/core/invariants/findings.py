@@ -66,7 +66,6 @@ class Finding:
         return self.since_index <= index and (until is None or index < until)
 
     def to_dict(self) -> FindingJson:
-        """Serialize the finding for `exo replay` output."""
         return {
             "kind": self.kind,
             "id": self.id,
@@ -96,7 +95,6 @@ class Findings:
     """
 
     def __init__(self) -> None:
-        """Start with no findings."""
         self.on_change: Callable[[Finding], None] | None = None
         self.active: dict[Key, Finding] = {}
         self.resolved: list[Finding] = []
@@ -128,5 +126,4 @@ class Findings:
         self.add(finding)
 
     def sorted_by_index(self) -> list[Finding]:
-        """Return all retained findings, sorted by start index."""
         return sorted([*self.resolved, *self.active.values()], key=lambda finding: finding.since_index)

@@ -80,7 +80,6 @@ def _reject_insufficient_memory(state: State, command: PlaceInstance, plan: Plan
 
 
 def _add_suggestion(state: State, command: PlaceInstance, rejection: Rejection) -> Rejection:
-    """Add the nearest feasible placement, if any, to a rejection that is unrelated to memory."""
     suggestion = suggest_alternative(state, command) if rejection.code == "infeasible" else None
     if suggestion is None:
         return rejection

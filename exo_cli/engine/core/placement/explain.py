@@ -74,7 +74,6 @@ class Fit(FrozenModel):
 
     @property
     def lines(self) -> list[str]:
-        """The report as human-readable lines."""
         assigned = [node for node in self.memory if node.needed_bytes is not None]
         node_count = "one node" if len(assigned) == 1 else f"{len(assigned)} nodes"
         missing = f", {format_bytes(self.missing_bytes)} more than available" if self.missing_bytes else ""

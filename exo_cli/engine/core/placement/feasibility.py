@@ -150,7 +150,6 @@ def count_stranded(neighbors: Adjacency, selected: Collection[str]) -> int:
 
 
 def _rotate_ring(ring: tuple[str, ...], node_ids: Sequence[str]) -> tuple[str, ...]:
-    """Rotate a ring to start at the member that comes first in `node_ids`."""
     start = ring.index(next(node_id for node_id in node_ids if node_id in ring))
     return (*ring[start:], *ring[:start])
 
@@ -353,12 +352,10 @@ class PlacementProblem:
 
     @property
     def card(self) -> ModelCard:
-        """The card of the model to place."""
         return self.command.model_card
 
     @property
     def rules(self) -> Strategy:
-        """The rules of the sharding strategy."""
         return load_strategy(self.strategy)
 
     def cost(
@@ -386,7 +383,6 @@ class PlacementProblem:
         return replace(cost, embedding_bytes=cost.embedding_bytes + draft_bytes)
 
     def on_cpu(self, node_id: str) -> bool:
-        """Return whether the engine runs on the node's CPU."""
         return runs_on_cpu(self.command.engine, self.state.nodes[node_id].facts)
 
     def bandwidths(self) -> dict[tuple[str, str], int]:

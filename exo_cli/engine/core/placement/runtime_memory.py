@@ -84,7 +84,6 @@ class RuntimeMemory:
         return layer_bytes + chunk_tokens * self._retained_bytes_per_token
 
     def fits_workspace(self, rows: int, chunk_tokens: int, kv_len: int) -> bool:
-        """Return whether a prefill batch fits in the reserved workspace."""
         return rows * self.prefill_bytes(chunk_tokens, kv_len) <= self.workspace_bytes
 
     def fit_chunk(self, chunk_tokens: int, position: int) -> int:

@@ -198,7 +198,6 @@ def _best_overcommitted_plan(problem: PlacementProblem, context_tokens: int) -> 
 
 
 def _plan_explicit_layers(problem: PlacementProblem, counts: Sequence[int]) -> Plan | Rejection:
-    """Validate the layer counts given with --layers and build their plan."""
     card, names = problem.card, problem.command.nodes
     if not len(counts) == len(names) == len({*names}) > 0:
         return _reject_usage("--layers: list each node once, with its layer count")

@@ -35,7 +35,6 @@ class DecodeModel:
     """The cost of one token of a model on a cluster. `rates` has the weights per second of each measured node."""
 
     def __init__(self, state: State, command: PlaceInstance) -> None:
-        """Count the weights that a token reads."""
         self.links, self._command = best_links(state), command
         self._card = card = command.model_card
         facts = {node_id: node.facts for node_id, node in state.nodes.items()}

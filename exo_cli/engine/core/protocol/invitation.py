@@ -113,7 +113,6 @@ class InvitationManager:
     """
 
     def __init__(self) -> None:
-        """Start with no active invitation."""
         self._active: Invitation | None = None
         self._closed = OrderedDict[str, PairingRejectionReason]()
 
@@ -127,7 +126,6 @@ class InvitationManager:
         return self._active
 
     def get_active(self, now: float) -> Invitation | None:
-        """Return the active invitation, or None if there is none or it has expired."""
         if self._active is not None and now >= self._active.expires_at:
             self._close(self._active, "old")
         return self._active

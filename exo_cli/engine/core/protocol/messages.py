@@ -449,7 +449,6 @@ class InvalidMessageError(ValueError):
     """A received message must be dropped. `reason` is the name of the drop counter."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
-        """Create an error from a counter name and an optional description."""
         super().__init__(f"{reason}: {detail}" if detail else reason)
         self.reason = reason
 

@@ -136,7 +136,6 @@ def _fail_node_tasks(state: State, node_id: str, reason: str) -> list[Event]:
 
 
 def _shut_down_node_runners(state: State, node_id: str) -> list[Event]:
-    """Return a shutdown event for every runner on a node."""
     return [
         instances.runner_shutdown_event(runner_id, runner.attempt)
         for runner_id, runner in state.runners.items()

@@ -54,7 +54,6 @@ class LinkTracker:
     """Tracks one node's outgoing links. A link is measured when it appears or recovers, and otherwise only pinged."""
 
     def __init__(self, node_id: str) -> None:
-        """Start with no links."""
         self._node_id = node_id
         self._links: dict[tuple[str, int, str], TrackedLink] = {}
         self._includes_loopback = False

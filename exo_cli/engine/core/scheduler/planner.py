@@ -58,7 +58,6 @@ class KeyedBackoff:
         self._failures[key] = (self.attempts(key) + 1, inf)
 
     def may_proceed(self, key: str, now: float) -> bool:
-        """Return whether the key's backoff has expired at `now`."""
         return now >= self.retry_at(key)
 
     def retry_at(self, key: str) -> float:
@@ -70,11 +69,9 @@ class KeyedBackoff:
         return self._failures[key][0] if key in self._failures else 0
 
     def reset(self, key: str) -> None:
-        """Clear the key's failures."""
         self._failures.pop(key, None)
 
     def keys(self) -> set[str]:
-        """Return the keys that have recorded failures."""
         return set(self._failures)
 
 
@@ -103,7 +100,6 @@ class LocalRunner:
 
     @property
     def shard(self) -> Shard:
-        """The shard assigned to this runner."""
         shard = self.instance.shard_for_runner(self.runner_id)
         assert shard is not None, f"{self.runner_id} is not a runner of {self.instance.instance_id}"
         return shard
@@ -146,7 +142,6 @@ class PlannerView:
         return [self.runner_status(runner_id) for runner_id in instance.runner_ids]
 
     def has_files(self, instance: Instance, node_id: str) -> bool:
-        """Return whether a node has all the files for its shard of an instance."""
         return self.missing_model(instance, node_id) is None
 
     def missing_model(self, instance: Instance, node_id: str) -> str | None:

@@ -44,7 +44,6 @@ class DownloadTracker:
     """
 
     def __init__(self, local: LocalState) -> None:
-        """Track active downloads and backoff in `local`, where the planner reads them."""
         self._local = local
         self._max_downloaded_bytes: dict[str, int] = {}
         self._inflight_reports: set[str] = set()
@@ -142,7 +141,6 @@ class Reconciler:
     """Tracks local runners and tasks, reports their status and runs the planner. Makes no cluster-wide decisions."""
 
     def __init__(self, node_id: str) -> None:
-        """Start with no runners, downloads or tasks."""
         self.local = LocalState(node_id)
         self.admitted_tasks: dict[str, AdmittedTask] = {}
         self._debounced: dict[str, _DebouncedStatus] = {}
@@ -242,7 +240,6 @@ class Reconciler:
     # Tasks -------------------------------------------------------------------------------------------------------
 
     def admit_task(self, task: GenerationTask, is_owner: bool, now: float) -> None:
-        """Start tracking a generation task for a local runner."""
         self.admitted_tasks.setdefault(task.task_id, AdmittedTask(task, now, is_owner))
 
     @property

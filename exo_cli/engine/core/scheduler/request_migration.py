@@ -60,7 +60,6 @@ class MigrationPolicy:
     """
 
     def __init__(self, state: State, instance: Instance) -> None:
-        """Start the first attempt."""
         self.interruptions = self._crashes = 0
         self.cause: MigrationCause | None = None
         self._interrupted_at = 0.0
