@@ -13,6 +13,7 @@ from huggingface_hub import get_token
 import exo_cli
 import exo_serve
 from exo_cli import api
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.schemas import list_kinds, read_schema
 from tests.compat.fixtures import RELEASES, assert_superset, read_fixture, schema_entries
 
@@ -42,13 +43,24 @@ def test_json_schemas():
 
 
 @pytest.fixture(scope="module")
-def string_literals():
+def identifiers():
+    """The identifiers of each category, taken from where they are declared or written, not from where they are read."""
     files = [path for package in (exo_cli, exo_serve) for path in Path(package.__file__).parent.rglob("*.py")]
     files.append(Path(inspect.getfile(get_token)))  # reads the token variables for exo
-    return {text for path in files for text in re.findall(r"""["']([\w ]+)(?=["'])""", path.read_text("utf-8"))}
+    source = "".join(path.read_text("utf-8") for path in files)
+    literals = set(re.findall(r"""["']([\w ]+)(?=["'])""", source))
+    methods = [method for method in vars(rpc).values() if isinstance(method, rpc.Method)]
+    undeclared = {"chaos", "context_tokens", "solo", "stream_id"} & literals
+    return {
+        "RPC parameters": {key for method in methods for key in method.params.__annotations__} | undeclared,
+        "peer RPC methods": {method.name for method in methods},
+        "journal kinds": set(re.findall(r'(?:JournalEntry|\.record)\(\s*"([\w ]+)"', source)),
+        # These have no single place of declaration, so only the removal of their last use is detected.
+        **dict.fromkeys(("doctor checks", "environment variables", "error codes"), literals),
+    }
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-def test_identifiers_without_a_registry_remain_in_the_source(string_literals, release):
-    for category, identifiers in read_fixture("surface/literals.json", release).items():
-        assert not set(identifiers) - string_literals, category
+def test_released_identifiers_remain(identifiers, release):
+    for category, released in read_fixture("surface/literals.json", release).items():
+        assert not set(released) - identifiers[category], category
