@@ -1,5 +1,6 @@
 """State shared by all request handlers."""
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -18,8 +19,7 @@ class GenerationBody(Protocol):
     """The body of an inference request in any supported API."""
 
     @property
-    def model(self) -> str:
-        """The model name or alias."""
+    def model(self) -> str: ...
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Translate this body into an RPC request for `model`."""
@@ -49,13 +49,14 @@ class ServerContext:
         return NodeRequest(request.method, [{**choice, **rpc.RoutingParams(place=True)} for choice in request.choices])
 
     @contextmanager
-    def track(self, generation: Generation) -> Iterator[None]:
-        """Register a generation for the duration of the block, so it can be canceled by ID."""
+    def open_generation(self, id_prefix: str, request: NodeRequest) -> Iterator[Generation]:
+        """Create a generation that can be canceled by ID for the duration of the block."""
+        generation = Generation(f"{id_prefix}{os.urandom(12).hex()}", self.node, request)
         self.running[generation.generation_id] = generation
         if self.is_stopping:
             self.stop()
         try:
-            yield
+            yield generation
         finally:
             del self.running[generation.generation_id]
 

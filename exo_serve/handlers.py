@@ -3,7 +3,6 @@
 The state and events are passed through from the node. They contain no prompts or completions, which are never logged.
 """
 
-import os
 import shlex
 from typing import Annotated, cast
 
@@ -13,23 +12,23 @@ from exo_cli import __version__
 from exo_cli.api import ExoError, NotFoundError, UnavailableError, UsageError, rpc
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
-from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation, NodeRequest
+from exo_serve.generation import ChoiceDelta, NodeRequest
 from exo_serve.http import Exchange
 from exo_serve.metrics import METRICS_CONTENT_TYPE
-from exo_serve.streaming import SSE_CONTENT_TYPE, SSE_KEEP_ALIVE, encode_sse, stream_generation
+from exo_serve.streaming import StreamSerializer, encode_sse, stream_generation
 from exo_serve.validation import RequestModel, parse_body, parse_query
 
 # Well below Prometheus's default scrape timeout of 10 seconds.
 STATUS_TIMEOUT_SECONDS = 2.0
 
 
-async def list_models(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def list_models(context: ServerContext, exchange: Exchange) -> None:
     """List placed models, presets and aliases in OpenAI format."""
     data = [openai.format_model_entry(*entry) for entry in (await _fetch_instances_by_name(context)).items()]
     await exchange.reply(200, {"object": "list", "data": data, "has_more": False})
 
 
-async def list_tags(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def list_tags(context: ServerContext, exchange: Exchange) -> None:
     """List placed models, presets and aliases in Ollama format."""
     models = [
         ollama.format_tag(name, await _fetch_model_info(context, instance))
@@ -38,7 +37,7 @@ async def list_tags(context: ServerContext, exchange: Exchange, _id: str) -> Non
     await exchange.reply(200, {"models": models})
 
 
-async def list_running(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def list_running(context: ServerContext, exchange: Exchange) -> None:
     """List ready models in the format of Ollama's `/api/ps`."""
     models = [
         ollama.format_running_model(name, instance, await _fetch_model_info(context, instance))
@@ -56,14 +55,14 @@ async def _fetch_model_info(context: ServerContext, instance: rpc.Instance) -> r
         return {}
 
 
-async def show_tag(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def show_tag(context: ServerContext, exchange: Exchange) -> None:
     """Describe a placed model in Ollama format."""
     model = parse_body(await exchange.read_body(), ollama.ShowRequest).requested_model
     instance = await find_instance(context, model)
     await exchange.reply(200, ollama.format_model_details(instance, await _fetch_model_info(context, instance)))
 
 
-async def pull_tag(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
     """Handle an Ollama pull request: succeed if the model is placed, without downloading anything."""
     await find_instance(context, parse_body(await exchange.read_body(), ollama.ShowRequest).requested_model)
     await exchange.reply(200, {"status": "success"})
@@ -79,22 +78,23 @@ async def handle_ollama_load(
     if instance.get("pending_reason"):
         message = f"{instance['model']} is pending: {instance['progress']}"
         raise UnavailableError(message, "exo status", code="placement_pending")
-    await exchange.reply(200, ollama.format_load_response(body))
+    await exchange.reply(200, ollama.build_document(body, [], done=True, done_reason="load"))
 
 
-async def show_banner(_context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def show_banner(_context: ServerContext, exchange: Exchange) -> None:
     """Respond to the liveness probe that Ollama clients send to `/`."""
     exchange.start_response(200, {"content-type": "text/plain"})
     await exchange.end(b"exo is running\n")
 
 
-async def show_version(_context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def show_version(_context: ServerContext, exchange: Exchange) -> None:
     """Report the emulated Ollama API version and the exo version."""
     await exchange.reply(200, {"version": ollama.API_VERSION, "exo_version": __version__})
 
 
-async def show_model(context: ServerContext, exchange: Exchange, model: str) -> None:
+async def show_model(context: ServerContext, exchange: Exchange) -> None:
     """Describe a placed model in OpenAI format."""
+    model = exchange.request.path_params["id"]
     await exchange.reply(200, openai.format_model_entry(model, await find_instance(context, model)))
 
 
@@ -124,7 +124,7 @@ async def _fetch_instances(context: ServerContext) -> list[rpc.Instance]:
     return (await context.node.call(rpc.instances()))["items"]
 
 
-async def check_health(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def check_health(context: ServerContext, exchange: Exchange) -> None:
     """Respond with 200 if any model is ready, otherwise with 503 and the reason."""
     try:
         ready = sorted(
@@ -136,7 +136,7 @@ async def check_health(context: ServerContext, exchange: Exchange, _id: str) -> 
     await exchange.reply(200 if ready else 503, {"status": reason or "ready", "models": ready})
 
 
-async def show_metrics(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def show_metrics(context: ServerContext, exchange: Exchange) -> None:
     """Respond with server and cluster metrics in Prometheus format."""
     try:
         status = (await context.node.call(rpc.status(), deadline_seconds=STATUS_TIMEOUT_SECONDS))["item"]
@@ -163,12 +163,12 @@ class EventsQuery(RequestModel):
     ] = None
 
 
-async def show_state(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def show_state(context: ServerContext, exchange: Exchange) -> None:
     """Respond with the committed cluster state. Pass its `index` to `/events` to follow later changes."""
     await exchange.reply(200, (await context.node.call(rpc.state()))["item"])
 
 
-async def follow_events(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def follow_events(context: ServerContext, exchange: Exchange) -> None:
     """Stream committed log records as server-sent events, resuming from `Last-Event-ID` if present."""
     query = exchange.request.query_params.multi_items()
     if last_event_id := exchange.request.headers.get("last-event-id"):
@@ -176,24 +176,16 @@ async def follow_events(context: ServerContext, exchange: Exchange, _id: str) ->
     after = parse_query(query, EventsQuery).after
     await exchange.read_body()
     if exchange.request.method == "HEAD":  # the stream would never end
-        exchange.start_response(200, {"content-type": SSE_CONTENT_TYPE})
+        exchange.start_response(200, {"content-type": RecordSerializer.content_type})
         await exchange.end()
         return
     params: rpc.EventsParams = {"follow": True} if after is None else {"follow": True, "after": after}
-    generation = Generation(f"events-{os.urandom(12).hex()}", context.node, NodeRequest(rpc.events, [params]))
-    with context.track(generation):
+    with context.open_generation("events-", NodeRequest(rpc.events, [params])) as generation:
         await stream_generation(exchange, generation, RecordSerializer())
 
 
-class RecordSerializer:
+class RecordSerializer(StreamSerializer):
     """Serializes log records as server-sent events, using the log index as the event ID."""
-
-    content_type = SSE_CONTENT_TYPE
-    keep_alive_frame = SSE_KEEP_ALIVE
-
-    def serialize_start(self) -> bytes:
-        """Return no bytes: this stream has no preamble."""
-        return b""
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Serialize a log record, or the initial comment that gives the starting index."""
@@ -202,14 +194,6 @@ class RecordSerializer:
             record = event["record"]
             return b"id: %d\n" % record["index"] + encode_sse(record)
         return f": after {event['after']}\n\n".encode()
-
-    def serialize_result(self, _end: ChoiceResult) -> bytes:
-        """Return no bytes: the event log has no final result."""
-        return b""
-
-    def serialize_done(self) -> bytes:
-        """Return no bytes: this stream has no terminator."""
-        return b""
 
     def serialize_error(self, error: ExoError) -> bytes:
         """Serialize an error in OpenAI format. Browsers reconnect automatically."""

@@ -4,11 +4,10 @@ A handler either responds or raises an ExoError. Errors raised before the respon
 route's API.
 """
 
-import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 from pydantic.json_schema import JsonSchemaMode, models_json_schema
@@ -18,26 +17,22 @@ from starlette.convertors import PathConvertor, register_url_convertor
 from exo_cli import __version__
 from exo_cli.api import BadStateError, ExoError, JsonObject, NotFoundError, UsageError
 from exo_serve import handlers
-from exo_serve.apis import anthropic, embeddings, ollama, openai, openai_responses
-from exo_serve.apis.openai_responses import ResponsesApiSerializer
+from exo_serve.apis import anthropic, embeddings, ollama, openai
+from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
 from exo_serve.context import ServerContext
-from exo_serve.generation import Generation, report_internal_error
+from exo_serve.generation import report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
-from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_results, send_error, send_generation
+from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_deltas, send_error, stream_generation
 from exo_serve.validation import RequestModel, parse_body
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
-
-def build_openapi_document(routes: "Iterable[Route]") -> JsonObject:
+def build_openapi_document() -> JsonObject:
     """Build an OpenAPI 3.1 document from the routes and their request models."""
-    table = tuple(routes)
     mode: JsonSchemaMode = "validation"
-    bodies = [(route.body, mode) for route in table if route.body is not None]
+    bodies = [(route.body, mode) for route in ROUTES if route.body is not None]
     references, schemas = models_json_schema(bodies, ref_template="#/components/schemas/{model}")
     paths = dict[str, JsonObject]()
-    for route in table:
+    for route in ROUTES:
         operation = paths.setdefault(route.path, {})[route.method.lower()] = _build_openapi_operation(route)
         if route.body is not None:
             content = {route.body.media_type: {"schema": references[route.body, mode]}}
@@ -65,7 +60,7 @@ def _build_openapi_operation(route: "Route") -> JsonObject:
     return operation
 
 
-RouteHandler = Callable[[ServerContext, Exchange, str], Awaitable[None]]
+SerializerFactory = Callable[[str, Any], ResponseSerializer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,139 +74,90 @@ class Route:
     method: str
     path: str
     summary: str
-    handler: RouteHandler
+    handler: Callable[[ServerContext, Exchange], Awaitable[None]]
     body: type[RequestModel] | None = None
-    format_error: ErrorFormatter = openai.format_openai_error
     query: type[RequestModel] | None = None
 
 
-def make_generation_handler(
-    body_type: type[Any], make_serializer: Callable[[str, Any], ResponseSerializer], id_prefix: str
-) -> RouteHandler:
-    """Create a handler that parses a `body_type` request, runs inference and serializes the response."""
-
-    async def handle(context: ServerContext, exchange: Exchange, _id: str) -> None:
+def _generation_route(
+    path: str, summary: str, body_type: type[RequestModel], make_serializer: SerializerFactory, id_prefix: str
+) -> Route:
+    async def handle(context: ServerContext, exchange: Exchange) -> None:
         body = parse_body(await exchange.read_body(), body_type, exchange.request.headers.get("content-type", ""))
-        await _generate(context, exchange, body, make_serializer, id_prefix)
+        if isinstance(body, ollama.ChatRequest | ollama.GenerateRequest) and body.is_load:
+            await handlers.handle_ollama_load(context, exchange, body)
+        else:
+            await _generate(context, exchange, body, make_serializer, id_prefix)
 
-    return handle
+    return Route("POST", path, summary, handle, body_type)
 
 
 async def _generate(
-    context: ServerContext,
-    exchange: Exchange,
-    body: Any,
-    make_serializer: Callable[[str, Any], ResponseSerializer],
-    id_prefix: str,
+    context: ServerContext, exchange: Exchange, body: Any, make_serializer: SerializerFactory, id_prefix: str
 ) -> None:
-    generation = Generation(f"{id_prefix}{os.urandom(12).hex()}", context.node, context.build_node_request(body))
-    exchange.headers["x-request-id"] = generation.generation_id
-    with context.track(generation):
-        await send_generation(exchange, generation, make_serializer(generation.generation_id, body), stream=body.stream)
+    with context.open_generation(id_prefix, context.build_node_request(body)) as generation:
+        exchange.headers["x-request-id"] = generation.generation_id
+        serializer = make_serializer(generation.generation_id, body)
+        if body.stream:
+            await stream_generation(exchange, generation, serializer)
+        else:
+            deltas = await collect_deltas(exchange, generation)
+            await exchange.reply(200, serializer.build_response(deltas, generation.results))
         if not generation.request.choices[0].get("count_only"):
             context.metrics.record_usage(generation.results)
 
 
-def make_ollama_handler(
-    body_type: type[ollama.ChatRequest | ollama.GenerateRequest],
-    make_serializer: Callable[[str, Any], ResponseSerializer],
-) -> RouteHandler:
-    """Create a handler for an Ollama endpoint, where an empty prompt is a request to load the model."""
+def _embedding_route(path: str, summary: str, body_type: type[embeddings.EmbeddingBody]) -> Route:
+    """Create an embedding or rerank endpoint. `truncated` in a response lists the cut inputs."""
 
-    async def handle(context: ServerContext, exchange: Exchange, _id: str) -> None:
-        body: ollama.ChatRequest | ollama.GenerateRequest = parse_body(await exchange.read_body(), body_type)
-        if body.is_load:
-            await handlers.handle_ollama_load(context, exchange, body)
-        else:
-            await _generate(context, exchange, body, make_serializer, "ollama-")
-
-    return handle
-
-
-def make_embedding_handler(body_type: type[embeddings.EmbeddingBody]) -> RouteHandler:
-    """Create a handler for an embedding or rerank endpoint. `truncated` in a response lists the cut inputs."""
-
-    async def handle(context: ServerContext, exchange: Exchange, _id: str) -> None:
+    async def handle(context: ServerContext, exchange: Exchange) -> None:
         body, started_at = parse_body(await exchange.read_body(), body_type), trio.current_time()
-        generation = Generation(f"embd-{os.urandom(12).hex()}", context.node, context.build_node_request(body))
-        exchange.headers["x-request-id"] = generation.generation_id
-        if not generation.request.choices:
-            await handlers.find_instance(context, context.aliases.get(body.model, body.model))
-        with context.track(generation):
-            results = await collect_results(exchange, generation)
-        context.metrics.record_usage(results)
+        with context.open_generation("embd-", context.build_node_request(body)) as generation:
+            exchange.headers["x-request-id"] = generation.generation_id
+            if not generation.request.choices:
+                await handlers.find_instance(context, context.aliases.get(body.model, body.model))
+            await collect_deltas(exchange, generation)
+        context.metrics.record_usage(results := generation.results)
         merged = embeddings.merge_results(generation.generation_id, results, trio.current_time() - started_at)
-        await exchange.reply(
-            200, body.build_response(merged) | ({"truncated": merged.truncated} if merged.truncated else {})
-        )
+        truncated = {"truncated": merged.truncated} if merged.truncated else {}
+        await exchange.reply(200, body.build_response(merged) | truncated)
 
-    return handle
+    return Route("POST", path, summary, handle, body_type)
 
 
-async def count_tokens(context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def count_tokens(context: ServerContext, exchange: Exchange) -> None:
     """Count the prompt tokens of an Anthropic request by running it with no output."""
     body = parse_body(await exchange.read_body(), anthropic.MessagesRequest)
     body = body.model_copy(update={"max_tokens": 0, "stream": False})
     await _generate(context, exchange, body, anthropic.TokenCountSerializer, "count_")
 
 
-async def cancel_generation(context: ServerContext, exchange: Exchange, generation_id: str) -> None:
+async def cancel_generation(context: ServerContext, exchange: Exchange) -> None:
     """Abort a running generation by ID. Its client receives a `cancelled` error."""
+    generation_id = exchange.request.path_params["id"]
     generation = context.running.get(generation_id)
     if generation is None or not generation.abort(BadStateError("the request was cancelled", code="cancelled")):
         raise NotFoundError(f"no running request with ID {generation_id!a}")
     await exchange.reply(200, {"id": generation_id, "status": "cancelled"})
 
 
-async def show_openapi(_context: ServerContext, exchange: Exchange, _id: str) -> None:
+async def show_openapi(_context: ServerContext, exchange: Exchange) -> None:
     """Respond with the OpenAPI document."""
+    await exchange.reply(200, build_openapi_document())
 
-    await exchange.reply(200, build_openapi_document(ROUTES))
 
-
-ROUTES = (
-    Route(
-        "POST",
-        "/v1/chat/completions",
-        "Create a chat completion",
-        make_generation_handler(openai.ChatRequest, openai.ChatSerializer, "chatcmpl-"),
-        openai.ChatRequest,
+ROUTES: tuple[Route, ...] = (
+    _generation_route(
+        "/v1/chat/completions", "Create a chat completion", openai.ChatRequest, openai.ChatSerializer, "chatcmpl-"
     ),
-    Route(
-        "POST",
-        "/v1/completions",
-        "Create a text completion",
-        make_generation_handler(openai.CompletionRequest, openai.CompletionSerializer, "cmpl-"),
-        openai.CompletionRequest,
+    _generation_route(
+        "/v1/completions", "Create a text completion", openai.CompletionRequest, openai.CompletionSerializer, "cmpl-"
     ),
-    Route(
-        "POST",
-        "/v1/responses",
-        "Create a model response",
-        make_generation_handler(openai_responses.ResponseRequest, ResponsesApiSerializer, "resp_"),
-        openai_responses.ResponseRequest,
-    ),
-    Route(
-        "POST",
-        "/v1/images/generations",
-        "Generate images",
-        make_generation_handler(openai.ImageRequest, openai.ImageSerializer, "img_"),
-        openai.ImageRequest,
-    ),
-    Route(
-        "POST",
-        "/v1/images/edits",
-        "Edit an image",
-        make_generation_handler(openai.ImageEditRequest, openai.ImageSerializer, "img_"),
-        openai.ImageEditRequest,
-    ),
-    Route(
-        "POST",
-        "/v1/messages",
-        "Create a message (Anthropic)",
-        make_generation_handler(anthropic.MessagesRequest, anthropic.MessageSerializer, "msg_"),
-        anthropic.MessagesRequest,
-        anthropic.format_anthropic_error,
+    _generation_route("/v1/responses", "Create a model response", ResponseRequest, ResponsesApiSerializer, "resp_"),
+    _generation_route("/v1/images/generations", "Generate images", openai.ImageRequest, openai.ImageSerializer, "img_"),
+    _generation_route("/v1/images/edits", "Edit an image", openai.ImageEditRequest, openai.ImageSerializer, "img_"),
+    _generation_route(
+        "/v1/messages", "Create a message (Anthropic)", anthropic.MessagesRequest, anthropic.MessageSerializer, "msg_"
     ),
     Route(
         "POST",
@@ -219,95 +165,28 @@ ROUTES = (
         "Count the tokens of a prompt (Anthropic)",
         count_tokens,
         anthropic.MessagesRequest,
-        anthropic.format_anthropic_error,
     ),
-    Route(
-        "POST",
-        "/api/chat",
-        "Create a chat completion (Ollama)",
-        make_ollama_handler(ollama.ChatRequest, ollama.create_chat_serializer),
-        ollama.ChatRequest,
-        ollama.format_ollama_error,
+    _generation_route(
+        "/api/chat", "Create a chat completion (Ollama)", ollama.ChatRequest, ollama.OllamaSerializer, "ollama-"
     ),
-    Route(
-        "POST",
-        "/api/generate",
-        "Create a text completion (Ollama)",
-        make_ollama_handler(ollama.GenerateRequest, ollama.create_generate_serializer),
-        ollama.GenerateRequest,
-        ollama.format_ollama_error,
+    _generation_route(
+        "/api/generate", "Create a text completion (Ollama)", ollama.GenerateRequest, ollama.OllamaSerializer, "ollama-"
     ),
-    Route(
-        "GET", "/api/tags", "List placed models (Ollama)", handlers.list_tags, format_error=ollama.format_ollama_error
-    ),
-    Route(
-        "GET", "/api/ps", "List ready models (Ollama)", handlers.list_running, format_error=ollama.format_ollama_error
-    ),
-    Route(
-        "POST",
-        "/api/show",
-        "Show a placed model (Ollama)",
-        handlers.show_tag,
-        ollama.ShowRequest,
-        ollama.format_ollama_error,
-    ),
-    Route(
-        "POST",
-        "/api/pull",
-        "Check that a model is placed (Ollama pull)",
-        handlers.pull_tag,
-        ollama.ShowRequest,
-        ollama.format_ollama_error,
-    ),
-    Route(
-        "POST",
-        "/v1/embeddings",
-        "Create embeddings",
-        make_embedding_handler(embeddings.EmbeddingRequest),
-        embeddings.EmbeddingRequest,
-    ),
-    Route(
-        "POST",
-        "/v1/rerank",
-        "Rank documents by relevance to a query",
-        make_embedding_handler(embeddings.RerankRequest),
-        embeddings.RerankRequest,
-    ),
-    Route(
-        "POST",
-        "/api/embed",
-        "Create embeddings (Ollama)",
-        make_embedding_handler(embeddings.OllamaEmbedRequest),
-        embeddings.OllamaEmbedRequest,
-        ollama.format_ollama_error,
-    ),
-    Route(
-        "POST",
-        "/api/embeddings",
-        "Create one embedding (Ollama)",
-        make_embedding_handler(embeddings.OllamaEmbeddingsRequest),
-        embeddings.OllamaEmbeddingsRequest,
-        ollama.format_ollama_error,
-    ),
+    Route("GET", "/api/tags", "List placed models (Ollama)", handlers.list_tags),
+    Route("GET", "/api/ps", "List ready models (Ollama)", handlers.list_running),
+    Route("POST", "/api/show", "Show a placed model (Ollama)", handlers.show_tag, ollama.ShowRequest),
+    Route("POST", "/api/pull", "Check that a model is placed (Ollama pull)", handlers.pull_tag, ollama.ShowRequest),
+    _embedding_route("/v1/embeddings", "Create embeddings", embeddings.EmbeddingRequest),
+    _embedding_route("/v1/rerank", "Rank documents by relevance to a query", embeddings.RerankRequest),
+    _embedding_route("/api/embed", "Create embeddings (Ollama)", embeddings.OllamaEmbedRequest),
+    _embedding_route("/api/embeddings", "Create one embedding (Ollama)", embeddings.OllamaEmbeddingsRequest),
     Route("GET", "/", "Check that the server is running", handlers.show_banner),
-    Route(
-        "GET",
-        "/api/version",
-        "Show the version (Ollama)",
-        handlers.show_version,
-        format_error=ollama.format_ollama_error,
-    ),
+    Route("GET", "/api/version", "Show the version (Ollama)", handlers.show_version),
     Route("GET", "/v1/models", "List placed models", handlers.list_models),
     Route("GET", "/v1/models/{id}", "Show a placed model", handlers.show_model),
     Route("POST", "/v1/cancel/{id}", "Cancel a request by ID", cancel_generation),
     Route("GET", "/state", "Show the cluster state", handlers.show_state),
-    Route(
-        "GET",
-        "/events",
-        "Stream the cluster event log",
-        handlers.follow_events,
-        query=handlers.EventsQuery,
-    ),
+    Route("GET", "/events", "Stream the cluster event log", handlers.follow_events, query=handlers.EventsQuery),
     Route("GET", "/health", "Check that a model is ready", handlers.check_health),
     Route("GET", "/metrics", "Get Prometheus metrics", handlers.show_metrics),
     Route("GET", "/openapi.json", "Get the OpenAPI document", show_openapi),
@@ -348,9 +227,7 @@ async def _handle_request(context: ServerContext, routes: Mapping[str, Route], e
 
 
 async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[str, Route]) -> None:
-    request, path = exchange.request, exchange.request["path"]
-    default_formatter = ollama.format_ollama_error if path.startswith("/api/") else openai.format_openai_error
-    format_error = next((route.format_error for route in routes.values()), default_formatter)
+    request, format_error = exchange.request, _select_error_formatter(exchange.request["path"], routes)
     try:
         exchange.headers.update(context.access_policy.check_origin(request.headers))
         if request.method == "OPTIONS":
@@ -361,7 +238,7 @@ async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
             raise _no_route_error(exchange, routes)
-        await route.handler(context, exchange, request.path_params.get("id", ""))
+        await route.handler(context, exchange)
     except ExoError as error:
         await send_error(exchange, error, format_error)
     except ClientDisconnectedError:
@@ -370,6 +247,12 @@ async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[
         internal_error = report_internal_error(error)
         if not exchange.status:
             await send_error(exchange, internal_error, format_error)
+
+
+def _select_error_formatter(path: str, routes: Mapping[str, Route]) -> ErrorFormatter:
+    if routes and path.startswith("/v1/messages"):
+        return anthropic.format_anthropic_error
+    return ollama.format_ollama_error if path.startswith("/api/") else openai.format_openai_error
 
 
 def _no_route_error(exchange: Exchange, routes: Mapping[str, Route]) -> ExoError:

@@ -7,20 +7,14 @@ keep-alives; a later failure becomes its final event.
 
 import json
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from itertools import groupby
-from typing import Protocol
 
 from exo_cli.api import BadStateError, ExitCode, ExoError, JsonObject, rpc
-from exo_serve.generation import (
-    ChoiceDelta,
-    ChoiceResult,
-    Generation,
-    GenerationEvent,
-    report_internal_error,
-)
+from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation, GenerationEvent, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Exchange
 
 KEEP_ALIVE_SECONDS = 10.0
@@ -51,35 +45,36 @@ _STATUS_BY_EXIT_CODE = {
 }
 
 
-class StreamSerializer(Protocol):
-    """Serializes one streaming response in an API's wire format. Choices are numbered from 0."""
+class StreamSerializer(ABC):
+    """Serializes one streaming response, by default as server-sent events. Choices are numbered from 0."""
 
-    content_type: str
-    """The Content-Type of the stream."""
+    content_type = "text/event-stream"
 
-    @property
-    def keep_alive_frame(self) -> bytes:
-        """The bytes sent to keep an idle stream open."""
+    def serialize_keep_alive(self) -> bytes:
+        return b": keep-alive\n\n"  # an SSE comment, which clients ignore
 
     def serialize_start(self) -> bytes:
-        """Serialize the stream's preamble."""
+        return b""
 
-    def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        """Serialize incremental output for one choice."""
+    @abstractmethod
+    def serialize_delta(self, piece: ChoiceDelta) -> bytes: ...
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        """Serialize the final result of one choice."""
+        return b""
 
     def serialize_done(self) -> bytes:
         """Serialize the terminator of a successful stream."""
+        return b""
 
+    @abstractmethod
     def serialize_error(self, error: ExoError) -> bytes:
         """Serialize an error object, followed by the API's stream terminator."""
 
 
-class ResponseSerializer(StreamSerializer, Protocol):
+class ResponseSerializer(StreamSerializer):
     """Serializes both streaming and non-streaming responses for one API."""
 
+    @abstractmethod
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response body from all deltas and results."""
 
@@ -124,17 +119,6 @@ async def send_error(exchange: Exchange, error: ExoError, format_error: ErrorFor
     await exchange.reply(status, format_error(status, error), headers)
 
 
-async def send_generation(
-    exchange: Exchange, generation: Generation, serializer: ResponseSerializer, *, stream: bool
-) -> None:
-    """Run a generation and send its response. Raises any ExoError that occurs before the response starts."""
-    if stream:
-        await stream_generation(exchange, generation, serializer)
-    else:
-        _start_generation(exchange, generation)
-        await exchange.reply(200, await _collect_response(generation, serializer))
-
-
 def _start_generation(exchange: Exchange, generation: Generation) -> None:
     disconnect_error = BadStateError(
         "the client closed its side of the connection before the response was complete", code="cancelled"
@@ -143,20 +127,13 @@ def _start_generation(exchange: Exchange, generation: Generation) -> None:
     generation.start(exchange.nursery)
 
 
-async def collect_results(exchange: Exchange, generation: Generation) -> list[ChoiceResult]:
-    """Run a generation that has no incremental output and return its results."""
+async def collect_deltas(exchange: Exchange, generation: Generation) -> list[ChoiceDelta]:
+    """Run a generation to its end and return its incremental output. Raises the ExoError that aborted it."""
     _start_generation(exchange, generation)
-    while await generation.receive_events() is not None:
-        pass
-    return generation.results
-
-
-async def _collect_response(generation: Generation, serializer: ResponseSerializer) -> JsonObject:
-    all_events = list[GenerationEvent]()
+    deltas = list[ChoiceDelta]()
     while (events := await generation.receive_events()) is not None:
-        all_events += events
-    deltas = [event for event in all_events if isinstance(event, ChoiceDelta)]
-    return serializer.build_response(deltas, [event for event in all_events if isinstance(event, ChoiceResult)])
+        deltas += (event for event in events if isinstance(event, ChoiceDelta))
+    return deltas
 
 
 async def stream_generation(exchange: Exchange, generation: Generation, serializer: StreamSerializer) -> None:
@@ -169,7 +146,7 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
     try:
         while events is not None:
             await exchange.write(
-                b"".join(_serialize_event(serializer, event) for event in events) or serializer.keep_alive_frame
+                b"".join(_serialize_event(serializer, event) for event in events) or serializer.serialize_keep_alive()
             )
             events = await generation.receive_events(KEEP_ALIVE_SECONDS)
         final_frame = serializer.serialize_done()
@@ -182,11 +159,6 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
 
 def _serialize_event(serializer: StreamSerializer, event: GenerationEvent) -> bytes:
     return serializer.serialize_delta(event) if isinstance(event, ChoiceDelta) else serializer.serialize_result(event)
-
-
-SSE_CONTENT_TYPE = "text/event-stream"
-SSE_KEEP_ALIVE = b": keep-alive\n\n"
-"""An SSE comment, which clients ignore."""
 
 
 def encode_sse(data: JsonObject, name: str = "") -> bytes:

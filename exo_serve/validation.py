@@ -201,7 +201,8 @@ def _to_usage_error(error: ValidationError) -> UsageError:
     branches = [detail for detail in errors if detail["loc"][:1] == errors[0]["loc"][:1]]
     best = max(branches, key=lambda detail: (len(detail["loc"]), not detail["type"].endswith("_type")))
     param = ".".join(str(part) for part in best["loc"] if not _UNION_BRANCH_PATTERN.match(str(part)))
-    return field_error(param, _normalize_error_message(best["msg"]))
+    message = best["msg"].removeprefix("Value error, ").replace("Input should", "should")
+    return field_error(param, message[:1].lower() + message[1:])
 
 
 def normalize_stops(stops: Stops | None) -> list[str]:
@@ -227,8 +228,3 @@ image_params = _dropping_none(rpc.ImageRequest)
 def build_sampling_params(temperature: float | None, top_p: float | None) -> dict[str, Any]:
     """Build the node's sampling parameters. `top_p=0` means greedy decoding and maps to temperature 0."""
     return {"temperature": 0.0} if top_p == 0 else drop_none(temperature=temperature, top_p=top_p)
-
-
-def _normalize_error_message(message: str) -> str:
-    message = message.removeprefix("Value error, ").replace("Input should", "should")
-    return message[:1].lower() + message[1:]

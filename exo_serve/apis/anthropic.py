@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, JsonValue
 
@@ -22,7 +22,7 @@ from exo_serve.apis.chat_types import (
 from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, convert_content, flatten_content
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
-    SSE_CONTENT_TYPE,
+    ResponseSerializer,
     encode_sse,
     format_error_message,
     get_http_status,
@@ -43,8 +43,6 @@ from exo_serve.validation import (
     normalize_stops,
     warn_ignored,
 )
-
-_BlockT = TypeVar("_BlockT", bound=RequestModel)
 
 _ERROR_TYPES = {
     401: "authentication_error",
@@ -104,24 +102,19 @@ class Message(RequestModel):
             return [build_message(self.role, self.content)]
         results = [
             build_tool_result(block.tool_use_id, convert_content(block.content))
-            for block in _filter_blocks(self.content, ResultBlock)
+            for block in self.content
+            if isinstance(block, ResultBlock)
         ]
-        reasoning = "".join(block.thinking for block in _filter_blocks(self.content, ThinkingBlock))
+        reasoning = "".join(block.thinking for block in self.content if isinstance(block, ThinkingBlock))
         calls = [
-            build_tool_call(block.id, block.name, block.input) for block in _filter_blocks(self.content, CallBlock)
+            build_tool_call(block.id, block.name, block.input) for block in self.content if isinstance(block, CallBlock)
         ]
         parts = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
         # Agents attach the files that a tool read next to its result.
         content = convert_content(parts, "placeholder" if results else fallback)
-        return (
-            [*results, build_message(self.role, content, reasoning, calls)]
-            if content or calls or not results
-            else results
-        )
-
-
-def _filter_blocks(blocks: Sequence[Any], block_type: type[_BlockT]) -> list[_BlockT]:
-    return [block for block in blocks if isinstance(block, block_type)]
+        if results and not content and not calls:
+            return results
+        return [*results, build_message(self.role, content, reasoning, calls)]
 
 
 class Thinking(RequestModel):
@@ -236,11 +229,8 @@ def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
     return {"type": "error", "error": {"type": error_type, "message": message}}
 
 
-class MessageSerializer:
+class MessageSerializer(ResponseSerializer):
     """Serializes a generation as an Anthropic message with text, thinking and tool use blocks."""
-
-    content_type = SSE_CONTENT_TYPE
-    keep_alive_frame = encode_sse({"type": "ping"}, "ping")
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
         """Prepare the response to the request `body`."""
@@ -251,9 +241,8 @@ class MessageSerializer:
         self._has_tool_calls = False
         self._has_started = False
 
-    def serialize_start(self) -> bytes:
-        """Return no bytes: `message_start` waits for the prompt's token count."""
-        return b""
+    def serialize_keep_alive(self) -> bytes:
+        return _encode_event("ping")
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode the prompt's token count or a content delta. Some engines report the count only in the result."""
@@ -262,7 +251,7 @@ class MessageSerializer:
         return self._start_message(piece.event) + self._encode_content(piece.event)
 
     def _start_message(self, counts: rpc.Usage | rpc.GenerationEvent) -> bytes:
-        """Encode the `message_start` event, unless it was already sent."""
+        """Encode the `message_start` event once. It waits for the prompt's token count."""
         if self._has_started:
             return b""
         self._has_started = True
@@ -317,12 +306,8 @@ class MessageSerializer:
         ]
         blocks = [_format_block(block) for block in outputs or [{"type": "chunk", "text": ""}]]
         stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
-        return {
-            **self._common_fields,
-            "content": blocks,
-            **stop_fields,
-            "usage": _format_final_usage(end.item["usage"]),
-        }
+        usage = _format_final_usage(end.item["usage"])
+        return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage}
 
     def _start_block(self, output: rpc.GenerationEvent) -> bytes:
         self._block_index += 1
@@ -350,12 +335,8 @@ class TokenCountSerializer(MessageSerializer):
 def _format_block(output: rpc.GenerationEvent) -> JsonObject:
     match output["type"]:
         case "call":
-            return {
-                "type": "tool_use",
-                "id": output["id"],
-                "name": output["name"],
-                "input": json.loads(output["arguments"]),
-            }
+            arguments = json.loads(output["arguments"])
+            return {"type": "tool_use", "id": output["id"], "name": output["name"], "input": arguments}
         case "reasoning":
             return {"type": "thinking", "thinking": output["text"], "signature": ""}
         case _:
@@ -381,8 +362,4 @@ def _format_final_usage(usage: rpc.Usage) -> JsonObject:
 def _format_usage(prompt_tokens: int, cached_tokens: int, tokens: int) -> JsonObject:
     """Convert token usage to Anthropic's format, where `input_tokens` excludes cached tokens."""
     uncached_tokens = prompt_tokens - cached_tokens
-    return {
-        "input_tokens": uncached_tokens,
-        "cache_read_input_tokens": cached_tokens,
-        "output_tokens": tokens,
-    }
+    return {"input_tokens": uncached_tokens, "cache_read_input_tokens": cached_tokens, "output_tokens": tokens}

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Literal, Unpack
 
 from pydantic import Field, ValidationInfo, field_validator
@@ -19,7 +19,7 @@ from exo_serve.apis.chat_types import (
     convert_tool_params,
 )
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
-from exo_serve.streaming import format_error_message, join_delta_text, now_rfc3339
+from exo_serve.streaming import ResponseSerializer, format_error_message, join_delta_text, now_rfc3339
 from exo_serve.validation import (
     RESEND_HISTORY,
     GenerationRequest,
@@ -176,35 +176,25 @@ def format_ollama_error(_status: int, error: ExoError) -> JsonObject:
     return {"error": format_error_message(error)}
 
 
-class OllamaSerializer:
+class OllamaSerializer(ResponseSerializer):
     """Serializes a generation in Ollama's format. Streams are NDJSON, with statistics in the last line."""
 
     content_type = "application/x-ndjson"
 
-    def __init__(self, body: _BaseRequest, wrap_content: Callable[[JsonObject], JsonObject]) -> None:
-        """Prepare the response to `body`. `wrap_content` maps generated content to the endpoint's response fields."""
-        self._model, self._wrap_content = body.model, wrap_content
+    def __init__(self, _generation_id: str, body: ChatRequest | GenerateRequest) -> None:
+        self._body = body
 
-    @property
-    def keep_alive_frame(self) -> bytes:
-        """An empty delta, used as a keep-alive because NDJSON has no comments."""
-        return self._encode_line(_collect_content(), done=False)
-
-    def serialize_start(self) -> bytes:
-        """Return no bytes: Ollama streams have no opening event."""
-        return b""
+    def serialize_keep_alive(self) -> bytes:
+        """Encode an empty delta, because NDJSON has no comments."""
+        return self._encode_line([], done=False)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a text, reasoning or tool call delta."""
-        return self._encode_line(_collect_content([piece]), done=False)
+        return self._encode_line([piece], done=False)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Encode the final `done` line with token counts and durations."""
-        return self._encode_line(_collect_content(), done=True, **_format_stats(end.item))
-
-    def serialize_done(self) -> bytes:
-        """Return no bytes: the `done` line already ended the stream."""
-        return b""
+        return self._encode_line([], done=True, **_format_stats(end.item))
 
     def serialize_error(self, error: ExoError) -> bytes:
         """Encode an error line, which ends the stream."""
@@ -213,44 +203,32 @@ class OllamaSerializer:
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         [end] = ends
-        return self._build_document(_collect_content(pieces), done=True, **_format_stats(end.item))
+        return build_document(self._body, pieces, done=True, **_format_stats(end.item))
 
-    def _build_document(self, content: JsonObject, **fields: object) -> JsonObject:
-        return {"model": self._model, "created_at": now_rfc3339(), **self._wrap_content(content), **fields}
-
-    def _encode_line(self, content: JsonObject, **fields: object) -> bytes:
-        return json.dumps(self._build_document(content, **fields)).encode() + b"\n"
+    def _encode_line(self, pieces: Sequence[ChoiceDelta], **fields: object) -> bytes:
+        return json.dumps(build_document(self._body, pieces, **fields)).encode() + b"\n"
 
 
-def _collect_content(pieces: Sequence[ChoiceDelta] = ()) -> JsonObject:
+def build_document(body: ChatRequest | GenerateRequest, pieces: Sequence[ChoiceDelta], **fields: object) -> JsonObject:
+    """Build a response, or one line of a stream, that has the content of `pieces`."""
     calls = [
-        {
-            "id": tool_call["id"],
-            "function": {"name": tool_call["name"], "arguments": json.loads(tool_call["arguments"])},
-        }
-        for tool_call in collect_tool_calls(pieces)
+        {"id": call["id"], "function": {"name": call["name"], "arguments": json.loads(call["arguments"])}}
+        for call in collect_tool_calls(pieces)
     ]
-    thinking = join_delta_text(pieces, kind="reasoning")
-    return {"content": join_delta_text(pieces), **drop_none(thinking=thinking or None, tool_calls=calls or None)}
-
-
-def create_chat_serializer(_generation_id: str, body: ChatRequest) -> OllamaSerializer:
-    """Create the response serializer for `POST /api/chat`."""
-    return OllamaSerializer(body, lambda content: {"message": {"role": "assistant", **content}})
-
-
-def create_generate_serializer(_generation_id: str, body: GenerateRequest) -> OllamaSerializer:
-    """Create the response serializer for `POST /api/generate`."""
-    return OllamaSerializer(body, lambda content: {"response": content.pop("content"), **content})
+    text = join_delta_text(pieces)
+    extras = drop_none(thinking=join_delta_text(pieces, kind="reasoning") or None, tool_calls=calls or None)
+    if isinstance(body, ChatRequest):
+        content: JsonObject = {"message": {"role": "assistant", "content": text, **extras}}
+    else:
+        content = {"response": text, **extras}
+    return {"model": body.model, "created_at": now_rfc3339(), **content, **fields}
 
 
 def _format_stats(item: rpc.Generation) -> JsonObject:
     """Return the finish reason, token counts and durations (in nanoseconds) in Ollama's format."""
     usage = item["usage"]
-    prefill_ns, total_ns = (
-        int((usage["first_token_seconds"] or 0) * _NANOSECONDS_PER_SECOND),
-        int(usage["seconds"] * _NANOSECONDS_PER_SECOND),
-    )
+    prefill_ns = int((usage["first_token_seconds"] or 0) * _NANOSECONDS_PER_SECOND)
+    total_ns = int(usage["seconds"] * _NANOSECONDS_PER_SECOND)
     return {
         "done_reason": item["finish_reason"],
         "total_duration": total_ns,
@@ -260,14 +238,6 @@ def _format_stats(item: rpc.Generation) -> JsonObject:
         "eval_count": usage["tokens"],
         "eval_duration": total_ns - prefill_ns,
     }
-
-
-def format_load_response(body: ChatRequest | GenerateRequest) -> JsonObject:
-    """Build the response to a request that only loads the model."""
-    content: JsonObject = (
-        {"message": {"role": "assistant", "content": ""}} if isinstance(body, ChatRequest) else {"response": ""}
-    )
-    return {"model": body.model, "created_at": now_rfc3339(), **content, "done": True, "done_reason": "load"}
 
 
 _NEVER_EXPIRES = "2318-01-01T00:00:00Z"

@@ -3,6 +3,7 @@
 import base64
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import Annotated, ClassVar, Literal, cast
 
 from pydantic import BeforeValidator, Field, JsonValue, ValidationInfo, WithJsonSchema, field_validator
@@ -25,23 +26,14 @@ from exo_serve.apis.chat_types import (
 )
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
-    SSE_CONTENT_TYPE,
-    SSE_KEEP_ALIVE,
+    ResponseSerializer,
     encode_sse,
     format_error_message,
     get_http_status,
     join_delta_text,
     now_seconds,
 )
-from exo_serve.validation import (
-    GenerationRequest,
-    Limit,
-    Seed,
-    chat_params,
-    drop_none,
-    field_error,
-    image_params,
-)
+from exo_serve.validation import GenerationRequest, Limit, Seed, chat_params, drop_none, field_error, image_params
 
 Flag = Annotated[bool, WithJsonSchema({"type": "boolean", "enum": [False, True]})]
 """A boolean that the OpenAPI document of 0.1.0 published as an enum."""
@@ -108,15 +100,8 @@ class ChatRequest(SamplingRequest):
 def format_openai_error(status: int, error: ExoError) -> JsonObject:
     """Build an OpenAI error body."""
     error_type = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "server_error")
-    code = _ERROR_CODES.get(error.code, error.code)
-    return {
-        "error": {
-            "message": format_error_message(error),
-            "type": error_type,
-            "param": error.details.get("param"),
-            "code": code,
-        }
-    }
+    code, param = _ERROR_CODES.get(error.code, error.code), error.details.get("param")
+    return {"error": {"message": format_error_message(error), "type": error_type, "param": param, "code": code}}
 
 
 def encode_stream_error(error: ExoError) -> bytes:
@@ -124,18 +109,36 @@ def encode_stream_error(error: ExoError) -> bytes:
     return encode_sse(format_openai_error(get_http_status(error), error)) + DONE
 
 
-class ChatSerializer:
-    """Serializes a generation as an OpenAI chat completion."""
+class _ChoicesSerializer(ResponseSerializer):
+    """The envelope that chat and text completions share. `chunk_object` is the `object` of a stream's chunks."""
 
-    content_type = SSE_CONTENT_TYPE
-    keep_alive_frame = SSE_KEEP_ALIVE
+    chunk_object: ClassVar[str]
 
-    def __init__(self, generation_id: str, body: ChatRequest) -> None:
-        """Prepare the response to the request `body`."""
+    def __init__(self, generation_id: str, body: SamplingRequest) -> None:
         self._common_fields = {"id": generation_id, "created": now_seconds(), "model": body.model}
         self._includes_usage = body.stream_options is not None and body.stream_options.include_usage
         self._n_choices = body.n
         self._results = list[ChoiceResult]()
+
+    def serialize_done(self) -> bytes:
+        if not self._includes_usage:
+            return DONE
+        return self._encode_choices([], usage=aggregate_usage(self._results, self._n_choices)) + DONE
+
+    def serialize_error(self, error: ExoError) -> bytes:
+        return encode_stream_error(error)
+
+    def _encode_choices(self, choices: list[JsonObject], **fields: object) -> bytes:
+        return encode_sse({**self._common_fields, "object": self.chunk_object, "choices": choices, **fields})
+
+
+class ChatSerializer(_ChoicesSerializer):
+    """Serializes a generation as an OpenAI chat completion."""
+
+    chunk_object = "chat.completion.chunk"
+
+    def __init__(self, generation_id: str, body: ChatRequest) -> None:
+        super().__init__(generation_id, body)
         self._custom_tools = {tool.custom.name for tool in body.tools or () if isinstance(tool, CustomTool)}
         self._n_calls = Counter[int]()
 
@@ -165,21 +168,6 @@ class ChatSerializer:
         self._results.append(end)
         return self._encode_chunk(end.choice, {}, _finish_reason(end, self._n_calls[end.choice]))
 
-    def serialize_done(self) -> bytes:
-        """Encode the usage chunk, if requested, followed by `[DONE]`."""
-        if not self._includes_usage:
-            return DONE
-        counts = {
-            "object": "chat.completion.chunk",
-            "choices": [],
-            "usage": aggregate_usage(self._results, self._n_choices),
-        }
-        return encode_sse({**self._common_fields, **counts}) + DONE
-
-    def serialize_error(self, error: ExoError) -> bytes:
-        """Encode an error event followed by `[DONE]`."""
-        return encode_stream_error(error)
-
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         choices = [
@@ -197,10 +185,9 @@ class ChatSerializer:
     def _encode_chunk(
         self, choice: int, delta: JsonObject, reason: str | None, logprobs: list[rpc.Logprob] | None = None
     ) -> bytes:
-        choices = [
-            {"index": choice, "delta": delta, "logprobs": _format_chat_logprobs(logprobs), "finish_reason": reason}
-        ]
-        return encode_sse({**self._common_fields, "object": "chat.completion.chunk", "choices": choices})
+        return self._encode_choices(
+            [{"index": choice, "delta": delta, "logprobs": _format_chat_logprobs(logprobs), "finish_reason": reason}]
+        )
 
 
 def _format_chat_logprobs(logprobs: list[rpc.Logprob] | None) -> JsonObject | None:
@@ -213,10 +200,8 @@ def collect_logprobs(pieces: Sequence[ChoiceDelta], choice: int) -> list[rpc.Log
 
 
 def _format_message(pieces: Sequence[ChoiceDelta], choice: int, custom_tools: set[str]) -> JsonObject:
-    text, calls = (
-        join_delta_text(pieces, choice),
-        [_format_tool_call(tool_call, custom_tools) for tool_call in collect_tool_calls(pieces, choice)],
-    )
+    text = join_delta_text(pieces, choice)
+    calls = [_format_tool_call(tool_call, custom_tools) for tool_call in collect_tool_calls(pieces, choice)]
     reasoning = join_delta_text(pieces, choice, "reasoning")
     message = {"role": "assistant", "content": text or None if calls else text, "refusal": None}
     return message | drop_none(reasoning_content=reasoning or None, tool_calls=calls or None)
@@ -226,11 +211,8 @@ def _format_tool_call(event: rpc.GenerationEvent, custom_tools: set[str]) -> Jso
     if event["name"] in custom_tools:
         custom = {"name": event["name"], "input": extract_custom_input(event["arguments"])}
         return {"id": event["id"], "type": "custom", "custom": custom}
-    return {
-        "id": event["id"],
-        "type": "function",
-        "function": {"name": event["name"], "arguments": event["arguments"]},
-    }
+    function = {"name": event["name"], "arguments": event["arguments"]}
+    return {"id": event["id"], "type": "function", "function": function}
 
 
 def _finish_reason(end: ChoiceResult, n_calls: int) -> str:
@@ -312,24 +294,13 @@ class CompletionRequest(SamplingRequest):
             raise field_error("echo" if self.echo else "suffix", "requires a text prompt")
 
 
-class CompletionSerializer:
+class CompletionSerializer(_ChoicesSerializer):
     """Serializes a generation as an OpenAI text completion."""
 
-    content_type = SSE_CONTENT_TYPE
-    keep_alive_frame = SSE_KEEP_ALIVE
+    chunk_object = "text_completion"
 
     def __init__(self, generation_id: str, body: CompletionRequest) -> None:
-        """Prepare the response to the request `body`."""
-        created = now_seconds()
-        self._common_fields = {
-            "id": generation_id,
-            "object": "text_completion",
-            "created": created,
-            "model": body.model,
-        }
-        self._includes_usage = body.stream_options is not None and body.stream_options.include_usage
-        self._results = list[ChoiceResult]()
-        self._n_choices = body.n
+        super().__init__(generation_id, body)
         self._echoes = [str(prompt) if body.echo else "" for prompt in body.prompts for _ in range(body.n)]
         self._text_lengths = Counter[int]()
         """Characters sent so far, by choice."""
@@ -353,19 +324,6 @@ class CompletionSerializer:
         self._results.append(end)
         return self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
 
-    def serialize_done(self) -> bytes:
-        """Encode the usage chunk, if requested, followed by `[DONE]`."""
-        counts = (
-            encode_sse({**self._common_fields, "choices": [], "usage": aggregate_usage(self._results, self._n_choices)})
-            if self._includes_usage
-            else b""
-        )
-        return counts + DONE
-
-    def serialize_error(self, error: ExoError) -> bytes:
-        """Encode an error event followed by `[DONE]`."""
-        return encode_stream_error(error)
-
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         """Build the non-streaming response."""
         deltas = {end.choice: list[ChoiceDelta]() for end in ends}
@@ -380,16 +338,11 @@ class CompletionSerializer:
             )
             for end in sorted(ends, key=lambda end: end.choice)
         ]
-        return {
-            **self._common_fields,
-            "choices": choices,
-            "usage": aggregate_usage(ends, self._n_choices),
-        }
+        usage = aggregate_usage(ends, self._n_choices)
+        return {**self._common_fields, "object": "text_completion", "choices": choices, "usage": usage}
 
     def _encode_chunk(self, choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> bytes:
-        return encode_sse(
-            {**self._common_fields, "choices": [_format_completion_choice(choice, text, logprobs, reason)]}
-        )
+        return self._encode_choices([_format_completion_choice(choice, text, logprobs, reason)])
 
 
 def _format_completion_choice(choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> JsonObject:
@@ -400,20 +353,13 @@ def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offset: int = 0
     """Convert logprobs to the completions API's parallel lists. `offset` is the first token's character offset."""
     if not logprobs:
         return None
-    offsets = list[int]()
-    for entry in logprobs:
-        offsets.append(offset)
-        offset += len(entry["token"])
+    offsets = accumulate((len(entry["token"]) for entry in logprobs[:-1]), initial=offset)
     return {
         "tokens": [entry["token"] for entry in logprobs],
         "token_logprobs": [entry["logprob"] for entry in logprobs],
-        "top_logprobs": [_top_logprobs_by_token(entry) for entry in logprobs],
-        "text_offset": offsets,
+        "top_logprobs": [{top["token"]: top["logprob"] for top in entry["top_logprobs"]} for entry in logprobs],
+        "text_offset": list(offsets),
     }
-
-
-def _top_logprobs_by_token(sampled: rpc.Logprob) -> JsonObject:
-    return {candidate["token"]: candidate["logprob"] for candidate in sampled["top_logprobs"]}
 
 
 class ImageRequest(GenerationRequest):
@@ -480,20 +426,13 @@ class ImageEditRequest(ImageRequest):
         return NodeRequest(rpc.image, [self._build_params(model) | image_params(image=self.image)])
 
 
-class ImageSerializer:
+class ImageSerializer(ResponseSerializer):
     """Serializes partial and completed images in the OpenAI format."""
-
-    content_type = SSE_CONTENT_TYPE
-    keep_alive_frame = SSE_KEEP_ALIVE
 
     def __init__(self, _generation_id: str, body: ImageRequest) -> None:
         """Prepare the response to the request `body`."""
         self._event_name = body.event_name
         self._n_partial = 0
-
-    def serialize_start(self) -> bytes:
-        """Return no bytes: image streams have no opening event."""
-        return b""
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a `partial_image` or `completed` event."""
@@ -504,10 +443,6 @@ class ImageSerializer:
         return encode_sse(
             {"type": f"{self._event_name}.partial_image", "partial_image_index": self._n_partial - 1, **fields}
         )
-
-    def serialize_result(self, _end: ChoiceResult) -> bytes:
-        """Return no bytes: each image has its own `completed` event."""
-        return b""
 
     def serialize_done(self) -> bytes:
         """Return the `[DONE]` terminator."""

@@ -29,14 +29,7 @@ from exo_serve.apis.chat_types import (
 from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_content
 from exo_serve.apis.openai import format_openai_error
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
-from exo_serve.streaming import (
-    SSE_CONTENT_TYPE,
-    SSE_KEEP_ALIVE,
-    encode_sse,
-    get_http_status,
-    merge_content_blocks,
-    now_seconds,
-)
+from exo_serve.streaming import ResponseSerializer, encode_sse, get_http_status, merge_content_blocks, now_seconds
 from exo_serve.validation import (
     RESEND_HISTORY,
     ByType,
@@ -290,11 +283,8 @@ _EMPTY_TEXT: rpc.GenerationEvent = {"type": "chunk", "text": ""}
 _PART_TYPES = {"chunk": "output_text", "reasoning": "reasoning_text"}
 
 
-class ResponsesApiSerializer:
+class ResponsesApiSerializer(ResponseSerializer):
     """Serializes a generation as a sequence of message, reasoning and function call output items."""
-
-    content_type = SSE_CONTENT_TYPE
-    keep_alive_frame = SSE_KEEP_ALIVE
 
     def __init__(self, generation_id: str, body: ResponseRequest) -> None:
         """Prepare the response to the request `body`."""
@@ -350,10 +340,6 @@ class ResponsesApiSerializer:
         close_events = self._close_text_item(_response_status(end.item))
         response = self._format_response(end.item, self._output)
         return start_events + close_events + self._encode_event(f"response.{response['status']}", response=response)
-
-    def serialize_done(self) -> bytes:
-        """Return no bytes: the final response event already ended the stream."""
-        return b""
 
     def serialize_error(self, error: ExoError) -> bytes:
         """End the stream with `response.failed`, which Codex reads, and `error`, which the SDKs read."""
@@ -421,11 +407,8 @@ class ResponsesApiSerializer:
     def _open_item_location(self) -> JsonObject:
         """The ID and indices that identify the open item's content part in stream events."""
         index = len(self._output)
-        return {
-            "item_id": self._format_item(index, self._open_block or _EMPTY_TEXT, "")["id"],
-            "output_index": index,
-            "content_index": 0,
-        }
+        item_id = self._format_item(index, self._open_block or _EMPTY_TEXT, "")["id"]
+        return {"item_id": item_id, "output_index": index, "content_index": 0}
 
     def _format_item(self, index: int, block: rpc.GenerationEvent, status: str) -> JsonObject:
         """Convert a text, reasoning or tool call block to the output item at `index`."""
