@@ -68,6 +68,10 @@ class ExoError(Exception):
         self.details: dict[str, object] = details or {}
 
 
+PERMANENT: dict[str, object] = {"permanent": True}
+"""The `details` of an error that retrying cannot fix."""
+
+
 class FailedError(ExoError):
     """A rejection or failure that has no more specific class."""
 

@@ -33,7 +33,7 @@ from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store import integrity
 from exo_cli.engine.store.catalogue import resolve_short_name
-from exo_cli.engine.store.files import CONFIG
+from exo_cli.engine.store.files import CONFIG, is_weight_file
 from exo_cli.engine.store.manifest import is_checksum, read_manifest
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.store.peer_transfer import (
@@ -87,7 +87,7 @@ class ModelServer:
         with suppress(OSError, ValueError):
             if shard and (copy := self._store.describe_copy(instance.model_card, shard.partial_layers)):
                 folder, manifest = copy
-                for name in (CONFIG, *filter(integrity.is_weight_file, manifest.files)):
+                for name in (CONFIG, *filter(is_weight_file, manifest.files)):
                     expected = manifest.hashes.get(name, "")
                     if name != CONFIG and is_checksum(expected) and len(expected) == 64:
                         checksums[name] = expected
@@ -179,7 +179,7 @@ class ModelServer:
             repository = resolve_short_name(name).partition("@")[0]
             external = integrity.describe_folder(folder, repository, commit, code=True)
             files = {file: folder / file for file in external.files}
-            metadata = [path for file, path in files.items() if not integrity.is_weight_file(file)]
+            metadata = [path for file, path in files.items() if not is_weight_file(file)]
             # An edited file would put a size in the manifest that the hub's file does not have.
             if not integrity.find_damaged(checksums, folder, external, metadata):
                 external = integrity.fill_checksums(checksums, folder, external, save=False)

@@ -60,10 +60,7 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
     rows = json.loads((files(__package__) / "catalogue.json").read_bytes())
     return {
         row["name"]: CatalogEntry(
-            row["name"],
-            row["repository"],
-            row["bytes"] + row.get("extra_bytes", 0),
-            row["config"],
+            row["name"], row["repository"], row["bytes"] + row.get("extra_bytes", 0), row["config"]
         )
         for row in rows
     }

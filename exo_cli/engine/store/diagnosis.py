@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from exo_cli.engine.core.errors import AuthError, BadDataError, ExoError, NotFoundError
+from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, ExoError, NotFoundError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.store.external_gguf import list_repository_ggufs
@@ -31,7 +31,6 @@ from exo_cli.engine.store.manifest import read_manifest
 from exo_cli.engine.system.files import quote_path, read_json
 
 MODEL_NAME_HINT = "exo place smollm2  # or org/name[@revision], ./folder, /a/file.gguf"
-_PERMANENT: dict[str, object] = {"permanent": True}
 _JSON_FILES = (CONFIG, INDEX, TOKENIZER, "generation_config.json", "special_tokens_map.json")
 _UNFINISHED = re.compile(r"\.?(.+)\.(?:part|partial|crdownload|download|incomplete|aria2|icloud)")
 _RENAMED = re.compile(r"(.+?)(?: ?\(\d+\))?(\.[a-z]+)(?:\.txt|\.\d+|\?download=true)?", re.IGNORECASE)
@@ -49,7 +48,7 @@ _MAX_SCANNED_ENTRIES = 2000
 
 
 def _bad_data(message: str, *hints: str) -> BadDataError:
-    return BadDataError(message, *hints, details=_PERMANENT)
+    return BadDataError(message, *hints, details=PERMANENT)
 
 
 def _list_hint(path: Path) -> str:
@@ -72,7 +71,7 @@ def diagnose_path(path: Path) -> ExoError:
     if error := diagnose_file(path):
         return error
     if not os.path.lexists(path):
-        return NotFoundError(f"{path} not found", _list_hint(path.parent), details=_PERMANENT)
+        return NotFoundError(f"{path} not found", _list_hint(path.parent), details=PERMANENT)
     if (path.parent / CONFIG).is_file():
         return _bad_data(f"{path} is only one file of a model", f"exo place {quote_path(path.parent)}")
     if command := _ARCHIVES.get(path.suffix):
@@ -113,7 +112,7 @@ def permission_error(path: Path) -> AuthError:
     closed = (parent for parent in reversed(path.parents) if not os.access(parent, os.X_OK))
     culprit = next(closed, path)
     hints = (f"ls -ld {quote_path(culprit)}", f"chmod a+rX {quote_path(culprit)}")
-    return AuthError(f"permission denied: the node cannot read {culprit}", *hints, details=_PERMANENT)
+    return AuthError(f"permission denied: the node cannot read {culprit}", *hints, details=PERMANENT)
 
 
 def _diagnose_content(file: Path, head: bytes) -> ExoError | None:

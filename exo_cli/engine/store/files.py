@@ -96,16 +96,13 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
             return [*diffusers_layout.missing_components(list_file_names(folder)), *incomplete]
     except (OSError, ValueError, KeyError):
         return [MANIFEST]
+    unfinished = [file.name for file in weights if not _is_complete_safetensors(file)]
     if is_adapter_folder(folder):
-        return [file.name for file in weights if not _is_complete_safetensors(file)]
+        return unfinished
     missing = [] if (folder / CONFIG).is_file() else [CONFIG]
     if not any((folder / name).is_file() for name in VOCAB_FILES):
         missing.append(VOCAB_FILES[0])
-    return (
-        [*missing, *(file.name for file in weights if not _is_complete_safetensors(file))]
-        if weights
-        else [*missing, "*.safetensors"]
-    )
+    return missing + (unfinished if weights else ["*.safetensors"])
 
 
 def _missing_manifest_files(folder: Path, manifest: Mapping[str, object], selection: FileSelection) -> list[str]:
@@ -172,6 +169,11 @@ def _complete_weight_set(names: Collection[str]) -> list[str]:
         return files
     shards = [(int(match[1]), int(match[2])) for name in files if (match := _SHARD.fullmatch(name))]
     return files if shards and sorted(shards) == [(i + 1, len(shards)) for i in range(len(shards))] else []
+
+
+def is_weight_file(name: str) -> bool:
+    """Return whether a file name is that of safetensors or GGUF weights."""
+    return name.endswith((".safetensors", ".gguf"))
 
 
 def is_auxiliary_file(name: str) -> bool:

@@ -28,6 +28,7 @@ from exo_cli.engine.store.files import (
     is_adapter_folder,
     is_diffusion_folder,
     is_module_file,
+    is_weight_file,
     list_file_names,
     relative_name,
     weight_files,
@@ -65,11 +66,6 @@ async def hash_files(
     for job in jobs:
         if isinstance(job.result, OSError):
             raise job.result
-
-
-def is_weight_file(name: str) -> bool:
-    """Return whether a file name is that of safetensors or GGUF weights."""
-    return name.endswith((".safetensors", ".gguf"))
 
 
 def list_model_files(path: Path, *, code: bool = False) -> dict[str, Path]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
-from exo_cli.engine.core.errors import AuthError, BadDataError, ConflictError, NotFoundError
+from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, ConflictError, NotFoundError
 from exo_cli.engine.core.ids import derive_id, validate_model_name
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, read_pooling_settings
@@ -61,7 +61,6 @@ from exo_cli.engine.system.files import read_json
 
 _GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
 """The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""
-_PERMANENT: dict[str, object] = {"permanent": True}
 
 
 def card_from_path(path: Path) -> ModelCard:
@@ -86,7 +85,7 @@ def card_from_path(path: Path) -> ModelCard:
 
 
 def _unreadable_error(path: Path, reason: object) -> BadDataError:
-    return BadDataError(f"{path}: {reason}", f"ls -l {shlex.quote(str(path))}", details=_PERMANENT)
+    return BadDataError(f"{path}: {reason}", f"ls -l {shlex.quote(str(path))}", details=PERMANENT)
 
 
 def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
@@ -126,36 +125,24 @@ def read_capabilities(path: Path) -> tuple[Capability, ...]:
 
 def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[ModelCard, list[Header]]:
     """Build a card, and any GGUF headers, from the result of the hub subprocess's `config` operation."""
-    match metadata:
-        case {"pipeline": dict() as config, "weight_bytes": int(size), "commit": str(commit)}:
-            try:
-                return card_from_pipeline_config(name, config, size).model_copy(update={"commit": commit}), []
-            except ValueError as error:
-                raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
-        case {"adapter": dict() as config, "weight_bytes": int(size), "commit": str(commit)}:
-            try:
-                return card_from_adapter_config(name, config, size).model_copy(update={"commit": commit}), []
-            except ValueError as error:
-                raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
-        case {"gguf": list(parts), "commit": str(commit)}:
-            try:
+    headers = list[Header]()
+    try:
+        match metadata:
+            case {"pipeline": dict() as config, "weight_bytes": int(size)}:
+                card = card_from_pipeline_config(name, config, size)
+            case {"adapter": dict() as config, "weight_bytes": int(size)}:
+                card = card_from_adapter_config(name, config, size)
+            case {"gguf": list(parts)}:
                 headers = [parse_header(base64.b64decode(head), size) for size, head in parts]
-                return card_from_headers(name, headers).model_copy(update={"commit": commit}), headers
-            except ValueError as error:
-                raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
-        case {
-            "config": dict() as config,
-            "weight_bytes": int(size),
-            "commit": str(commit),
-            "own_code": bool(remote_code),
-        }:
-            try:
-                card = card_from_config(name, config, size, commit=commit, own_code=remote_code)
-                return card.model_copy(update={"has_unused_adapter": bool(metadata.get("has_unused_adapter"))}), []
-            except ValueError as error:
-                raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
-        case _:
-            raise AssertionError(f"unexpected result from the hub subprocess: {metadata}")
+                card = card_from_headers(name, headers)
+            case {"config": dict() as config, "weight_bytes": int(size), "commit": str(commit), "own_code": bool(code)}:
+                card = card_from_config(name, config, size, commit=commit, own_code=code)
+                card = card.model_copy(update={"has_unused_adapter": bool(metadata.get("has_unused_adapter"))})
+            case _:
+                raise AssertionError(f"unexpected result from the hub subprocess: {metadata}")
+    except ValueError as error:
+        raise BadDataError(f"{name}: {error}", details=PERMANENT) from None
+    return card.model_copy(update={"commit": metadata["commit"]}), headers
 
 
 def card_from_gguf_file(file: Path, name: str) -> ModelCard:
@@ -270,17 +257,8 @@ def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredMo
         return StoredModel(name, folder, location, manifest.commit, present_bytes, total, missing, layers)
     present_bytes = sum(file_size(folder / file) for file in list_file_names(folder))
     warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(folder) else None
-    return StoredModel(
-        name,
-        folder,
-        location,
-        read_commit(folder),
-        present_bytes,
-        None if missing else present_bytes,
-        missing,
-        (),
-        warning,
-    )
+    total_bytes = None if missing else present_bytes
+    return StoredModel(name, folder, location, read_commit(folder), present_bytes, total_bytes, missing, (), warning)
 
 
 def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:

@@ -8,8 +8,8 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
@@ -90,10 +90,9 @@ class Manifest:
 def read_manifest(folder: Path) -> Manifest | None:
     """Read a directory's manifest, or return None if it is missing or invalid."""
     try:
-        document = read_json(folder / MANIFEST)
+        return parse_manifest(read_json(folder / MANIFEST))
     except (OSError, ValueError):
         return None
-    return parse_manifest(document)
 
 
 def parse_manifest(document: Mapping[str, object]) -> Manifest | None:
@@ -225,11 +224,9 @@ def etag_conflicts(expected_hash: str, etag: str) -> bool:
     return len(expected_hash) == 64 == len(etag) and etag.lower() != expected_hash
 
 
-@contextmanager
-def lock_model_folder(folder: Path) -> Iterator[None]:
+def lock_model_folder(folder: Path) -> AbstractContextManager[None]:
     """Hold the lock that guards changes to a model directory. Raises BlockingIOError if it is already held."""
-    with exclusive_lock(folder / ".lock"):
-        yield
+    return exclusive_lock(folder / ".lock")
 
 
 def partial_path(folder: Path, file: str) -> Path:

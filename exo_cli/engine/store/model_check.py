@@ -18,7 +18,7 @@ import trio
 
 from exo_cli import __version__
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import BadDataError, ExoError, InfeasibleError, UnavailableError
+from exo_cli.engine.core.errors import PERMANENT, BadDataError, ExoError, InfeasibleError, UnavailableError
 from exo_cli.engine.store.diagnosis import diagnose_folder
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, run_check
@@ -113,11 +113,10 @@ def _short_name(card: ModelCard) -> str:
 
 def _refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
     search = f"exo models search {quote_path(_QUANTIZATION_SUFFIX.sub('', _short_name(card)))}"
-    details: dict[str, object] = {"permanent": True}
     if error.code == "unsupported_model":
         message = f"the mlx engine cannot run {card.model_id}: {error.message}"
         hints = [f"{search}  # conversions for MLX", "exo place ORG/NAME-GGUF --engine llamacpp  # runs on one node"]
-        return InfeasibleError(message, *hints, code=error.code, details=details)
+        return InfeasibleError(message, *hints, code=error.code, details=PERMANENT)
     hints = [*([f"ls -l {quote_path(folder)}"] if folder else []), f"{search}  # other uploads"]
     reason = error.message.rpartition(" cannot be loaded: ")[2]
-    return BadDataError(f"{card.model_id} cannot be loaded: {reason}", *hints, code=error.code, details=details)
+    return BadDataError(f"{card.model_id} cannot be loaded: {reason}", *hints, code=error.code, details=PERMANENT)

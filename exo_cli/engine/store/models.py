@@ -16,6 +16,7 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import (
+    PERMANENT,
     AuthError,
     BadDataError,
     ConflictError,
@@ -39,7 +40,7 @@ from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name, sug
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.diagnosis import MODEL_NAME_HINT, diagnose_folder
-from exo_cli.engine.store.files import missing_files
+from exo_cli.engine.store.files import is_weight_file, missing_files
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.inventory import StoredModel, Verification
 from exo_cli.engine.store.locations import (
@@ -68,7 +69,6 @@ SKIP_CHECK_VARIABLE = "EXO_SKIP_MODEL_CHECK"
 HASH_WAIT_SECONDS = 10.0
 _LOG = logging.getLogger(__name__)
 _MAX_PATH_LENGTH = 4096
-_PERMANENT: dict[str, object] = {"permanent": True}
 
 
 class ModelStore:
@@ -186,14 +186,8 @@ class ModelStore:
             return self.pinned.find(card, file_selection(card, layers))
         if is_hub_model(card):
             paths, selection = self._find_folders(card.model_id, card.commit), file_selection(card, layers)
-            return next(
-                (
-                    load_path(candidate)
-                    for candidate in paths
-                    if not missing_files(candidate, selection) and _folder_matches_card(candidate, card)
-                ),
-                None,
-            )
+            complete = (folder for folder in paths if not missing_files(folder, selection))
+            return next((load_path(folder) for folder in complete if _folder_matches_card(folder, card)), None)
         path = Path(card.path) if card.path else None
         if card.source == "gguf":
             # The card may come from a node that has the same file at a different path.
@@ -242,7 +236,7 @@ class ModelStore:
             import_hint = f"exo models import PATH {name}  # on this machine too"
             if card.commit is None and "/" not in name:
                 message = f"{name} is a local model of another machine"
-                raise NotFoundError(message, import_hint, details=_PERMANENT)
+                raise NotFoundError(message, import_hint, details=PERMANENT)
             self._require_online(card.model_id)
             folder = self.download_folder(card)
             copies = [candidate for candidate in self._find_folders(card.model_id, card.commit) if candidate != folder]
@@ -268,7 +262,7 @@ class ModelStore:
             if not await trio.to_thread.run_sync(self.find, card, layers):
                 # Possible only for a card without a commit, built from another program's copy.
                 message = f"the hub's weights for {card.model_id} differ from the copy that was placed"
-                raise BadDataError(message, "copy the directory to each machine and place its path", details=_PERMANENT)
+                raise BadDataError(message, "copy the directory to each machine and place its path", details=PERMANENT)
         return await trio.to_thread.run_sync(self.model_path, card, layers)
 
     async def _fetch_pinned(
@@ -345,7 +339,7 @@ class ModelStore:
         folder, manifest = copy
         names = manifest.select(file_selection(card, layers)).files
         # Users do edit the config of a hub model, which is fine if they do so on every rank.
-        files = [folder / name for name in names if card.digest or integrity.is_weight_file(name)]
+        files = [folder / name for name in names if card.digest or is_weight_file(name)]
         await integrity.hash_files(self.checksums, files, on_progress)
 
         def repair() -> None:
@@ -355,7 +349,7 @@ class ModelStore:
                 integrity.fill_checksums(self.checksums, folder, manifest, save=True)
             elif damaged:
                 hint = f"delete {quote_path(damaged[0].resolve())} and place the model again"
-                raise BadDataError(f"{damaged[0]} does not match its checksum", hint, details=_PERMANENT)
+                raise BadDataError(f"{damaged[0]} does not match its checksum", hint, details=PERMANENT)
 
         await trio.to_thread.run_sync(repair)
 
@@ -419,7 +413,7 @@ class ModelStore:
             location, hint = str(card.path), "copy it to the same path on each machine that runs a shard"
             if card.source == "gguf":
                 hint += f", or run there: exo models import FILE {card.model_id}"
-        raise NotFoundError(f"{card.model_id} is not in {location}", hint, details=_PERMANENT)
+        raise NotFoundError(f"{card.model_id} is not in {location}", hint, details=PERMANENT)
 
     def models(self, name: str | None = None) -> list[StoredModel]:
         """List the local copies of a model in order of precedence, or all models if `name` is None."""
@@ -455,7 +449,7 @@ class ModelStore:
             ExoError: the node is offline or the request failed.
         """
         if variable := self._offline_variable():
-            raise UnavailableError("offline", f"unset {variable}", details=_PERMANENT)
+            raise UnavailableError("offline", f"unset {variable}", details=PERMANENT)
         result = await client.call_hub("search", query, self._environment)
         models = cast("list[Mapping[str, object]]", result["models"])
         return [candidate for candidate in models if not validate_model_name(str(candidate["repository"]))]
@@ -484,13 +478,13 @@ class ModelStore:
         """
         self._check_name(name)
         if ":" in name:
-            raise UsageError(f"{name!a} has a tag, which only hub models can have", details=_PERMANENT)
+            raise UsageError(f"{name!a} has a tag, which only hub models can have", details=PERMANENT)
         if preset := self.presets.get(name):
-            raise ConflictError(f"{name} is a preset for {preset.model}", f"exo models rm {name}", details=_PERMANENT)
+            raise ConflictError(f"{name} is a preset for {preset.model}", f"exo models rm {name}", details=PERMANENT)
         if (repository := resolve_short_name(name)) != name:
-            raise UsageError(f"{name} is the short name of {repository}", "exo models search", details=_PERMANENT)
+            raise UsageError(f"{name} is the short name of {repository}", "exo models search", details=PERMANENT)
         if existing := find_gguf_file(self._locations, name) or next(self._find_folders(name), None):
-            raise ConflictError(f"{name} already exists in {existing}", f"exo models rm {name}", details=_PERMANENT)
+            raise ConflictError(f"{name} already exists in {existing}", f"exo models rm {name}", details=PERMANENT)
 
     def remove(self, name: str) -> list[Path]:
         """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.
@@ -532,26 +526,26 @@ class ModelStore:
         """Raise UsageError for an invalid model name. Valid names cannot traverse out of a directory."""
         if _is_path(name):
             hint = f"exo models import {quote_path(name)}"
-            raise UsageError(f"{name!a} is a path, not a model name", "exo models", hint, details=_PERMANENT)
+            raise UsageError(f"{name!a} is a path, not a model name", "exo models", hint, details=PERMANENT)
         if error := validate_model_name(name):
             suggestions = suggest_model_names(name, load_catalog())[:1]
             hint = f"exo place {name}/" if name in {".", ".."} else MODEL_NAME_HINT
             raise UsageError(
-                error, *[f"exo place {candidate}" for candidate in suggestions] or [hint], details=_PERMANENT
+                error, *[f"exo place {candidate}" for candidate in suggestions] or [hint], details=PERMANENT
             )
 
     def _unknown_model_error(self, name: str) -> NotFoundError:
         """Build the error for an unknown name without an organization, which therefore cannot be on the hub."""
         suggestions = [f"exo place {candidate}" for candidate in suggest_model_names(name, self.names())]
         return NotFoundError(
-            f"unknown model {name!a}", *suggestions or [f"exo models search {name}"], details=_PERMANENT
+            f"unknown model {name!a}", *suggestions or [f"exo models search {name}"], details=PERMANENT
         )
 
     def _check_remote_code(self, card: ModelCard) -> None:
         """Reject remote code unless the node trusts it: it would give the model's author control of this machine."""
         if card.own_code and not self._trusts_code:
             raise UsageError(
-                format_remote_code_error(card.model_id), f"exo node start {TRUST_REMOTE_CODE_FLAG}", details=_PERMANENT
+                format_remote_code_error(card.model_id), f"exo node start {TRUST_REMOTE_CODE_FLAG}", details=PERMANENT
             )
 
     def _find_folders(self, name: str, commit: str | None = None) -> Iterator[Path]:
@@ -584,7 +578,7 @@ class ModelStore:
         reason = (
             f"{folder} is missing {missing}" if folder.is_dir() else f"{name} is not in {self._format_search_paths()}"
         )
-        raise UnavailableError(f"offline, and {reason}", f"unset {variable}", details=_PERMANENT)
+        raise UnavailableError(f"offline, and {reason}", f"unset {variable}", details=PERMANENT)
 
 
 def is_hub_model(card: ModelCard) -> bool:

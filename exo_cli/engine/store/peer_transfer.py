@@ -18,8 +18,8 @@ import trio
 
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file
 from exo_cli.engine.store.checksums import stat_signature
-from exo_cli.engine.store.files import FULL_MODEL
-from exo_cli.engine.store.integrity import blob_checksum, is_weight_file
+from exo_cli.engine.store.files import FULL_MODEL, is_weight_file
+from exo_cli.engine.store.integrity import blob_checksum
 from exo_cli.engine.store.manifest import (
     Manifest,
     PartialFile,

@@ -14,17 +14,17 @@ or `{"error": ...}`. The process exits when stdin closes.
 `--gguf` allows GGUF metadata in the answer, which a running 0.1.0 node would not understand.
 """
 
-import contextlib
 import errno
 import json
 import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, NotFoundError
+from exo_cli.engine.core.errors import PERMANENT, ExoError, FailedError, InternalError, NotFoundError
 from exo_cli.engine.core.models.weight_files import FileSelection, parse_file_selection
 from exo_cli.engine.store.files import MANIFEST
 from exo_cli.engine.store.hub.download import download_model, no_space_error
@@ -47,27 +47,17 @@ def handle_files(name: str, selection: FileSelection, folder: Path, copies: list
     """
     hub = default_hub(RetryPolicy(), _emit_log)
     try:
-        with _translate_disk_errors(name, folder):
-            download_model(
-                hub, name, folder, copies, lambda downloaded, total: _emit({"progress": [downloaded, total]}), selection
-            )
+        download_model(hub, name, folder, copies, lambda *counts: _emit({"progress": counts}), selection)
     except NotFoundError:
         # The pinned commit no longer exists. Unpin it so that the next download resolves the revision again.
         (folder / MANIFEST).unlink(missing_ok=True)
         raise
-    return {"folder": str(folder)}
-
-
-@contextlib.contextmanager
-def _translate_disk_errors(name: str, folder: Path) -> Iterator[None]:
-    """Convert OSError to a permanent error, since retrying cannot fix a full or unwritable disk."""
-    try:
-        yield
-    except OSError as error:
+    except OSError as error:  # Retrying cannot fix a full or unwritable disk.
         if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}:
             raise no_space_error(name, folder, str(error.strerror)) from error
         message = f"cannot write to {error.filename or folder}: {error.strerror}"
-        raise FailedError(message, f"ls -ld {folder}", details={"permanent": True}) from error
+        raise FailedError(message, f"ls -ld {folder}", details=PERMANENT) from error
+    return {"folder": str(folder)}
 
 
 _STDOUT_LOCK = threading.Lock()
@@ -112,29 +102,18 @@ def _emit_error(error: ExoError) -> None:
 
 
 if __name__ == "__main__":
+    interactive_hub = partial(default_hub, INTERACTIVE_RETRY_POLICY, _emit_log)
     match sys.argv[1:]:
         case ["config", name, *flags]:
-            os._exit(
-                main(
-                    name,
-                    lambda: fetch_card_metadata(
-                        default_hub(INTERACTIVE_RETRY_POLICY, _emit_log), name, accepts_gguf="--gguf" in flags
-                    ),
-                )
-            )
+            code = main(name, lambda: fetch_card_metadata(interactive_hub(), name, accepts_gguf="--gguf" in flags))
         case ["files", name, need, folder, *copies]:
-            os._exit(
-                main(
-                    name,
-                    lambda: handle_files(
-                        name, parse_file_selection(need), Path(folder), [Path(copy) for copy in copies]
-                    ),
-                )
+            code = main(
+                name, lambda: handle_files(name, parse_file_selection(need), Path(folder), [*map(Path, copies)])
             )
         case ["skeleton", name, folder]:
-            policy = INTERACTIVE_RETRY_POLICY
-            os._exit(main(name, lambda: download_skeleton(default_hub(policy, _emit_log), name, Path(folder))))
+            code = main(name, lambda: download_skeleton(interactive_hub(), name, Path(folder)))
         case ["search", query]:
-            os._exit(main(query, lambda: search_models(default_hub(INTERACTIVE_RETRY_POLICY, _emit_log), query)))
+            code = main(query, lambda: search_models(interactive_hub(), query))
         case _:
             sys.exit(__doc__)
+    os._exit(code)

@@ -106,16 +106,8 @@ def _unwrap_response(response: object, repository: str, code: int) -> dict[str, 
     match response:
         case {"answer": dict() as result}:
             return result
-        case {
-            "error": {
-                "exit": int(exit_code),
-                "code": str(),
-                "message": str(),
-                "hints": list(),
-                "details": dict(),
-            } as error
-        }:
-            raise error_class_for_exit_code(exit_code)(
+        case {"error": {"exit": int(), "code": str(), "message": str(), "hints": list(), "details": dict()} as error}:
+            raise error_class_for_exit_code(error["exit"])(
                 error["message"], *map(str, error["hints"]), code=error["code"], details=error["details"]
             )
         case _:

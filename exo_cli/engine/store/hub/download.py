@@ -12,14 +12,9 @@ from pathlib import Path
 import httpx2
 from huggingface_hub.constants import MAX_HTTP_DOWNLOAD_SIZE
 
-from exo_cli.engine.core.errors import FailedError
-from exo_cli.engine.core.models.weight_files import (
-    FileSelection,
-)
-from exo_cli.engine.store.files import (
-    FULL_MODEL,
-    missing_files,
-)
+from exo_cli.engine.core.errors import PERMANENT, FailedError
+from exo_cli.engine.core.models.weight_files import FileSelection
+from exo_cli.engine.store.files import FULL_MODEL, is_weight_file, missing_files
 from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
 from exo_cli.engine.store.hub.metadata import MAX_CONCURRENT_REQUESTS, fetch_manifest, list_files
 from exo_cli.engine.store.hub.preflight import check_config_and_tokenizer
@@ -41,7 +36,6 @@ from exo_cli.engine.store.manifest import (
 _CHUNK_BYTES = 1 << 20
 _PROGRESS_INTERVAL_SECONDS = 0.1
 _MIN_PROGRESS_BYTES = 1 << 16
-_WEIGHT_SUFFIXES = (".safetensors", ".gguf")
 _MANIFEST_LOCK = threading.Lock()
 
 
@@ -82,7 +76,7 @@ class FileDownload:
         """Prepare the download without doing any I/O. `manifest` must be the full one, since it may be rewritten."""
         self._hub, self._manifest, self._file, self._folder, self._progress = hub, manifest, file, folder, progress
         self._hash = manifest.hashes.get(file, "")
-        self._url, self._tries_xet = url, file.endswith(_WEIGHT_SUFFIXES)
+        self._url, self._tries_xet = url, is_weight_file(file)
 
     def run(self, copy: Path | None) -> None:
         """Download and verify the file, first trying the local `copy`, which may have different content.
@@ -102,7 +96,7 @@ class FileDownload:
             self._progress.update(self._file, 0)
         message = f"{self._manifest.repository}: {self._file} {reason or 'failed checksum verification'} (2 attempts)"
         hint = f"curl -sSIL {self._url}  # on the downloading node"
-        raise FailedError(message, hint, code="damaged", details={"permanent": True})
+        raise FailedError(message, hint, code="damaged", details=PERMANENT)
 
     def _record_checksum(self) -> None:
         """Store the hash that the mirror did not supply, so that the file can be verified and shared later."""
@@ -201,7 +195,7 @@ def download_model(
         OSError: a file cannot be written. Partial data is kept for resuming.
     """
     if folder.is_symlink():
-        raise FailedError(f"cannot download into {folder}: it is a symlink", details={"permanent": True})
+        raise FailedError(f"cannot download into {folder}: it is a symlink", details=PERMANENT)
     folder.mkdir(parents=True, exist_ok=True)
     with _wait_for_lock(folder, selection, on_progress):
         if (full_manifest := _resumable_manifest(folder, name)) is None:
@@ -223,7 +217,7 @@ def download_model(
             local_copies = (copy / file for copy in copies if file_size(copy / file) == manifest.files[file] > 0)
             FileDownload(hub, full_manifest, file, urls[file], folder, progress).run(next(local_copies, None))
 
-        weights = sorted((file for file in missing if file.endswith(_WEIGHT_SUFFIXES)), key=manifest.files.__getitem__)
+        weights = sorted(filter(is_weight_file, missing), key=manifest.files.__getitem__)
         download_concurrently(download_file, [file for file in missing if file not in weights])
         if weights and not manifest.gguf_file:
             check_config_and_tokenizer(manifest.repository, folder, trusts_code=selection.code)
@@ -259,14 +253,10 @@ def _wait_for_lock(folder: Path, selection: FileSelection, on_progress: Progress
                 stack.enter_context(lock_model_folder(folder))
                 break
             except BlockingIOError:
-                full_manifest = read_manifest(folder)
-                if (
-                    full_manifest
-                    and (downloaded := count_downloaded_bytes(folder, manifest := full_manifest.select(selection)))
-                    > reported
-                ):
-                    on_progress(downloaded, manifest.total_bytes)
-                    reported = downloaded
+                if full_manifest := read_manifest(folder):
+                    manifest = full_manifest.select(selection)
+                    if (downloaded := count_downloaded_bytes(folder, manifest)) > reported:
+                        on_progress(reported := downloaded, manifest.total_bytes)
                 time.sleep(_LOCK_POLL_SECONDS)
         yield
 

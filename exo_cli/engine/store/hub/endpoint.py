@@ -16,7 +16,7 @@ from huggingface_hub import constants
 from huggingface_hub.errors import HfHubHTTPError
 
 from exo_cli import __version__
-from exo_cli.engine.core.errors import AuthError, ExoError, FailedError, NotFoundError, UsageError
+from exo_cli.engine.core.errors import PERMANENT, AuthError, ExoError, FailedError, NotFoundError, UsageError
 from exo_cli.engine.core.models.hub_names import parse_hub_name
 from exo_cli.engine.store.hub.retry import Retrier, RetryPolicy, TransientError, parse_retry_after
 
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from huggingface_hub import HfApi
 
 T = TypeVar("T")
-_PERMANENT: dict[str, object] = {"permanent": True}
 _ETAG = re.compile(r'(?:W/)?"?(.*?)(?:[-;:+]{1,2}(?:gzip|br|zstd|deflate))?"?')
 
 
@@ -43,7 +42,7 @@ class HubEndpoint:
         if token is not None and not re.fullmatch(r"[!-~]+", token):
             error = "the hub token contains invalid characters"
         if error:
-            raise UsageError(error, "env | grep ^HF_  # on the downloading node", details=_PERMANENT)
+            raise UsageError(error, "env | grep ^HF_  # on the downloading node", details=PERMANENT)
         self.address, self._token, self.retry_policy, self.log = address, token, retry_policy, log
         self._host = urlsplit(address).netloc
         self.headers = {"user-agent": f"exo-cli/{__version__}; hf_hub/{huggingface_hub.__version__}"}
@@ -59,7 +58,7 @@ class HubEndpoint:
             self._session = huggingface_hub.get_session()
         except (OSError, ValueError, httpx2.InvalidURL):
             hint = "env | grep -iE '_proxy|^SSL_CERT'  # on the downloading node"
-            raise UsageError("a proxy or certificate variable is invalid", hint, details=_PERMANENT) from None
+            raise UsageError("a proxy or certificate variable is invalid", hint, details=PERMANENT) from None
 
     def _prepare_request(self, request: httpx2.Request) -> None:
         # The library sends some requests without a timeout, and follows pagination links with the token.
@@ -155,7 +154,7 @@ class HubEndpoint:
             if isinstance(cause, ssl.SSLCertVerificationError):
                 message = f"the certificate of {self._host} is not trusted: {cause.verify_message}"
                 hint = "export SSL_CERT_FILE=...  # to trust your own CA"
-                raise FailedError(message, hint, details=_PERMANENT) from None
+                raise FailedError(message, hint, details=PERMANENT) from None
             reason = getattr(cause, "strerror", None) or type(error).__name__
             raise TransientError(f"{self._host} cannot be reached ({reason})") from None
 
@@ -198,7 +197,7 @@ def content_range(response: httpx2.Response) -> tuple[int | None, int | None]:
 def _reject_downgrade(response: httpx2.Response) -> None:
     is_https_redirect = response.has_redirect_location and response.url.scheme == "https"
     if is_https_redirect and response.url.join(response.headers["Location"]).scheme != "https":
-        raise FailedError(f"{response.url.host} redirected from HTTPS to an insecure URL", details=_PERMANENT)
+        raise FailedError(f"{response.url.host} redirected from HTTPS to an insecure URL", details=PERMANENT)
 
 
 def _origin(address: str) -> tuple[str, str, int | None] | None:

@@ -3,13 +3,11 @@
 from collections.abc import Collection
 from pathlib import Path
 
-from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
+from exo_cli.engine.core.errors import PERMANENT, BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.models.hub_names import gguf_tags, gguf_variants, match_gguf_tag, parse_hub_name
 from exo_cli.engine.store.files import gguf_parts
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.retry import TransientError
-
-_PERMANENT: dict[str, object] = {"permanent": True}
 
 
 def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
@@ -21,7 +19,7 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
     parsed, variants = parse_hub_name(name), gguf_variants(paths)
     if not variants:
         hint = f"omit the tag: {parsed._replace(tag='')}"
-        raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=_PERMANENT)
+        raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=PERMANENT)
     matches = match_gguf_tag(list(variants), parsed.tag, parsed.repository)
     if len(matches) != 1:
         tags = gguf_tags(matches or list(variants))
@@ -29,11 +27,11 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
         raise (UsageError if matches else NotFoundError)(
             f"{parsed.repository} has {problem} (available: {', '.join(tags)})",
             f"name one, e.g. {parsed._replace(tag=tags[0])}",
-            details=_PERMANENT,
+            details=PERMANENT,
         )
     parts = [str(part) for part in gguf_parts(Path(variants[matches[0]]))]
     if missing := [part for part in parts if part not in paths]:
-        raise BadDataError(f"{name} is missing {missing[0]}", details=_PERMANENT)
+        raise BadDataError(f"{name} is missing {missing[0]}", details=PERMANENT)
     return parts
 
 
@@ -62,4 +60,4 @@ def fetch_gguf_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes
     try:
         return hub.with_retries(name, read_header)
     except ValueError as error:
-        raise BadDataError(f"{name}: {url.rpartition('/')[2]}: {error}", details=_PERMANENT) from None
+        raise BadDataError(f"{name}: {url.rpartition('/')[2]}: {error}", details=PERMANENT) from None

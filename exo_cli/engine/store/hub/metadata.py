@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from huggingface_hub.errors import HFValidationError
 
-from exo_cli.engine.core.errors import BadDataError, NotFoundError
+from exo_cli.engine.core.errors import PERMANENT, BadDataError, NotFoundError
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter
 from exo_cli.engine.core.models.capabilities import read_pooling_settings
 from exo_cli.engine.core.models.hub_names import gguf_variants, parse_hub_name
@@ -49,7 +49,6 @@ _MAX_INDEX_BYTES = 1 << 26
 _MAX_CONFIG_BYTES = 1 << 22
 _MAX_SEARCH_RESULTS = 30
 _DTYPE_BYTES = {"F64": 8, "I64": 8, "U64": 8, "F32": 4, "I32": 4, "U32": 4, "F16": 2, "BF16": 2, "I16": 2, "U16": 2}
-_PERMANENT: dict[str, object] = {"permanent": True}
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,12 +106,12 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Lis
 def _select_diffusion_paths(hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, object]) -> list[str]:
     if missing := diffusers_layout.missing_components(entries):
         message = f"{name} is not a supported diffusion model: it has no {missing[0]}"
-        raise NotFoundError(message, "exo image --help", details=_PERMANENT)
+        raise NotFoundError(message, "exo image --help", details=PERMANENT)
     weights = diffusers_layout.select_weights(
         entries, lambda file: _fetch_json(hub, name, hub.file_url(name, commit, file), _MAX_INDEX_BYTES)
     )
     if missing := [file for file in weights if file not in entries]:
-        raise BadDataError(f"{name} is missing {missing[0]}", details=_PERMANENT)
+        raise BadDataError(f"{name} is missing {missing[0]}", details=PERMANENT)
     return [*diffusers_layout.select_metadata(entries), *weights]
 
 
@@ -130,10 +129,10 @@ def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSib
             entry.rfilename: entry for entry in info.siblings if all(map(is_safe_filename, entry.rfilename.split("/")))
         }
     except HFValidationError:
-        raise NotFoundError(f"{name} is not a valid hub repository name", details=_PERMANENT) from None
+        raise NotFoundError(f"{name} is not a valid hub repository name", details=PERMANENT) from None
     except _PARSE_ERRORS:
         message = f"the hub at {hub.address} returned an invalid file list for {name}"
-        raise BadDataError(message, details=_PERMANENT) from None
+        raise BadDataError(message, details=PERMANENT) from None
 
 
 def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> dict[str, object]:
@@ -154,32 +153,24 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
     weight_bytes = sum(
         size for file, size in manifest.files.items() if file.endswith(".safetensors") and not is_module_file(file)
     )
+    # A 0.1.0 node reads only `config` and `own_code`, and reports an empty config as invalid.
+    metadata: dict[str, object] = {
+        "weight_bytes": weight_bytes,
+        "commit": manifest.commit,
+        "config": {},
+        "own_code": False,
+    }
     if diffusers_layout.is_diffusion_model(manifest.files.__contains__):
-        pipeline = diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)
-        # A 0.1.0 node reads only `config` and `own_code`, and reports the empty config as invalid.
-        return {
-            "pipeline": pipeline,
-            "weight_bytes": weight_bytes,
-            "commit": manifest.commit,
-            "config": {},
-            "own_code": False,
-        }
+        return metadata | {"pipeline": diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)}
     if is_adapter(manifest.files):
-        # An older node reads only `config` and `own_code`, as for a diffusion model.
-        adapter = {"adapter": fetch_json_file(ADAPTER_CONFIG), "config": {}, "own_code": False}
-        return adapter | {"weight_bytes": weight_bytes, "commit": manifest.commit}
+        return metadata | {"adapter": fetch_json_file(ADAPTER_CONFIG)}
     model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
     model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json_file)
     remote_code = requires_remote_code(
         model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
     )
-    return {
-        "config": model_config,
-        "weight_bytes": weight_bytes,
-        "commit": manifest.commit,
-        "own_code": remote_code,
-        "has_unused_adapter": ADAPTER_CONFIG in manifest.files,
-    }
+    has_adapter = ADAPTER_CONFIG in manifest.files
+    return metadata | {"config": model_config, "own_code": remote_code, "has_unused_adapter": has_adapter}
 
 
 def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
@@ -199,7 +190,7 @@ def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
     try:
         return {"models": hub.call_api("the hub", search)}
     except (*_PARSE_ERRORS, NotFoundError):
-        raise BadDataError(f"the hub at {hub.address} does not support search", details=_PERMANENT) from None
+        raise BadDataError(f"the hub at {hub.address} does not support search", details=PERMANENT) from None
 
 
 def _summarize_hit(hit: "ModelInfo") -> dict[str, object]:
@@ -215,14 +206,14 @@ def _require_weight_files(name: str, files: Mapping[str, object], index: Mapping
     try:
         weights = select_weight_files(files, index)
     except ValueError as error:
-        raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
+        raise BadDataError(f"{name}: {error}", details=PERMANENT) from None
     if missing := [file for file in weights if file not in files]:
-        raise BadDataError(f"{name} is missing {missing[0]}, which its index lists", details=_PERMANENT)
+        raise BadDataError(f"{name} is missing {missing[0]}, which its index lists", details=PERMANENT)
     if not weights or (CONFIG not in files and not is_adapter(files)):
         raise NotFoundError(
             f"{name} has no safetensors weights with a {CONFIG}",
             "look for a repository in mlx-lm format, e.g. in mlx-community",
-            details=_PERMANENT,
+            details=PERMANENT,
         )
     return weights
 
@@ -243,7 +234,7 @@ def _fetch_size_and_hash(hub: HubEndpoint, name: str, url: str) -> tuple[int, st
                 size = 0
                 for chunk in response.iter_bytes():
                     if (size := size + len(chunk)) > _MAX_INDEX_BYTES:
-                        raise BadDataError(f"the hub did not report the size of {url}", details=_PERMANENT)
+                        raise BadDataError(f"the hub did not report the size of {url}", details=PERMANENT)
             return size, etag if re.fullmatch(r"[0-9a-f]{64}", etag) else f"etag:{etag}"
 
     return hub.with_retries(name, measure)
@@ -264,4 +255,4 @@ def _fetch_json(hub: HubEndpoint, name: str, url: str, limit_bytes: int) -> dict
     try:
         return parse_json_object(hub.with_retries(name, read_body), file)
     except ValueError as error:
-        raise BadDataError(f"{name}: {error}", details=_PERMANENT) from None
+        raise BadDataError(f"{name}: {error}", details=PERMANENT) from None
