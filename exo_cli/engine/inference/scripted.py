@@ -39,6 +39,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import repeat
 from pathlib import Path
@@ -190,18 +191,13 @@ def _parse_directive(line: str) -> Directive:
 def _parse_text(rest: str) -> str:
     if not rest.startswith('"'):
         return rest
-    value: object = json.loads(rest)
-    if not isinstance(value, str):
-        raise ValueError(f"{rest} is not a JSON string")
-    return value
+    return str(json.loads(rest))
 
 
 def _validate_base64(verb: str, rest: str) -> str:
-    try:
+    with suppress(ValueError):
         if base64.b64decode(rest, validate=True):
             return rest
-    except ValueError:
-        pass
     raise ValueError(f"{verb} needs base64, got {rest[:40]!r}")
 
 
@@ -292,7 +288,7 @@ class ScriptedEngine:
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Run the connect phase, then wait for all ranks."""
-        self._run_phase("connect", _never_cancelled)
+        self._run_phase("connect")
         if len(ring) > 1:
             rendezvous(ring, rank)
 
@@ -313,23 +309,21 @@ class ScriptedEngine:
 
     def follow(self) -> None:
         """Run the follow phase."""
-        self._run_phase("follow", _never_cancelled)
+        self._run_phase("follow")
 
     def close(self) -> None:
         """Run the stop phase."""
-        self._run_phase("stop", _never_cancelled)
+        self._run_phase("stop")
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Schedule the directives for the next request. Counting tokens does not advance the script."""
         if isinstance(params, EmbeddingParams):
             raise EngineError("the scripted engine does not support embeddings", "unsupported")
-        if isinstance(params, ChatParams) and params.count_only:
-            self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, ()))
-            return
-        self._request_count += 1
-        self._scheduler.add_task(
-            task_id, self._generate(task_id, params, cancelled, self._script.request_directives(self._request_count))
-        )
+        directives: Sequence[Directive] = ()
+        if not (isinstance(params, ChatParams) and params.count_only):
+            self._request_count += 1
+            directives = self._script.request_directives(self._request_count)
+        self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, directives))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Advance every running task once."""
@@ -339,7 +333,7 @@ class ScriptedEngine:
         self, task_id: str, params: ChatParams | ImageParams, cancelled: Cancelled, body: Sequence[Directive]
     ) -> TaskGenerator:
         """Run a request's directives and yield the parsed output, then the result."""
-        interpreter = _Interpreter(_build_script_request(params), cancelled, _ignore_progress)
+        interpreter = _Interpreter(_build_script_request(params), cancelled, None)
         checkpoint = params.checkpoint if isinstance(params, ChatParams) else None
         parser = _create_parser(checkpoint.request_id if checkpoint else task_id, params)
         if isinstance(params, ChatParams) and params.report_prompt:
@@ -363,8 +357,10 @@ class ScriptedEngine:
         reason = "stop" if parser.is_finished else reason
         yield GenerationResult(reason, interpreter.usage(), interpreter.request.seed, stopped_by=parser.stopped_by)
 
-    def _run_phase(self, phase: str, cancelled: Cancelled, on_layers: Callable[[int], None] | None = None) -> None:
-        interpreter = _Interpreter(_ScriptRequest(), cancelled, on_layers or _ignore_progress)
+    def _run_phase(
+        self, phase: str, cancelled: Cancelled = lambda: False, on_layers: Callable[[int], None] | None = None
+    ) -> None:
+        interpreter = _Interpreter(_ScriptRequest(), cancelled, on_layers)
         try:
             for output in interpreter.run(self._script.phases.get(phase, [])):
                 if isinstance(output, float):
@@ -372,14 +368,6 @@ class ScriptedEngine:
         except _FinishedError as finished:
             if finished.reason == "cancelled":
                 raise OperationCancelledError(phase) from None
-
-
-def _never_cancelled() -> bool:
-    return False
-
-
-def _ignore_progress(_loaded: int) -> None:
-    """Discard layer progress outside the load phase."""
 
 
 def _create_parser(task_id: str, params: ChatParams | ImageParams) -> OutputParser:
@@ -425,10 +413,8 @@ def _build_script_request(params: ChatParams | ImageParams) -> _ScriptRequest:
 class _Interpreter:
     """Executes the directives of one request or phase."""
 
-    def __init__(self, request: _ScriptRequest, cancelled: Cancelled, on_layers: Callable[[int], None]) -> None:
-        self.request = request
-        self._cancelled = cancelled
-        self._on_layers = on_layers
+    def __init__(self, request: _ScriptRequest, cancelled: Cancelled, on_layers: Callable[[int], None] | None) -> None:
+        self.request, self._cancelled, self._on_layers = request, cancelled, on_layers
         self._start_time = time.perf_counter()
         self._first_token_seconds: float | None = None
         self._tokens = self._images = 0
@@ -505,9 +491,17 @@ class _Interpreter:
             case "finish":
                 raise _FinishedError(cast("FinishReason", directive.text))
             case "layers":
-                self._on_layers(int(directive.number))
-            case _:
-                _exit_or_print(directive)
+                if self._on_layers:
+                    self._on_layers(int(directive.number))
+            case "abort":
+                os.abort()
+            case "exit":
+                os._exit(int(directive.number))
+            case "print":
+                sys.stdout.write(directive.text + "\n")
+                sys.stdout.flush()
+            case verb:
+                raise AssertionError(f"unhandled directive {verb}")
 
     def _throttle(self, output: ScriptOutput) -> Iterator[ScriptOutput]:
         if self._rate and not self.is_replaying:
@@ -523,16 +517,3 @@ class _Interpreter:
     def _check_cancelled(self) -> None:
         if self._cancelled():
             raise _FinishedError("cancelled")
-
-
-def _exit_or_print(directive: Directive) -> None:
-    match directive.verb:
-        case "abort":
-            os.abort()
-        case "exit":
-            os._exit(int(directive.number))
-        case "print":
-            sys.stdout.write(directive.text + "\n")
-            sys.stdout.flush()
-        case verb:
-            raise AssertionError(f"unhandled directive {verb}")

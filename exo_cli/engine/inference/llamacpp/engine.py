@@ -82,8 +82,10 @@ class LlamaCppEngine:
     @property
     def cache_bytes(self) -> int:
         """Size of the preallocated KV cache."""
-        layers = len(self._config.shard.layers)
-        return self._config.instance.model_card.kv_bytes(self._cache_tokens, layers, 2) if self._server else 0
+        return self._kv_bytes(self._cache_tokens) if self._server else 0
+
+    def _kv_bytes(self, tokens: int) -> int:
+        return self._config.instance.model_card.kv_bytes(tokens, len(self._config.shard.layers), 2)
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Do nothing: this engine has a single rank."""
@@ -193,14 +195,8 @@ class LlamaCppEngine:
             params.n_ubatch = ENGINES["llamacpp"].gpu_batch_tokens
         else:
             params.n_batch = params.n_ubatch = CHUNK_TOKENS
-        prompt_cache_bytes = self._config.instance.model_card.kv_bytes(
-            self._context_tokens, len(self._config.shard.layers), 2
-        )
-        params.cache_ram_mib, params.cache_idle_slots, params.n_ctx_checkpoints = (
-            1 + (prompt_cache_bytes >> 20),
-            True,
-            1,
-        )
+        params.cache_ram_mib = 1 + (self._kv_bytes(self._context_tokens) >> 20)
+        params.cache_idle_slots, params.n_ctx_checkpoints = True, 1
         params.fit_params, params.warmup, params.ui, params.n_threads_http = False, False, False, 1
         params.verbosity = _LOG_LEVEL_ERROR
         # Emit special tokens as text for the output parser.

@@ -152,10 +152,8 @@ class Request:
         if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * tokenizer_metadata.max_token_characters):
             reason = f"the prompt has {characters} characters; the context length is {context_tokens} tokens"
             raise EngineError(reason, "context_overflow")
-        self._special_tokens, self._strip_leading_space = (
-            tokenizer_metadata.special_tokens,
-            tokenizer_metadata.adds_space_prefix and not prompt.continues_text,
-        )
+        self._special_tokens = tokenizer_metadata.special_tokens
+        self._strip_leading_space = tokenizer_metadata.adds_space_prefix and not prompt.continues_text
         self._pending_delta: tuple[str, Sequence[SampledTokenLogprob], int, int] | None = None
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
         self._output_bytes: list[int] = []

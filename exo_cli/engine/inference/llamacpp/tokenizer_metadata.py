@@ -6,17 +6,13 @@ from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.models.gguf_header import CONTROL, USER_DEFINED, parse_gguf_metadata
-from exo_cli.engine.inference import (
-    EngineError,
-)
+from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
 from exo_cli.engine.inference.text.control_tokens import BREAK, ControlTokens
 from exo_cli.engine.inference.text.deepseek_template import create_deepseek_template
 from exo_cli.engine.inference.text.generation_config import parse_gguf_sampling
 from exo_cli.engine.inference.text.infill import detect_infill_format
-from exo_cli.engine.inference.text.output_parser import (
-    detect_reasoning_markers,
-)
+from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.structured_output import UNICODE_TO_BYTE
 
 _TOKENS_KEY, _TOKEN_TYPES_KEY = "tokenizer.ggml.tokens", "tokenizer.ggml.token_type"

@@ -88,7 +88,7 @@ def set_wired_limit() -> None:
 
 def openblas_preloaded() -> bool:
     """Whether this process has an OpenBLAS in place of the reference BLAS that comes with mlx."""
-    return _find_openblas_symbol("openblas_set_num_threads") is not None
+    return _find_openblas_set_num_threads() is not None
 
 
 @cache
@@ -105,17 +105,12 @@ def kernel_thread_count(assigned: int) -> int:
 
 def set_blas_threads(threads: int) -> None:
     """Set the thread count of a preloaded OpenBLAS, which has already read its environment variables."""
-    if function := _find_openblas_symbol("openblas_set_num_threads"):
+    if function := _find_openblas_set_num_threads():
         function(ctypes.c_int(threads))
 
 
-def _find_openblas_symbol(symbol: str) -> "ctypes._NamedFuncPointer | None":
-    if sys.platform != "linux":
-        return None
-    try:
-        return ctypes.CDLL(None)[symbol]
-    except AttributeError:
-        return None
+def _find_openblas_set_num_threads() -> "ctypes._NamedFuncPointer | None":
+    return getattr(ctypes.CDLL(None), "openblas_set_num_threads", None) if sys.platform == "linux" else None
 
 
 def _explain_backend_error(error: Exception) -> str:

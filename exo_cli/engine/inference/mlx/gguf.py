@@ -10,7 +10,7 @@ Only the llama architecture with byte-level BPE is supported; guessing at others
 import ctypes
 import json
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -84,11 +84,11 @@ class _Metadata:
 
     def get_number(self, key: str, default: float | None = None) -> Any:
         value = self._meta.get(key)
-        if not isinstance(value, int | float):
-            if default is None:
-                raise EngineError(f"the GGUF file has no {key}", "bad_model")
-            return default
-        return value
+        if isinstance(value, int | float):
+            return value
+        if default is None:
+            raise EngineError(f"the GGUF file has no {key}", "bad_model")
+        return default
 
     def get_string(self, key: str) -> str | None:
         value = self._meta.get(key)
@@ -193,10 +193,7 @@ def _write_tokenizer(temp_dir: Path, metadata: _Metadata) -> None:
 
     tokens = metadata.get_strings("tokenizer.ggml.tokens")
     vocabulary = {token: token_id for token_id, token in enumerate(tokens)}
-    merges: list[tuple[str, str]] = []
-    for line in metadata.get_strings("tokenizer.ggml.merges"):
-        left, _, right = line.partition(" ")
-        merges.append((left, right))
+    merges = [line.partition(" ")[::2] for line in metadata.get_strings("tokenizer.ggml.merges")]
     is_llama3 = metadata.get_string("tokenizer.ggml.pre") == "llama-bpe"
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges, ignore_merges=is_llama3))
     if metadata.get_number("tokenizer.ggml.add_bos_token", is_llama3):
@@ -236,15 +233,10 @@ def _write_tokenizer(temp_dir: Path, metadata: _Metadata) -> None:
 def _build_pre_tokenizer(name: str) -> Any:
     from tokenizers import Regex, pre_tokenizers
 
-    factories: dict[str, Callable[[], list[Any]]] = {
-        "gpt-2": lambda: [pre_tokenizers.ByteLevel(add_prefix_space=False)],
-        "smollm": lambda: [
-            pre_tokenizers.Digits(individual_digits=True),
-            pre_tokenizers.ByteLevel(add_prefix_space=False),
-        ],
-        "llama-bpe": lambda: [
-            pre_tokenizers.Split(Regex(_LLAMA3_SPLIT_PATTERN), "isolated"),
-            pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
-        ],
+    byte_level = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=name != "llama-bpe")
+    splitters: dict[str, list[Any]] = {
+        "gpt-2": [],
+        "smollm": [pre_tokenizers.Digits(individual_digits=True)],
+        "llama-bpe": [pre_tokenizers.Split(Regex(_LLAMA3_SPLIT_PATTERN), "isolated")],
     }
-    return pre_tokenizers.Sequence(factories[name]())
+    return pre_tokenizers.Sequence([*splitters[name], byte_level])

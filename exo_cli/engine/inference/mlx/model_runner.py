@@ -136,13 +136,9 @@ class LocalModelRunner:
         self._model, self._eager = model, eager
         self.kv_caches = KVCacheStore(model.new_cache, allows_padded_prefill=model.allows_padded_prefill)
         self._steps = 0
-        self.fork, self.add_to_batch, self.remove_from_batch = (
-            self.kv_caches.fork,
-            self.kv_caches.add_to_batch,
-            self.kv_caches.remove_from_batch,
-        )
+        self.fork, self.trim = self.kv_caches.fork, self.kv_caches.trim
+        self.add_to_batch, self.remove_from_batch = self.kv_caches.add_to_batch, self.kv_caches.remove_from_batch
         self.drop, self.clear = self.kv_caches.drop, self.kv_caches.clear
-        self.trim = self.kv_caches.trim
         self.save_checkpoint = self.kv_caches.save_checkpoint
         self.restore_checkpoint = self.kv_caches.restore_checkpoint
         self.available_bytes = device.available_bytes

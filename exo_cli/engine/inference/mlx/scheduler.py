@@ -165,11 +165,8 @@ class DecodeBatch:
             if self._next_logits is not None:
                 mx.async_eval(self._next_logits)  # type: ignore[no-untyped-call]  # its stub has no types
             yield from self.emit_tokens()
-            self._sampled, self._num_emitted = (
-                None if self._next_logits is None else sample_batch(self.requests, self._next_logits),
-                0,
-            )
-            self._next_logits = None
+            self._sampled = None if self._next_logits is None else sample_batch(self.requests, self._next_logits)
+            self._next_logits, self._num_emitted = None, 0
             return
         yield from self.synchronize()
         yield from self.emit_tokens()

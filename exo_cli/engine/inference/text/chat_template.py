@@ -17,17 +17,13 @@ from jinja2.parser import Parser
 from jinja2.runtime import Context
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
+from exo_cli.engine.core.lib.json_values import replace_lone_surrogates
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.conversation import normalize_conversation
 from exo_cli.engine.inference.text.image_markers import with_image_parts
-from exo_cli.engine.inference.text.tool_parser import (
-    CALL_ID_LENGTH,
-    derive_call_id,
-    parse_call_arguments,
-    to_openai_tools,
-)
+from exo_cli.engine.inference.text.tool_parser import CALL_ID_LENGTH, derive_call_id, to_openai_tools
 
 THINKING_VARIABLES = ("enable_thinking", "thinking")
 """The variable that switches reasoning has different names in different templates."""
@@ -263,10 +259,10 @@ def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) ->
 
 def _parse_replayed_arguments(call: ToolCall) -> dict[str, Any]:
     """Keep malformed arguments as text. Clients resend their history, so an error would block every later turn."""
-    try:
-        return parse_call_arguments(call)
-    except EngineError:
-        return {"arguments": call.arguments} if call.arguments.strip() else {}
+    with suppress(ValueError, RecursionError):
+        if isinstance(arguments := replace_lone_surrogates(json.loads(call.arguments)), dict):
+            return arguments
+    return {"arguments": call.arguments} if call.arguments.strip() else {}
 
 
 def _normalize_call_id(call_id: str) -> str:

@@ -158,11 +158,8 @@ class OutputParser:
         json_schema: str | None = None,
     ) -> None:
         """Start in `initial_state`, the section that the prompt left open."""
-        self._reasoning_markers, self._tool_parser, self._parallel_tool_calls = (
-            reasoning_markers,
-            tool_parser,
-            parallel_tool_calls,
-        )
+        self._reasoning_markers, self._tool_parser = reasoning_markers, tool_parser
+        self._parallel_tool_calls = parallel_tool_calls
         self._stop_filter = StopFilter(stops)
         self.is_finished = False
         self._state: ParserState = initial_state

@@ -36,17 +36,11 @@ _FORMAT_PATTERNS = {
     "email": "^[!-?A-~]{1,64}@",
     "hostname": rf"^{_HOST_LABEL}(?:\.{_HOST_LABEL})*$",
 }
-_STANDARD_FORMATS = {"date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"}
-_STANDARD_FORMATS |= {
-    "idn-email",
-    "idn-hostname",
-    "iri",
-    "iri-reference",
-    "json-pointer",
-    "regex",
-    "relative-json-pointer",
-}
-_STANDARD_FORMATS |= {"uri-reference", "uri-template"}
+_STANDARD_FORMATS = {
+    "date", "date-time", "duration", "email", "hostname", "idn-email", "idn-hostname", "ipv4", "ipv6", "iri",
+    "iri-reference", "json-pointer", "regex", "relative-json-pointer", "time", "uri", "uri-reference", "uri-template",
+    "uuid",
+}  # fmt: skip
 """Other formats, such as "password" from pydantic and OpenAPI, do not constrain the value."""
 _LITERAL_KEYWORDS = frozenset({"const", "default", "enum", "examples"})
 _SCHEMA_MAP_KEYWORDS = frozenset({"$defs", "definitions", "dependentSchemas", "patternProperties", "properties"})

@@ -8,9 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from exo_cli.engine.core.lib.json_values import replace_lone_surrogates
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference import EngineError
 
 _JSON_TYPES: Mapping[str, tuple[type, ...]] = {
     "array": (list,),
@@ -201,17 +199,6 @@ class ToolCallParser:
         arguments = coerce_to_schema(arguments, {"type": "object", **schema}, schema)
         # Some models generate call IDs and expect them back in later turns.
         return self.create_call(name, arguments, parsed.get("id"))
-
-
-def parse_call_arguments(call: ToolCall) -> dict[str, Any]:
-    """Parse a tool call's arguments. Raises EngineError if they are not a JSON object."""
-    try:
-        arguments = replace_lone_surrogates(json.loads(call.arguments))
-    except (ValueError, RecursionError):
-        arguments = None
-    if not isinstance(arguments, dict):
-        raise EngineError(f"the arguments of tool call {call.id!a} are not a JSON object", "bad_request")
-    return arguments
 
 
 def derive_call_id(seed: str) -> str:
