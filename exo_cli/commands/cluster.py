@@ -117,11 +117,8 @@ def init(
     """
     host = Host.of(ctx)
     with lock_membership(host, "init"), ExitStack() as stack:
-        options, secret, client = (
-            build_node_options(listen, strict=strict),
-            read_secret(host.paths.secret),
-            connect_if_running(),
-        )
+        options, secret = build_node_options(listen, strict=strict), read_secret(host.paths.secret)
+        client = connect_if_running()
         if client is not None:
             stack.enter_context(client)
             _check_node_secret(client, secret)
@@ -294,8 +291,7 @@ def rotate(
         host.show_item(ROTATION, reply)
         return
     item = reply["item"]
-    count = len(item["nodes"])
-    host.console.info(f"rotated the secret on {count} {'node' if count == 1 else 'nodes'}; new fingerprint:")
+    host.console.info(f"rotated the secret on {format_count(len(item['nodes']), 'node')}; new fingerprint:")
     host.console.data(sanitize(str(item["fingerprint"])))
     for node in item["unconfirmed"]:
         host.console.info(f"{sanitize(node)} is not responding; it will switch to the new secret when it returns")

@@ -113,9 +113,7 @@ def logs(
 @app.command()
 def restart(
     ctx: typer.Context,
-    runner: Annotated[
-        str, typer.Argument(metavar="RUNNER", help="Model, host name, or runner or instance ID or prefix.")
-    ],
+    runner: RunnerArgument,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")] = True,
     timeout: Annotated[
         float | None,

@@ -181,11 +181,10 @@ class Dashboard:
             self._move_selection(_KEY_STEPS[key])
         elif key == "r":
             self._launch_replay(screen)
-        elif self._selected is not None and key in {"l", "w", "d"}:
-            if key != "d":
-                self._open_page("logs" if key == "l" else "why", self._selected)
-            else:
-                self._prompt_delete(self._selected)
+        elif self._selected is not None and key == "d":
+            self._prompt_delete(self._selected)
+        elif self._selected is not None and key in {"l", "w"}:
+            self._open_page("logs" if key == "l" else "why", self._selected)
 
     def _open_page(self, page_name: str, subject: TopEntry) -> None:
         if subject.kind == "task":

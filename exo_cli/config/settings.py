@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.system.paths import APP_NAME, find_paths, path_error
@@ -24,14 +24,11 @@ _SOURCE_PRECEDENCE = ("DEFAULT", "DEFAULT_MAP", "ENVIRONMENT", "COMMANDLINE")
 _TRUE_VALUES, _FALSE_VALUES = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
 
 
-class SettingValue:
+class SettingValue(NamedTuple):
     """A setting's value and the environment variable or file it came from."""
 
-    __slots__ = ("source", "value")
-
-    def __init__(self, value: Any, source: str) -> None:
-        """Store the value and its source."""
-        self.value, self.source = value, source
+    value: Any
+    source: str
 
 
 def env_var_name(key: str) -> str:

@@ -44,16 +44,8 @@ def build_field_table(items: Sequence[views.Item], paths: Sequence[str]) -> Tabl
     return Table(tuple(path.upper() for path in paths), tuple(rows))
 
 
-def format_raw_field(item: views.Item, path: str) -> Iterator[str]:
-    """Format the value at `path` for `-o value`: one line per list element, or an empty line if it is missing.
-
-    Raises:
-        UsageError: the value is an object.
-    """
-    return _format_raw_value(get_json_path(item, path), path)
-
-
 def _format_raw_value(value: object, path: str) -> Iterator[str]:
+    """Format a value for `-o value`: a line per list element, or an empty one. Raises UsageError for an object."""
     match value:
         case list():
             for element in cast("list[object]", value):
@@ -161,8 +153,7 @@ class OutputPrinter:
                 if item.get(kind.key) is not None:  # dry-run items have no ID yet
                     self.console.data(sanitize(views.format_resource_name(kind, item)))
                 continue
-
-            for line in format_raw_field(item, self.path):
+            for line in _format_raw_value(get_json_path(item, self.path), self.path):
                 self.console.data(line)
 
     def _validate_path(self, document: str) -> None:

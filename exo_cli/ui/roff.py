@@ -78,16 +78,7 @@ class _TextRenderer:
 
 def escape_roff(text: str) -> str:
     """Escape text so that roff neither interprets it as a request nor substitutes typographic characters."""
-    for character, escape in (
-        ("\\", "\\e"),
-        ("-", "\\-"),
-        ("'", "\\(aq"),
-        ("`", "\\(ga"),
-        ("^", "\\(ha"),
-        ("~", "\\(ti"),
-    ):
-        text = text.replace(character, escape)
-    text = text.replace('"', "\\(dq")
+    text = text.translate({ord(character): f"\\{name}" for name, character in _ESCAPES.items() if character})
     return "\n".join("\\&" + line if line[:1] in {".", "'"} else line for line in text.split("\n"))
 
 

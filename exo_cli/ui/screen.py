@@ -11,7 +11,6 @@ import time
 import tty
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from types import TracebackType
 from typing import Any, Final
 
 _HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
@@ -54,9 +53,7 @@ class Screen:
         self._enter_fullscreen()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Restore the signal handlers and the terminal."""
         for signum, handler in self._saved_handlers.items():
             signal.signal(signum, handler)
@@ -98,7 +95,7 @@ class Screen:
     def suspend(self) -> Iterator[None]:
         """Restore the terminal temporarily so that another program can use it."""
         saved_termios = self._saved_termios
-        self.__exit__(None, None, None)
+        self.__exit__()
         try:
             yield
         finally:

@@ -1,11 +1,6 @@
 """Recognize a model name given as the prompt, as users of `ollama run MODEL` type it."""
 
-import json
 import re
-from pathlib import Path
-
-# Read directly: `load_catalog` imports pydantic, which would delay every one-word prompt.
-_CATALOG = Path(__file__).parents[2] / "engine/store/catalogue.json"
 
 
 def is_model_name(prompt: str, last_model: str | None) -> bool:
@@ -14,8 +9,10 @@ def is_model_name(prompt: str, last_model: str | None) -> bool:
         return False
     if prompt == last_model or prompt.endswith(".gguf"):
         return True
+    from exo_cli.engine.store.catalogue import load_catalog
+
     name = _normalize(prompt)
-    known = {_normalize(row[key]) for row in json.loads(_CATALOG.read_bytes()) for key in ("name", "repository")}
+    known = {_normalize(alias) for entry in load_catalog().values() for alias in (entry.name, entry.repository)}
     # Without a version or tag, a family name such as "llama" could be a real prompt.
     is_versioned = len(name) >= 4 and re.search(r"[\d:-]", prompt) is not None
     return name in known or (is_versioned and any(alias.startswith(name) for alias in known))

@@ -42,7 +42,7 @@ class LocalConnection:
         self.hello: rpc.Hello = {}
         self._socket = self._connect()
         try:
-            self.hello = self._receive_hello()
+            self.hello = parse_hello(endpoint, self._receive(time.monotonic() + CONNECT_TIMEOUT_SECONDS))
         except BaseException:
             self._socket.close()
             raise
@@ -86,9 +86,6 @@ class LocalConnection:
             raise connect_error(self._endpoint, self._path, error) from None
         return connection
 
-    def _receive_hello(self) -> rpc.Hello:
-        return parse_hello(self._endpoint, self._receive(time.monotonic() + CONNECT_TIMEOUT_SECONDS))
-
     def _send(self, message: JsonObject) -> None:
         try:
             self._socket.settimeout(RESPONSE_TIMEOUT_SECONDS)
@@ -126,11 +123,9 @@ class ControlConnection(Protocol):
 
     def request(self, method: str, params: JsonObject, deadline_seconds: float | None) -> ResponseStream:
         """Send a request, yield its events and return its result. Closing the generator cancels the request."""
-        ...
 
     def close(self) -> None:
         """Close the connection, canceling its outstanding requests."""
-        ...
 
 
 class Client:

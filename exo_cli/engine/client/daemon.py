@@ -227,13 +227,10 @@ def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], No
 
 
 def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTimeoutError:
-    message, hint = (
-        f"the node is still running after {timeout:g} s (pid {pid})",
-        f"exo node show --endpoint {client.endpoint.address}",
-    )
-    if client.endpoint.socket_path is not None and isinstance(pid, int):
-        message, hint = message + (", and is suspended" if is_suspended(pid) else ""), kill_hint(pid)
-    return WaitTimeoutError(message, hint)
+    message = f"the node is still running after {timeout:g} s (pid {pid})"
+    if client.endpoint.socket_path is None or not isinstance(pid, int):
+        return WaitTimeoutError(message, f"exo node show --endpoint {client.endpoint.address}")
+    return WaitTimeoutError(message + (", and is suspended" if is_suspended(pid) else ""), kill_hint(pid))
 
 
 def _has_node_stopped(client: Client, pid: object) -> bool:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Generator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
@@ -84,6 +85,11 @@ def unavailable_error(endpoint: Endpoint, message: str, reason: str) -> Unavaila
     )
 
 
+def foreign_service_error(endpoint: Endpoint) -> UnavailableError:
+    """Build the error for a response that is not in the control protocol."""
+    return unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
+
+
 def endpoint_hint(source: str) -> str:
     """Return the command to suggest when the flag, variable or file `source` holds a bad endpoint."""
     if source.startswith("--"):
@@ -127,23 +133,15 @@ class FrameDecoder:
         if (end := self._buffer.find(b"\n", self._scanned)) < 0:
             self._scanned = len(self._buffer)
             if self._scanned > MAX_FRAME_BYTES:
-                raise unavailable_error(self._endpoint, "a service that is not an exo node responded", "foreign")
+                raise foreign_service_error(self._endpoint)
             return None
         line = bytes(self._buffer[:end])
         del self._buffer[: end + 1]
         self._scanned = 0
-        return decode_frame(self._endpoint, line)
-
-
-def decode_frame(endpoint: Endpoint, line: bytes) -> JsonObject:
-    """Decode one line of JSON. Raises UnavailableError if it is not an object."""
-    try:
-        message = json.loads(line)
-    except (ValueError, RecursionError):
-        message = None
-    if not isinstance(message, dict):
-        raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
-    return cast("JsonObject", message)
+        with suppress(ValueError, RecursionError):
+            if isinstance(message := json.loads(line), dict):
+                return cast("JsonObject", message)
+        raise foreign_service_error(self._endpoint)
 
 
 def parse_hello(endpoint: Endpoint, frame: JsonObject) -> rpc.Hello:
@@ -155,7 +153,7 @@ def parse_hello(endpoint: Endpoint, frame: JsonObject) -> rpc.Hello:
     """
     hello = frame.get("hello")
     if not isinstance(hello, dict) or "control" not in hello:
-        raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
+        raise foreign_service_error(endpoint)
     if hello["control"] != CONTROL_VERSION:
         older = "node" if cast("int", hello["control"]) < CONTROL_VERSION else "command"
         raise ConflictError(

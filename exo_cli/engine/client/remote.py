@@ -5,7 +5,7 @@ This module imports pynng and pydantic, so callers import it lazily.
 
 import os
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import cast
 
 from exo_cli import __version__
@@ -17,6 +17,7 @@ from exo_cli.engine.client.endpoint import (
     Endpoint,
     ResponseStream,
     decode_error,
+    foreign_service_error,
     unavailable_error,
 )
 from exo_cli.engine.core.errors import AuthError, ExoError, UnavailableError, UsageError, rejection_to_error
@@ -24,11 +25,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject, replace_lone_surroga
 from exo_cli.engine.core.limits import check_size, check_structure
 from exo_cli.engine.core.protocol import messages, rpc
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.net.addresses import (
-    PORTS_PER_NODE,
-    join_address,
-    split_address,
-)
+from exo_cli.engine.net.addresses import PORTS_PER_NODE, join_address, split_address
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 from exo_cli.engine.system.cluster_files import read_secret
 from exo_cli.engine.system.paths import find_paths
@@ -63,7 +60,7 @@ class RemoteConnection:
             raise
         if not isinstance(reply, messages.ControlResponse):
             self.close()
-            raise unavailable_error(endpoint, "a service that is not an exo node responded", "foreign")
+            raise foreign_service_error(endpoint)
         item = cast("JsonObject", (reply.result or {}).get("item") or {})
         identity = cast("rpc.Hello", {key: item.get(key) for key in ("node_id", "name", "version", "pid")})
         self.hello: rpc.Hello = {**identity, "control": CONTROL_VERSION, "solo": False}
@@ -77,7 +74,7 @@ class RemoteConnection:
         check_size(len(_encode_request(request)))
         reply = self._round_trip(request, deadline_seconds or RESPONSE_TIMEOUT_SECONDS)
         if not isinstance(reply, messages.ControlResponse):
-            raise unavailable_error(self._endpoint, "a service that is not an exo node responded", "foreign")
+            raise foreign_service_error(self._endpoint)
         if reply.stream_id is None:
             return reply.result or {}
         return (yield from self._read_stream(reply.stream_id, deadline))
@@ -107,11 +104,9 @@ class RemoteConnection:
                     return cast("JsonObject", frame.get("result") or {})
         finally:
             if not finished:
+                cancel = messages.ControlRequest(method="cancel", params={"stream_id": stream_id})
                 with suppress(ExoError):
-                    self._round_trip(
-                        messages.ControlRequest(method="cancel", params={"stream_id": stream_id}),
-                        CONNECT_TIMEOUT_SECONDS,
-                    )
+                    self._round_trip(cancel, CONNECT_TIMEOUT_SECONDS)
 
     def _poll_frames(self, poll: messages.PollRequest) -> messages.Message:
         """Fetch the next frames. After a disconnect, reread the secret, which may have been rotated, and retry."""
@@ -136,15 +131,12 @@ class RemoteConnection:
         except WrongSecretError as error:
             raise AuthError(f"the secret does not match at {self._endpoint}: {error}", "exo cluster show") from None
         except OSError as error:
-            raise self._unreachable_error(error) from None
+            raise unavailable_error(self._endpoint, f"cannot reach a node ({error})", "absent") from None
         except messages.InvalidMessageError as error:
             raise unavailable_error(self._endpoint, f"unexpected response ({error})", "foreign") from None
         if isinstance(response, messages.ErrorResponse):
             raise rejection_to_error(response)
         return response
-
-    def _unreachable_error(self, error: OSError) -> UnavailableError:
-        return unavailable_error(self._endpoint, f"cannot reach a node ({error})", "absent")
 
 
 def _encode_request(body: messages.Message) -> bytes:
@@ -159,17 +151,11 @@ def _find_base_address(address: str, secret: Secret | None) -> str | None:
     """Return a node's control address if `address` is its events or data port, else None."""
     host, port = split_address(address)
     for base_port in range(max(1, port - PORTS_PER_NODE + 1), port):
-        requester = BlockingRequester(join_address(host, base_port), secret)
-        try:
-            if isinstance(
-                messages.decode_envelope(
-                    requester.request(_encode_request(_NODE_INFO_REQUEST), CONNECT_TIMEOUT_SECONDS)
-                ).body,
-                messages.ControlResponse,
-            ):
+        with (
+            closing(BlockingRequester(join_address(host, base_port), secret)) as requester,
+            suppress(OSError, messages.InvalidMessageError),
+        ):
+            payload = requester.request(_encode_request(_NODE_INFO_REQUEST), CONNECT_TIMEOUT_SECONDS)
+            if isinstance(messages.decode_envelope(payload).body, messages.ControlResponse):
                 return requester.address
-        except (OSError, messages.InvalidMessageError):
-            continue
-        finally:
-            requester.close()
     return None

@@ -8,10 +8,11 @@ import pwd
 import re
 import subprocess
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Protocol
+from typing import ClassVar
 
 from exo_cli.engine.core.errors import ExitCode, FailedError, UsageError
 from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
@@ -82,48 +83,42 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
     return ServiceSpec(name, argv, inherited, paths.output())
 
 
-class Service(Protocol):
-    """A node service under a platform's service manager."""
+@dataclass(frozen=True)
+class Service(ABC):
+    """A node service under a platform's service manager. Its methods raise OSError or FailedError."""
+
+    spec: ServiceSpec
+    hints: ClassVar[tuple[str, ...]]
+    """Commands to suggest after installation."""
 
     @property
-    def spec(self) -> ServiceSpec:
-        """The process that the service runs."""
-        ...
+    @abstractmethod
+    def file(self) -> Path: ...
 
     @property
-    def file(self) -> Path:
-        """The path of the service file."""
-        ...
-
-    @property
-    def content(self) -> bytes:
-        """The rendered service file."""
-        ...
-
-    @property
-    def hints(self) -> tuple[str, ...]:
-        """Commands to suggest after installation."""
-        ...
+    @abstractmethod
+    def content(self) -> bytes: ...
 
     def write_file(self) -> None:
-        """Create or replace the service file. Raises OSError or FailedError."""
-        ...
+        from exo_cli.engine.system.files import atomic_write  # imported lazily for start-up time
+
+        self.file.parent.mkdir(parents=True, exist_ok=True)
+        atomic_write(self.file, self.content, temporary=self.file.with_name(f".{self.file.name}.{os.getpid()}"))
 
     def remove_file(self) -> None:
-        """Remove the service file if it exists. Raises OSError or FailedError."""
-        ...
+        self.file.unlink(missing_ok=True)
 
+    @abstractmethod
     def start(self, *, changed: bool) -> None:
-        """Enable and start the service, restarting it if its file `changed`. Raises FailedError."""
-        ...
+        """Enable and start the service, restarting it if its file `changed`."""
 
+    @abstractmethod
     def stop(self) -> None:
-        """Stop and disable the service. Raises FailedError."""
-        ...
+        """Stop and disable the service."""
 
+    @abstractmethod
     def reload_definitions(self) -> None:
-        """Notify the service manager that the service file was removed. Raises FailedError."""
-        ...
+        """Notify the service manager that the service file was removed."""
 
 
 def install_service(service: Service) -> bool:
@@ -162,13 +157,6 @@ def uninstall_service(service: Service) -> bool:
     return True
 
 
-def _write_user_file(file: Path, content: bytes) -> None:
-    from exo_cli.engine.system.files import atomic_write  # imported lazily for start-up time
-
-    file.parent.mkdir(parents=True, exist_ok=True)
-    atomic_write(file, content, temporary=file.with_name(f".{file.name}.{os.getpid()}"))
-
-
 def _run_service_command(*argv: str, may_fail: bool = False) -> bool:
     """Run systemctl or launchctl and return whether it succeeded. Raises FailedError."""
     try:
@@ -189,12 +177,12 @@ def _run_service_command(*argv: str, may_fail: bool = False) -> bool:
 # systemd -------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class SystemdService:
+@dataclass(frozen=True)
+class SystemdService(Service):
     """A systemd user unit. `config` is the XDG_CONFIG_HOME directory."""
 
-    spec: ServiceSpec
     config: Path
+    hints = ("loginctl enable-linger  # to keep the node running after logout",)
 
     @property
     def unit(self) -> str:
@@ -226,7 +214,7 @@ class SystemdService:
                 f"Environment={_quote_systemd_argument(f'{key}={value}')}"
                 for key, value in self.spec.environment.items()
             ),
-            f"StandardOutput=append:{_escape_systemd_path(self.spec.output)}",
+            f"StandardOutput=append:{str(self.spec.output).replace('%', '%%')}",  # does not support quoting
             "StandardError=inherit",
             "Restart=on-failure",
             "RestartSec=5",
@@ -239,19 +227,6 @@ class SystemdService:
             "WantedBy=default.target",
         ]
         return "\n".join([*lines, ""]).encode()
-
-    @property
-    def hints(self) -> tuple[str, ...]:
-        """The command that enables lingering, without which the service stops at the last logout."""
-        return ("loginctl enable-linger  # to keep the node running after logout",)
-
-    def write_file(self) -> None:
-        """Create or replace the unit file."""
-        _write_user_file(self.file, self.content)
-
-    def remove_file(self) -> None:
-        """Remove the unit file."""
-        self.file.unlink(missing_ok=True)
 
     def start(self, *, changed: bool) -> None:
         """Enable and start the unit, restarting it if its file `changed`."""
@@ -275,20 +250,18 @@ def _quote_systemd_argument(text: str) -> str:
     return f'"{escaped}"' if re.search(r"[\s'\\\";]", escaped) or not escaped else escaped
 
 
-def _escape_systemd_path(path: Path) -> str:
-    """Escape specifiers in a path for a setting that does not support quoting."""
-    return str(path).replace("%", "%%")
-
-
 # launchd -------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class LaunchdService:
+@dataclass(frozen=True)
+class LaunchdService(Service):
     """A launchd user agent. `library` is the ~/Library directory."""
 
-    spec: ServiceSpec
     library: Path
+    # An agent needs Local Network access since macOS 15.
+    hints: ClassVar[tuple[str, ...]] = (
+        "exo doctor  # an agent needs a GUI login and Local Network access; --system needs neither",
+    )
 
     @property
     def label(self) -> str:
@@ -326,19 +299,6 @@ class LaunchdService:
             "StandardErrorPath": output,
         }
 
-    @property
-    def hints(self) -> tuple[str, ...]:
-        """The check for Local Network access, which an agent needs since macOS 15."""
-        return ("exo doctor  # an agent needs a GUI login and Local Network access; --system needs neither",)
-
-    def write_file(self) -> None:
-        """Create or replace the plist."""
-        _write_user_file(self.file, self.content)
-
-    def remove_file(self) -> None:
-        """Remove the plist."""
-        self.file.unlink(missing_ok=True)
-
     def _launchctl(self, *argv: str, may_fail: bool = False) -> None:
         _run_service_command("launchctl", *argv, may_fail=may_fail)
 
@@ -367,6 +327,7 @@ class LaunchDaemonService(LaunchdService):
 
     user: str
     home: Path
+    hints = ()
 
     @property
     def label(self) -> str:
@@ -385,11 +346,6 @@ class LaunchDaemonService(LaunchdService):
     def _properties(self) -> dict[str, object]:
         environment = {"HOME": str(self.home), **self.spec.environment}
         return super()._properties() | {"UserName": self.user, "EnvironmentVariables": environment}
-
-    @property
-    def hints(self) -> tuple[str, ...]:
-        """No hints: a daemon needs no further setup."""
-        return ()
 
     def write_file(self) -> None:
         """Install the plist with the ownership and mode that launchd requires."""

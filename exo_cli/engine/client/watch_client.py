@@ -76,11 +76,9 @@ class Clock(Protocol):
 
     def monotonic(self) -> float:
         """Return the monotonic time in seconds."""
-        ...
 
     def sleep(self, seconds: float, /) -> None:
         """Block for `seconds`."""
-        ...
 
 
 class ReconnectingClient:
