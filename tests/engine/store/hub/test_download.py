@@ -354,7 +354,8 @@ def test_download_never_writes_through_symlinks(hub, fetch, tmp_path):
 def test_card_metadata_needs_no_weight_download(hub):
     hub.error_statuses = [500] * 99
     metadata = fetch_card_metadata(HubEndpoint(hub.url, None, FAST_RETRIES, print), "org/tiny")
-    assert metadata == {"config": CONFIG, "weight_bytes": len(WEIGHTS), "commit": hub.commit, "own_code": False}
+    expected = {"config": CONFIG, "weight_bytes": len(WEIGHTS), "commit": hub.commit}
+    assert metadata == expected | {"own_code": False, "has_unused_adapter": False}
     assert hub.requested_ranges() == []
 
 
