@@ -110,12 +110,6 @@ class DiskLog:
             self.last_index, self.last_term = record.index, record.term
 
     def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> list[Record]:
-        """Return about `limit_bytes` of records starting at `first_index`, at least one if any exist.
-
-        Raises:
-            NotFoundError: the log starts after `first_index`.
-            BadDataError: the log was corrupted after it was opened.
-        """
         if first_index < self.first_index:
             raise NotFoundError(f"the log {self.directory} begins at record {self.first_index}, not at {first_index}")
         records: list[Record] = []

@@ -50,11 +50,6 @@ class MemoryLog:
             self.last_term = records[-1].term
 
     def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> list[Record]:
-        """Return about `limit_bytes` of records starting at `first_index`, at least one if any exist.
-
-        Raises:
-            NotFoundError: the log starts after `first_index`.
-        """
         if first_index < self.first_index:
             raise NotFoundError(f"the in-memory log begins at record {self.first_index}, not at {first_index}")
         records: list[Record] = []
