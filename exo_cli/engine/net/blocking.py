@@ -37,9 +37,8 @@ class BlockingRequester:
         """
         deadline = time.monotonic() + timeout_seconds
         try:
-            response = self._send(payload, DATA_PORT_OFFSET if data else CONTROL_PORT_OFFSET, deadline).receive(
-                deadline - time.monotonic()
-            )
+            sock = self._send(payload, DATA_PORT_OFFSET if data else CONTROL_PORT_OFFSET, deadline)
+            response = sock.receive(deadline - time.monotonic())
         except TimeoutError as error:
             raise TimeoutError(f"no response from {self.address} within {timeout_seconds:g} s") from error
         if response == FAILED_RESPONSE:
@@ -55,13 +54,11 @@ class BlockingRequester:
                 raise TimeoutError
 
     def _ensure_connected(self, port_offset: int, deadline: float) -> BlockingRequestSocket:
-        sock = self._sockets.pop(port_offset, None)
-        if sock is None or not sock.is_connected:
-            if sock is not None:
-                sock.close()
-            sock = self._dial(port_offset, deadline)
-        self._sockets[port_offset] = sock
-        return sock
+        if port_offset in self._sockets and not self._sockets[port_offset].is_connected:
+            self._sockets.pop(port_offset).close()
+        if port_offset not in self._sockets:
+            self._sockets[port_offset] = self._dial(port_offset, deadline)
+        return self._sockets[port_offset]
 
     def _dial(self, port_offset: int, deadline: float) -> BlockingRequestSocket:
         timeout_seconds = max(0.001, min(DIAL_TIMEOUT_SECONDS, deadline - time.monotonic()))

@@ -71,9 +71,8 @@ class FaultyTransport:
             with trio.move_on_at(self._inbox.next_due):
                 for message in await self._transport.receive():
                     if not self._sampler.should_inject(self.faults.drop):
-                        self._inbox.put(
-                            message[0], message, trio.current_time() + self._sampler.sample_delay(self.faults)
-                        )
+                        due = trio.current_time() + self._sampler.sample_delay(self.faults)
+                        self._inbox.put(message[0], message, due)
         await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here would lose the messages
         return ready
 

@@ -5,7 +5,7 @@ in node ticks, so system sleep does not cause a timeout.
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from exo_cli.engine.core.runners import RunnerConnected, RunnerIdle, RunnerLoaded, RunnerReady, RunnerStatus
@@ -23,12 +23,12 @@ from exo_cli.engine.runner.protocol import (
 )
 
 STALL_VARIABLE = "EXO_STALL_SECONDS"
-# For each setup command: the status that completes it and the name of the phase.
-_SETUP_PHASES: dict[type[RunnerCommand], tuple[type[RunnerStatus], str]] = {
-    Assign: (RunnerIdle, "starting"),
-    Connect: (RunnerConnected, "connecting to its group"),
-    Load: (RunnerLoaded, "loading"),
-    Warmup: (RunnerReady, "warming up"),
+# For each setup command: the status that completes it, the name of the phase, and its timeout.
+_SETUP_PHASES: dict[type[RunnerCommand], tuple[type[RunnerStatus], str, Callable[["StallTimeouts"], float]]] = {
+    Assign: (RunnerIdle, "starting", lambda timeouts: timeouts.starting),
+    Connect: (RunnerConnected, "connecting to its group", lambda timeouts: timeouts.connecting),
+    Load: (RunnerLoaded, "loading", lambda timeouts: timeouts.loading),
+    Warmup: (RunnerReady, "warming up", lambda timeouts: timeouts.warming_up),
 }
 
 
@@ -116,14 +116,8 @@ class Watchdog:
 
     def _phase_and_timeout(self, *, is_stopped: bool) -> tuple[str | None, float]:
         if self._pending_setup is not None:
-            phase = _SETUP_PHASES[self._pending_setup][1]
-            limits = {
-                Assign: self._timeouts.starting,
-                Connect: self._timeouts.connecting,
-                Load: self._timeouts.loading,
-                Warmup: self._timeouts.warming_up,
-            }
-            return phase, limits[self._pending_setup]
+            _, phase, get_timeout = _SETUP_PHASES[self._pending_setup]
+            return phase, get_timeout(self._timeouts)
         if self._tasks and self._awaiting_accept:
             return "accepting a request", self._timeouts.accepting
         if self.is_following and is_stopped:

@@ -5,7 +5,7 @@ protocol version is rejected whole. The `type` tags are part of the wire format 
 """
 
 import json
-from typing import Annotated, Literal, cast
+from typing import Annotated, Literal
 
 from pydantic import Field, ValidationError
 
@@ -508,9 +508,7 @@ def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMes
         document = json.loads(payload)
     except (ValueError, RecursionError):
         return InvalidMessageError("malformed", "invalid JSON")
-    if (
-        isinstance(document, dict)
-        and (peer_version := cast("dict[str, object]", document).get("v", PROTOCOL_VERSION)) != PROTOCOL_VERSION
-    ):
+    peer_version = document.get("v", PROTOCOL_VERSION) if isinstance(document, dict) else PROTOCOL_VERSION
+    if peer_version != PROTOCOL_VERSION:
         return _protocol_mismatch_error(peer_version)
     return InvalidMessageError("malformed", format_validation_error(error))

@@ -226,10 +226,8 @@ def _decide_task_report(state: State, report: ReportTask) -> Decision:
     if current is None:
         if not report.begins:
             return Rejection("stale", f"task {task_id} has already finished")
-        initial_task = (
-            task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS}) if report.ends else task
-        )
-        events.append(TaskCreated(task_id=task_id, task=initial_task))
+        running = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS})
+        events.append(TaskCreated(task_id=task_id, task=running if report.ends else task))
     if report.ends:
         if current is None or current.task_status in ACTIVE_TASK_STATUSES:
             events.append(
