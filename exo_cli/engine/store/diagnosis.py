@@ -68,7 +68,11 @@ def _download_hint(file: Path) -> str:
 
 def diagnose_path(path: Path) -> ExoError:
     """Explain why a path that is not a directory is not a GGUF model either."""
-    if error := diagnose_file(path):
+    error = diagnose_file(path)
+    if isinstance(error, BadDataError) and not path.exists():
+        message = f"{path} not found: it is a broken symlink to {os.path.realpath(path)}"
+        return NotFoundError(message, _list_hint(path), details=PERMANENT)
+    if error:
         return error
     if not os.path.lexists(path):
         return NotFoundError(f"{path} not found", _list_hint(path.parent), details=PERMANENT)
@@ -109,7 +113,11 @@ def diagnose_file(file: Path) -> ExoError | None:
 
 def permission_error(path: Path) -> AuthError:
     """Build the error for an unreadable path, naming the outermost directory or file that denies access."""
-    closed = (parent for parent in reversed(path.parents) if not os.access(parent, os.X_OK))
+    closed = (
+        parent
+        for parent in reversed((*Path(os.path.realpath(path)).parents, *path.parents))
+        if not os.access(parent, os.X_OK)
+    )
     culprit = next(closed, path)
     hints = (f"ls -ld {quote_path(culprit)}", f"chmod a+rX {quote_path(culprit)}")
     return AuthError(f"permission denied: the node cannot read {culprit}", *hints, details=PERMANENT)
@@ -214,6 +222,11 @@ def _explain_no_config(folder: Path, names: list[str]) -> ExoError:
     if models := _find_nested_models(folder):
         hints = (f"exo place {quote_path(model)}" for model in models[:5])
         return _bad_data(f"{folder} is not a model directory (no {CONFIG}), but contains models", *hints)
+    if folder.name.startswith("models--"):
+        repository = quote_path(folder.name.removeprefix("models--").replace("--", "/", 1))
+        return _bad_data(
+            f"the cache folder {folder} has no complete snapshot", f"exo place {repository}  # downloads it"
+        )
     if "params.json" in names:
         message = f"{folder} is in Meta's or Mistral's own format (params.json), not the Hugging Face format"
         return _bad_data(message, _SEARCH_HINT)

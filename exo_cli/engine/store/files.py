@@ -99,8 +99,8 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
     unfinished = [file.name for file in weights if not _is_complete_safetensors(file)]
     if is_adapter_folder(folder):
         return unfinished
-    missing = [] if (folder / CONFIG).is_file() else [CONFIG]
-    if not any((folder / name).is_file() for name in VOCAB_FILES):
+    missing = [] if _is_file(folder / CONFIG) else [CONFIG]
+    if not any(_is_file(folder / name) for name in VOCAB_FILES):
         missing.append(VOCAB_FILES[0])
     return missing + (unfinished if weights else ["*.safetensors"])
 
@@ -188,6 +188,10 @@ def folder_has_remote_code(folder: Path, config: Mapping[str, object]) -> bool:
         OSError, ValueError: the tokenizer config cannot be read.
     """
     return requires_remote_code(config, read_json(folder / TOKENIZER) if (folder / TOKENIZER).is_file() else {})
+
+
+def _is_file(path: Path) -> bool:
+    return os.path.isfile(path)  # noqa: PTH113 - Path.is_file raises on permission errors
 
 
 def _file_size_or_none(file: Path) -> int | None:

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from exo_cli.engine.core.errors import AuthError, BadDataError
+from exo_cli.engine.core.errors import AuthError, BadDataError, NotFoundError
 from exo_cli.engine.store import diagnosis
 from exo_cli.engine.store.inventory import card_from_path
 from tests.engine.store.test_store import make_store, write_model
@@ -88,6 +88,11 @@ def test_snapshot_copied_without_its_blobs(folder, name):
     assert refusal(folder).message == f"{folder / name} is a broken symlink to ../../blobs/abc"
 
 
+def test_link_to_an_unmounted_disk(tmp_path):
+    (tmp_path / "m").symlink_to(tmp_path / "disk" / "m")
+    assert refusal(tmp_path / "m", NotFoundError).message.endswith(f"broken symlink to {tmp_path}/disk/m")
+
+
 def test_pipe_is_not_opened(folder):
     os.mkfifo(folder / "generation_config.json")
     assert "generation_config.json is not a regular file" in diagnosis.diagnose_folder(folder).message
@@ -131,6 +136,8 @@ def test_single_file(folder, name, content, cause, remedy):
 
 def test_hub_cache_folder_uses_its_snapshot(tmp_path):
     cache = tmp_path / "models--org--tiny"
+    (cache / "blobs").mkdir(parents=True)
+    assert refusal(cache).hints == ("exo place org/tiny  # downloads it",)
     first = write_model(cache / "snapshots" / COMMIT)
     assert (card_from_path(cache).model_id, card_from_path(cache).path) == ("tiny", str(first))
     second = shutil.copytree(first, first.with_name("d" * 40))
