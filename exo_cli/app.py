@@ -212,7 +212,6 @@ class LazyGroup(TyperGroup):
         return next((HelpStub(cmd_name, help=summary, rich_markup_mode=None) for summary in summaries), None)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Load the command named by the first argument."""
         name, rest = args[0], args[1:]
         check_settings(ctx, name, rest)
         if name == "doctor" or name not in CONFIG_EXEMPT_COMMANDS:
@@ -230,7 +229,6 @@ class PluginCommand(TyperCommand):
     """Command that imports a plugin on invocation and passes it all arguments."""
 
     def __init__(self, plugin: PluginInfo) -> None:
-        """Wrap a plugin."""
         super().__init__(plugin.name, rich_markup_mode=None)
         self.plugin = plugin
 
@@ -240,7 +238,6 @@ class PluginCommand(TyperCommand):
         return args
 
     def invoke(self, ctx: Any) -> NoReturn:
-        """Run the plugin and exit with its code."""
         raise typer.Exit(self.plugin.run(Host.of(ctx), list(ctx.args)))
 
 
@@ -495,7 +492,6 @@ def _is_cwd_deleted() -> bool:
 
 
 def _discard_stdout() -> None:
-    """Redirect buffered and future stdout to /dev/null."""
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 

@@ -58,7 +58,6 @@ class Generation:
     """A running request. Call `start`, then `receive_events` until it returns None or raises."""
 
     def __init__(self, generation_id: str, node: "AsyncClient", request: NodeRequest) -> None:
-        """Prepare the request without sending it."""
         self.generation_id = generation_id
         self._node, self.request = node, request
         self.results = list[ChoiceResult]()
@@ -70,7 +69,6 @@ class Generation:
         self._send, self._events = trio.open_memory_channel[GenerationEvent](MAX_BUFFERED_EVENTS)
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Start the tasks that stream the choices."""
         pending = iter(range(len(self.request.choices)))
         with self._send:
             for scope in self._scopes:

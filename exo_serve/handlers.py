@@ -113,7 +113,6 @@ async def find_instance(context: ServerContext, name: str) -> rpc.Instance:
 
 
 async def _fetch_instances_by_name(context: ServerContext) -> dict[str, rpc.Instance]:
-    """Map every model name, preset and alias to its instance."""
     placed = dict[str, rpc.Instance]()
     for instance in await _fetch_instances(context):
         placed |= {name: instance for name in (instance["model"], *instance.get("presets", ())) if name not in placed}

@@ -32,7 +32,6 @@ class Exchange:
     """
 
     def __init__(self, request: Request, send: Send, nursery: trio.Nursery) -> None:
-        """Create an exchange whose response has not started."""
         self.request, self.nursery = request, nursery
         self.headers = dict[str, str]()
         """Headers added to any response, including errors."""
@@ -83,7 +82,6 @@ class Exchange:
             pass
 
     async def reply(self, status: int, body: object, headers: Headers | None = None) -> None:
-        """Send a complete JSON response."""
         data = json.dumps(body).encode()
         self.start_response(
             status, {"content-type": "application/json", "content-length": str(len(data)), **(headers or {})}
@@ -102,11 +100,9 @@ class Exchange:
         self._unsent = {"type": "http.response.start", "status": status, "headers": encoded_headers}, data
 
     async def write(self, data: bytes) -> None:
-        """Send a chunk of the response body."""
         await self._send_body(data, more_body=True)
 
     async def end(self, data: bytes = b"") -> None:
-        """Send the final chunk and finish the response."""
         await self._send_body(data, more_body=False)
 
     async def _send_body(self, data: bytes, *, more_body: bool) -> None:
@@ -128,7 +124,6 @@ class Endpoint:
     handler: Callable[[Exchange], Awaitable[None]]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request."""
         async with trio.open_nursery() as nursery:
             with suppress(ClientDisconnectedError):
                 await self.handler(Exchange(Request(scope, receive), send, nursery))

@@ -26,7 +26,6 @@ class Metrics:
     """The metrics of one server. No method blocks."""
 
     def __init__(self) -> None:
-        """Register the metrics in a private registry."""
         self._registry = registry = CollectorRegistry()
         self._requests = Counter("exo_requests", "HTTP requests", ["path", "status"], registry=registry)
         self._tokens = Counter("exo_tokens", "Prompt and generated tokens", ["kind"], registry=registry)
@@ -50,7 +49,6 @@ class Metrics:
         self._requests.labels(path, str(status)).inc()
 
     def record_usage(self, results: Sequence[ChoiceResult]) -> None:
-        """Record token counts, time to first token and decode rate for finished choices."""
         for usage in (result.item["usage"] for result in results):
             self._tokens.labels("prompt").inc(usage["prompt_tokens"])
             self._tokens.labels("generated").inc(usage["tokens"])

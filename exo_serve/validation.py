@@ -76,7 +76,6 @@ def field_error(param: str, reason: str) -> UsageError:
 
 
 def _allow_null(schema: dict[str, Any]) -> None:
-    """Mark the optional properties of a JSON schema as nullable."""
     null = {"type": "null"}
     for name, field in schema["properties"].items():
         if name not in schema.get("required", ()) and null not in field.get("anyOf", ()):
@@ -95,7 +94,6 @@ class RequestModel(BaseModel):
         return drop_none(**data) if isinstance(data, dict) else data
 
     def model_post_init(self, _context: object, /) -> None:
-        """Log unknown fields."""
         for name in self.model_extra or ():
             warn_ignored("unknown field", name)
 

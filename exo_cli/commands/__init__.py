@@ -7,7 +7,6 @@ class CommandEntry:
     __slots__ = ("name", "summary", "target")
 
     def __init__(self, name: str, summary: str, target: str) -> None:
-        """Store the fields."""
         self.name, self.summary, self.target = name, summary, target
 
 

@@ -397,7 +397,6 @@ def _check_can_join(paths: Paths) -> None:
 
 
 def _count_logged_peers(log: Path) -> int:
-    """Count the other nodes in the final state of the local event log."""
     from exo_cli.engine.log.reader import ScannedLine, list_segments, scan_log
     from exo_cli.engine.node.bootstrap import StateBuilder
 

@@ -58,7 +58,6 @@ class Deletion:
             self.error = error
 
     def to_item(self) -> rpc.Instance:
-        """Return the outcome for JSON output."""
         error = None if self.error is None else error_to_dict(self.error)
         return {**self.item, "deleted": self.deleted, "error": error}
 
@@ -112,7 +111,6 @@ def _print_deleted(host: Host, target: Deletion) -> None:
 
 
 def _confirm_delete_all(host: Host, client: Client, *, yes: bool) -> list[str]:
-    """Return the IDs of all instances, asking for confirmation unless `yes` is set."""
     items = client.call(rpc.instances())["items"]
     if not items:
         host.console.info("no instances")

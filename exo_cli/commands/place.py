@@ -158,7 +158,6 @@ def _show_plans(host: Host, reply: rpc.Placement) -> None:
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
-    """Print the instance ID and, if `wait` is set, wait until the instance is ready."""
     item = reply["item"]
     if host.format not in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")

@@ -49,7 +49,6 @@ class SnapshotPoller:
     """Refreshes `snapshot` on its own thread and connection, so that a hung node cannot block key handling."""
 
     def __init__(self, endpoint: Endpoint, initial: TopSnapshot) -> None:
-        """Start polling, beginning with an initial snapshot."""
         self.snapshot = initial
         self._endpoint = endpoint
         self._page_request: tuple[str, TopEntry] | None = None
@@ -63,7 +62,6 @@ class SnapshotPoller:
         self._wakeup.set()
 
     def stop(self) -> None:
-        """Signal the polling thread to exit."""
         self._stopped = True
         self._wakeup.set()
 
@@ -133,7 +131,6 @@ class Dashboard:
         self._pending_delete: TopEntry | None = None
 
     def run(self) -> None:
-        """Redraw the screen and handle keys until the user quits."""
         try:
             with Screen() as screen:
                 while True:

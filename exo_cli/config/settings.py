@@ -70,7 +70,6 @@ class Settings:
             self.load_error = error
 
     def find(self, key: str) -> SettingValue | None:
-        """Return the highest-precedence value of a key, or None if it is unset."""
         if os.environ.get(NO_CONFIG_ENV):
             return None
         if env_value := os.environ.get(name := env_var_name(key)):

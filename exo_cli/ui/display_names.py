@@ -58,7 +58,6 @@ class DisplayNames:
         return self.substitute(_REPOSITORY.sub(lambda match: _find_catalog_name(match[0]), text))
 
     def apply(self, table: Table) -> Table:
-        """Return the table with names in its node, model and message columns."""
         columns = [
             self._rename(table.roles.get(index), cells) for index, cells in enumerate(zip(*table.rows, strict=True))
         ]

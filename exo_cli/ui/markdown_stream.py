@@ -23,7 +23,6 @@ class MarkdownPainter:
     """Updates the terminal as a document grows. Between updates, the cursor is on the line below the text."""
 
     def __init__(self, console: RichConsole) -> None:
-        """Start an empty document at the cursor."""
         self._console = console
         self._source = ""  # without the blocks that are complete
         self._committed: list[str] = []  # the lines of `_source` that cannot be redrawn
@@ -72,7 +71,6 @@ class MarkdownStream:
         threading.Thread(target=self._paint_loop, daemon=True).start()
 
     def write(self, text: str) -> None:
-        """Queue sanitized text for the next frame."""
         with self._lock:
             self._pending.append(text)
 
@@ -84,7 +82,6 @@ class MarkdownStream:
                 self._painter.append(text, is_final=is_final)
 
     def close(self) -> None:
-        """Paint the rest of the document and stop."""
         self._closed.set()
         self.flush(is_final=True)
 

@@ -31,7 +31,6 @@ class ProgressDisplay(Progress):
     """Draws a spinner and label per row, and for measurable work a bar, amount, rate and ETA."""
 
     def __init__(self, console: RichConsole) -> None:
-        """Create an empty display; `start` shows it and `stop` erases it."""
         self._task_ids: dict[tuple[object, ...], TaskID] = {}
         # Replaced as a whole, because the refresh thread reads it.
         self._rows: Sequence[tuple[ProgressRow, Task]] = ()
@@ -59,7 +58,6 @@ class ProgressDisplay(Progress):
             self.remove_task(task_id)
 
     def get_renderables(self) -> Iterable[RenderableType]:
-        """Render the rows with their labels and bars aligned."""
         if not (rows := self._rows):
             return
         width = min(_MAX_WIDTH, self.console.width - _MARGIN)

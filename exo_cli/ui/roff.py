@@ -66,7 +66,6 @@ class _TextRenderer:
             self.lines.append((" " * self._indent + text).rstrip())
 
     def flush_paragraph(self) -> None:
-        """Wrap the pending paragraph and append it to the output."""
         if self._words:
             indent = " " * self._indent
             text = " ".join(self._words)

@@ -34,7 +34,6 @@ class Screen:
     """
 
     def __init__(self) -> None:
-        """Initialize without changing the terminal."""
         self._fd, self._saved_termios, self._input_buffer = sys.stdin.fileno(), list[Any](), ""
         self._last_frame: Sequence[str] = ("",)
         self._size = 0, 0
@@ -42,11 +41,9 @@ class Screen:
 
     @staticmethod
     def is_supported() -> bool:
-        """Return whether stdin and stdout are terminals that support full-screen mode."""
         return sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
 
     def __enter__(self) -> "Screen":
-        """Save the terminal settings, install signal handlers and enter the alternate screen."""
         self._saved_termios = termios.tcgetattr(self._fd)
         for signum in _HANDLED_SIGNALS:
             self._saved_handlers[signum] = signal.signal(signum, self._on_signal)
@@ -54,7 +51,6 @@ class Screen:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Restore the signal handlers and the terminal."""
         for signum, handler in self._saved_handlers.items():
             signal.signal(signum, handler)
         self._restore_terminal()

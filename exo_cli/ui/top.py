@@ -102,7 +102,6 @@ class TopSnapshot:
 
     @property
     def entries(self) -> list[TopEntry]:
-        """All selectable rows in display order."""
         return [TopEntry(kind.name, str(item.get(kind.key)), item) for kind, items in self.sections for item in items]
 
 

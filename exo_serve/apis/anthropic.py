@@ -144,7 +144,6 @@ class ToolChoice(RequestModel):
     disable_parallel_tool_use: bool | None = None
 
     def to_node_params(self, tools: list[JsonObject]) -> JsonObject:
-        """Build the tool parameters of the node's `chat` RPC."""
         mode = "required" if self.type in {"any", "tool"} else self.type
         params = build_tool_params(tools, mode, [self.name or ""] if self.type == "tool" else None)
         return params | chat_params(several_calls=not self.disable_parallel_tool_use)
@@ -179,7 +178,6 @@ class MessagesRequest(GenerationRequest):
     service_tier: Literal["auto", "standard_only"] | str | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to a `chat` RPC request."""
         system = _BILLING_HEADER.sub("", flatten_content(self.system or ""))
         # An explicitly empty system prompt replaces the default of the template or preset.
         messages = [build_message("system", system)] if system or self.system in ("", []) else []
@@ -233,7 +231,6 @@ class MessageSerializer(ResponseSerializer):
     """Serializes a generation as an Anthropic message with text, thinking and tool use blocks."""
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
-        """Prepare the response to the request `body`."""
         self._common_fields = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
         self._includes_thinking = body.includes_thinking
         self._block_index = -1
@@ -279,7 +276,6 @@ class MessageSerializer(ResponseSerializer):
         return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        """Close the last block and encode the stop reason and token usage."""
         delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
         # Even an empty message needs one content block.
         start_events = self._start_block({"type": "chunk", "text": ""}) if self._block_index < 0 else b""
@@ -291,15 +287,12 @@ class MessageSerializer(ResponseSerializer):
         )
 
     def serialize_done(self) -> bytes:
-        """Encode the `message_stop` event."""
         return _encode_event("message_stop")
 
     def serialize_error(self, error: ExoError) -> bytes:
-        """Encode an `error` event, which ends the stream."""
         return encode_sse(format_anthropic_error(get_http_status(error), error), "error")
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        """Build the non-streaming response."""
         [end] = ends
         outputs = [
             block for block in merge_content_blocks(pieces) if block["type"] != "reasoning" or self._includes_thinking
@@ -328,7 +321,6 @@ class TokenCountSerializer(MessageSerializer):
     """Serializes the response of `POST /v1/messages/count_tokens`."""
 
     def build_response(self, _pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        """Report the token count of the rendered prompt."""
         return {"input_tokens": ends[0].item["usage"]["prompt_tokens"]}
 
 
@@ -344,7 +336,6 @@ def _format_block(output: rpc.GenerationEvent) -> JsonObject:
 
 
 def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObject:
-    """Return the `stop_reason` and `stop_sequence` fields of a finished message."""
     reason, stop = _STOP_REASONS[end.item["finish_reason"]], end.item.get("stopped_by")
     if reason == "end_turn" and (stop or has_tool_calls):
         reason = "stop_sequence" if stop else "tool_use"

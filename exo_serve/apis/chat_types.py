@@ -165,7 +165,6 @@ class Function(RequestModel):
     strict: bool | None = None
 
     def to_node_tool(self) -> JsonObject:
-        """Convert this definition to the node's format."""
         return build_tool(self.name, self.description, self.parameters, strict=self.strict)
 
 
@@ -304,7 +303,6 @@ class Message(RequestModel):
     audio: Any = None
 
     def to_parts(self, fallback: Fallback) -> Parts:
-        """Return the content as texts and images."""
         images = [part for image in self.images or () for part in convert_image(image, fallback)]
         return images + convert_content(self.content, fallback) + convert_content(self.refusal)
 

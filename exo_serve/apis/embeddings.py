@@ -154,7 +154,6 @@ class RerankRequest(EmbeddingBody):
 
     @property
     def texts(self) -> list[str]:
-        """The text of each document."""
         return [document if isinstance(document, str) else document.text for document in self.documents]
 
     def to_node_request(self, model: str | None) -> NodeRequest:

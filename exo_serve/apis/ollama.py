@@ -129,7 +129,6 @@ class ChatRequest(_BaseRequest):
         return not self.messages
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to a `chat` RPC request."""
         tool_params = convert_tool_params(self.tools or (), self.tool_choice)
         return self._build_chat_request(convert_messages(self.messages), model=model, **tool_params)
 
@@ -158,7 +157,6 @@ class GenerateRequest(_BaseRequest):
         return value
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to a `chat` RPC request."""
         if self.context:
             raise field_error("context", f"{RESEND_HISTORY} to /api/chat")
         if self.template:
@@ -189,19 +187,15 @@ class OllamaSerializer(ResponseSerializer):
         return self._encode_line([], done=False)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        """Encode a text, reasoning or tool call delta."""
         return self._encode_line([piece], done=False)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        """Encode the final `done` line with token counts and durations."""
         return self._encode_line([], done=True, **_format_stats(end.item))
 
     def serialize_error(self, error: ExoError) -> bytes:
-        """Encode an error line, which ends the stream."""
         return json.dumps(format_ollama_error(500, error)).encode() + b"\n"
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        """Build the non-streaming response."""
         [end] = ends
         return build_document(self._body, pieces, done=True, **_format_stats(end.item))
 

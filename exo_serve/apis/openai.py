@@ -79,7 +79,6 @@ class ChatRequest(SamplingRequest):
         return value
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to one `chat` RPC request per choice."""
         max_tokens = self.max_tokens if self.max_completion_tokens is None else self.max_completion_tokens
         if max_tokens == 0:
             raise field_error("max_tokens", "should be greater than or equal to 1")
@@ -143,13 +142,11 @@ class ChatSerializer(_ChoicesSerializer):
         self._n_calls = Counter[int]()
 
     def serialize_start(self) -> bytes:
-        """Encode each choice's opening chunk, which sets the assistant role."""
         return b"".join(
             self._encode_chunk(choice, {"role": "assistant", "content": ""}, None) for choice in range(self._n_choices)
         )
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        """Encode a text, reasoning or tool call delta."""
         match piece.event["type"]:
             case "call":
                 call_index = self._n_calls[piece.choice]
@@ -164,12 +161,10 @@ class ChatSerializer(_ChoicesSerializer):
         return self._encode_chunk(piece.choice, delta, None, piece.event.get("logprobs"))
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        """Record a choice's token usage and encode its finish reason."""
         self._results.append(end)
         return self._encode_chunk(end.choice, {}, _finish_reason(end, self._n_calls[end.choice]))
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        """Build the non-streaming response."""
         choices = [
             {
                 "index": end.choice,
@@ -306,13 +301,11 @@ class CompletionSerializer(_ChoicesSerializer):
         """Characters sent so far, by choice."""
 
     def serialize_start(self) -> bytes:
-        """Encode the echoed prompts, if requested."""
         return b"".join(
             self._encode_chunk(choice, text, None, None) for choice, text in enumerate(self._echoes) if text
         )
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        """Encode a text delta with its logprobs."""
         text, offset = piece.event["text"], self._text_lengths[piece.choice]
         self._text_lengths[piece.choice] += len(text)
         return self._encode_chunk(
@@ -320,12 +313,10 @@ class CompletionSerializer(_ChoicesSerializer):
         )
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        """Record a choice's token usage and encode its finish reason."""
         self._results.append(end)
         return self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        """Build the non-streaming response."""
         deltas = {end.choice: list[ChoiceDelta]() for end in ends}
         for piece in pieces:
             deltas[piece.choice].append(piece)
@@ -384,7 +375,6 @@ class ImageRequest(GenerationRequest):
     user: str | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to an `image` RPC request."""
         return NodeRequest(rpc.image, [self._build_params(model)])
 
     def _build_params(self, model: str | None) -> JsonObject:
@@ -422,7 +412,6 @@ class ImageEditRequest(ImageRequest):
     ]
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to an `image` RPC request that includes the source image."""
         return NodeRequest(rpc.image, [self._build_params(model) | image_params(image=self.image)])
 
 
@@ -430,12 +419,10 @@ class ImageSerializer(ResponseSerializer):
     """Serializes partial and completed images in the OpenAI format."""
 
     def __init__(self, _generation_id: str, body: ImageRequest) -> None:
-        """Prepare the response to the request `body`."""
         self._event_name = body.event_name
         self._n_partial = 0
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        """Encode a `partial_image` or `completed` event."""
         fields: JsonObject = {"b64_json": piece.event["data"], "created_at": now_seconds(), "output_format": "png"}
         if not piece.event["partial"]:
             return encode_sse({"type": f"{self._event_name}.completed", **fields})
@@ -445,14 +432,11 @@ class ImageSerializer(ResponseSerializer):
         )
 
     def serialize_done(self) -> bytes:
-        """Return the `[DONE]` terminator."""
         return DONE
 
     def serialize_error(self, error: ExoError) -> bytes:
-        """Encode an error event followed by `[DONE]`."""
         return encode_stream_error(error)
 
     def build_response(self, pieces: Sequence[ChoiceDelta], _ends: Sequence[ChoiceResult]) -> JsonObject:
-        """Build the non-streaming response from the completed images, in order."""
         images = {piece.event["number"]: piece.event["data"] for piece in pieces if not piece.event["partial"]}
         return {"created": now_seconds(), "data": [{"b64_json": images[index]} for index in sorted(images)]}

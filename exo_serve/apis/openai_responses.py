@@ -229,7 +229,6 @@ class ResponseRequest(GenerationRequest):
     prompt_cache_key: str | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Convert this request to a `chat` RPC request."""
         if self.max_output_tokens == 0:
             raise field_error("max_output_tokens", "should be greater than or equal to 1")
         items: Sequence[InputItem] = (
@@ -287,7 +286,6 @@ class ResponsesApiSerializer(ResponseSerializer):
     """Serializes a generation as a sequence of message, reasoning and function call output items."""
 
     def __init__(self, generation_id: str, body: ResponseRequest) -> None:
-        """Prepare the response to the request `body`."""
         self._response: JsonObject = {
             "id": generation_id,
             "object": "response",
@@ -316,7 +314,6 @@ class ResponsesApiSerializer(ResponseSerializer):
         self._n_events = 0
 
     def serialize_start(self) -> bytes:
-        """Encode the `response.created` and `response.in_progress` events."""
         response = {**self._response, "status": "in_progress", "output": [], "usage": None}
         return self._encode_event("response.created", response=response) + self._encode_event(
             "response.in_progress", response=response
@@ -349,7 +346,6 @@ class ResponsesApiSerializer(ResponseSerializer):
         return failed + self._encode_event("error", **{name: details[name] for name in ("code", "message", "param")})
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        """Build the non-streaming response."""
         [end] = ends
         blocks = merge_content_blocks(pieces) or [_EMPTY_TEXT]
         last = len(blocks) - 1
@@ -363,7 +359,6 @@ class ResponsesApiSerializer(ResponseSerializer):
     # -- items --------------------------------------------------------------------------------------------------------
 
     def _start_text_item(self, block: rpc.GenerationEvent) -> bytes:
-        """Open a message or reasoning item and encode its `added` events."""
         self._open_block, self._text_deltas = block, []
         item = {**self._format_item(len(self._output), block, "in_progress"), "content": []}
         added = self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
@@ -372,7 +367,6 @@ class ResponsesApiSerializer(ResponseSerializer):
         )
 
     def _close_text_item(self, status: str) -> bytes:
-        """Close the open message or reasoning item, if any, and encode its `done` events."""
         if self._open_block is None:
             return b""
         text = "".join(self._text_deltas)
@@ -411,7 +405,6 @@ class ResponsesApiSerializer(ResponseSerializer):
         return {"item_id": item_id, "output_index": index, "content_index": 0}
 
     def _format_item(self, index: int, block: rpc.GenerationEvent, status: str) -> JsonObject:
-        """Convert a text, reasoning or tool call block to the output item at `index`."""
         id_suffix = str(self._response["id"]).removeprefix("resp_") + (f"_{index}" if index else "")
         match block["type"]:
             case "call":
@@ -449,7 +442,6 @@ class ResponsesApiSerializer(ResponseSerializer):
     # -- events -------------------------------------------------------------------------------------------------------
 
     def _encode_text_event(self, suffix: str, **fields: object) -> bytes:
-        """Encode a `delta` or `done` event for the open item's text."""
         part = _PART_TYPES[(self._open_block or _EMPTY_TEXT)["type"]]
         extra_fields: JsonObject = {"logprobs": []} if part == "output_text" else {}
         return self._encode_event(f"response.{part}.{suffix}", **self._open_item_location, **fields, **extra_fields)

@@ -55,11 +55,9 @@ class Conversation:
 
     @property
     def has_images(self) -> bool:
-        """Whether the conversation needs a vision model."""
         return bool(self.pending_images) or any(message.get("images") for message in self.messages)
 
     def add_prompt(self, text: str) -> None:
-        """Append a user message with the pending images."""
         images, self.pending_images = self.pending_images, []
         self.messages.append({"role": "user", "content": text, **({"images": images} if images else {})})
 

@@ -89,7 +89,6 @@ class NodeProcess:
         return self._error_with_log_tail(f"the node exited with code {code}", code)
 
     def _error_with_log_tail(self, message: str, code: int) -> FailedError:
-        """Build an error from `message` and the node's last lines of output."""
         try:
             log_tail = self.log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
         except OSError:

@@ -37,7 +37,6 @@ class Endpoint:
     source: str | None = None
 
     def __str__(self) -> str:
-        """Format the endpoint for error messages."""
         return f"{self.address} (from {self.source})" if self.source else self.address
 
     @property
@@ -182,7 +181,6 @@ def process_state(pid: int) -> str | None:
 
 
 def _home_lock_pid() -> int | None:
-    """Return the PID recorded in the home lock file, if any."""
     from exo_cli.engine.system.paths import find_paths
 
     try:

@@ -91,7 +91,6 @@ class _PairingChannel:
             raise self.protocol_error() from None
 
     def protocol_error(self) -> UnavailableError:
-        """Build the error for a server that does not speak the pairing protocol."""
         return UnavailableError(f"the service at {self._address} is not an exo pairing server", _INVITE_HINT)
 
 

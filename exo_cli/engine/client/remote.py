@@ -80,7 +80,6 @@ class RemoteConnection:
         return (yield from self._read_stream(reply.stream_id, deadline))
 
     def close(self) -> None:
-        """Close the sockets."""
         self._requester.close()
 
     def _read_stream(self, stream_id: str, deadline: float | None) -> ResponseStream:

@@ -186,17 +186,14 @@ class SystemdService(Service):
 
     @property
     def unit(self) -> str:
-        """The systemd unit name."""
         return f"{self.spec.name}.service"
 
     @property
     def file(self) -> Path:
-        """The path of the unit file."""
         return self.config / "systemd" / "user" / self.unit
 
     @property
     def content(self) -> bytes:
-        """The rendered unit file."""
         program, *argv = self.spec.argv
         # systemd expands `$` in arguments, but not in the program path.
         command = " ".join(
@@ -235,11 +232,9 @@ class SystemdService(Service):
         _run_service_command("systemctl", "--user", "restart" if changed else "start", self.unit)
 
     def stop(self) -> None:
-        """Stop and disable the unit."""
         _run_service_command("systemctl", "--user", "disable", "--now", self.unit)
 
     def reload_definitions(self) -> None:
-        """Make systemd reload its unit files."""
         _run_service_command("systemctl", "--user", "daemon-reload")
 
 
@@ -265,7 +260,6 @@ class LaunchdService(Service):
 
     @property
     def label(self) -> str:
-        """The launchd job label."""
         return f"cli.{self.spec.name}.node"
 
     @property
@@ -274,12 +268,10 @@ class LaunchdService(Service):
 
     @property
     def file(self) -> Path:
-        """The path of the agent's plist."""
         return self.library / "LaunchAgents" / f"{self.label}.plist"
 
     @property
     def content(self) -> bytes:
-        """The rendered plist."""
         import plistlib
 
         return plistlib.dumps(self._properties())
@@ -311,7 +303,6 @@ class LaunchdService(Service):
             self._launchctl("bootstrap", self._domain, str(self.file))
 
     def stop(self) -> None:
-        """Stop and unload the job."""
         self._launchctl("bootout", f"{self._domain}/{self.label}", may_fail=True)
 
     def reload_definitions(self) -> None:
@@ -340,7 +331,6 @@ class LaunchDaemonService(LaunchdService):
 
     @property
     def file(self) -> Path:
-        """The path of the daemon's plist."""
         return self.library / "LaunchDaemons" / f"{self.label}.plist"
 
     def _properties(self) -> dict[str, object]:
@@ -360,7 +350,6 @@ class LaunchDaemonService(LaunchdService):
             )
 
     def remove_file(self) -> None:
-        """Remove the plist."""
         _run_service_command("sudo", "rm", "-f", str(self.file))
 
     def _launchctl(self, *argv: str, may_fail: bool = False) -> None:

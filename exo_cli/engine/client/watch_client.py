@@ -37,7 +37,6 @@ class ListTracker:
         self.items: dict[str, JsonObject] = {}
 
     def update(self, event: rpc.ListChanged) -> list[Delta]:
-        """Apply a `changed` event and return the resulting deltas."""
         revision = event.get("revision")
         before, after = self.items, {str(item.get(self._key)): item for item in event.get("items") or ()}
         self.items = after
@@ -150,7 +149,6 @@ class ReconnectingClient:
 
 
 def _resume_params(event: JsonObject) -> JsonObject:
-    """Return the request parameters that resume a stream after `event`."""
     match event:
         case {"type": "begun", "after": after, "term": term} | {"type": "changed", "revision": after, "term": term}:
             return {"after": after, "term": term}

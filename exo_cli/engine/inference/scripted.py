@@ -118,7 +118,6 @@ class Script:
     phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
 
     def request_directives(self, number: int) -> list[Directive]:
-        """Return the directives for request `number`, or the default ones."""
         return self.requests.get(number, self.requests.get(0, []))
 
 
@@ -226,7 +225,6 @@ class RoundRobinScheduler:
         self._generators: dict[str, TaskGenerator] = {}
 
     def add_task(self, task_id: str, generator: TaskGenerator) -> None:
-        """Schedule a task's generator."""
         self._generators[task_id] = generator
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -287,13 +285,11 @@ class ScriptedEngine:
         self._request_count = 0
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Run the connect phase, then wait for all ranks."""
         self._run_phase("connect")
         if len(ring) > 1:
             rendezvous(ring, rank)
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
-        """Run the load phase, then report each layer as loaded."""
         total = len(self._config.shard.layers)
         self._run_phase("load", cancelled, lambda loaded: on_progress(min(loaded, total), total))
         for loaded in range(1, total + 1):
@@ -301,18 +297,15 @@ class ScriptedEngine:
         return LoadResult(model_bytes=0, note="scripted: no weights")
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Run the warmup phase."""
         self._run_phase("warmup", cancelled)
 
     def skip(self) -> None:
         """Do nothing: scripted ranks do not wait for rank 0."""
 
     def follow(self) -> None:
-        """Run the follow phase."""
         self._run_phase("follow")
 
     def close(self) -> None:
-        """Run the stop phase."""
         self._run_phase("stop")
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
@@ -326,13 +319,11 @@ class ScriptedEngine:
         self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, directives))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Advance every running task once."""
         return self._scheduler.step()
 
     def _generate(
         self, task_id: str, params: ChatParams | ImageParams, cancelled: Cancelled, body: Sequence[Directive]
     ) -> TaskGenerator:
-        """Run a request's directives and yield the parsed output, then the result."""
         interpreter = _Interpreter(_build_script_request(params), cancelled, None)
         checkpoint = params.checkpoint if isinstance(params, ChatParams) else None
         parser = _create_parser(checkpoint.request_id if checkpoint else task_id, params)
@@ -427,7 +418,6 @@ class _Interpreter:
         return self._tokens < self.request.replayed_tokens
 
     def run(self, directives: Sequence[Directive]) -> Iterator[ScriptOutput]:
-        """Execute `directives` and yield their output."""
         for directive in directives:
             self._check_cancelled()
             yield from self._execute(directive)

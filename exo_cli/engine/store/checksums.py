@@ -54,7 +54,6 @@ class ChecksumCache:
     """Looks up checksums and computes missing ones in background threads. Methods block and are thread-safe."""
 
     def __init__(self, root: Path) -> None:
-        """Store computed checksums in the directory `root`."""
         self._root, self._jobs = root, dict[Path, HashJob]()
         self._lock, self._slots = threading.Lock(), threading.Semaphore(_MAX_THREADS)
 

@@ -29,7 +29,6 @@ class ConversionCache:
         self._root = root
 
     def entries(self, name: str | None = None) -> list[StoredModel]:
-        """Return all conversions, or the one called `name`."""
         if self._root is None:
             return []
         location, entries = ModelLocation(self._root, "cache", "flat"), list[StoredModel]()

@@ -204,7 +204,6 @@ class StoredModel:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all files are present."""
         return not self.missing
 
 

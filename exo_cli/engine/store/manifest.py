@@ -57,7 +57,6 @@ class Manifest:
 
     @property
     def total_bytes(self) -> int:
-        """The total size of all files."""
         return sum(self.files.values())
 
     @property
@@ -66,7 +65,6 @@ class Manifest:
         return min((file for file in self.files if file.endswith(".gguf")), default=None)
 
     def select(self, selection: FileSelection) -> "Manifest":
-        """Return a copy restricted to the selected files."""
         files = {file: size for file, size in self.files.items() if selection.includes(file, self.layers.get(file))}
         return replace(self, files=files)
 
@@ -287,20 +285,17 @@ class PartialFile:
         self._stream.close()
 
     def reset(self) -> None:
-        """Discard the downloaded data."""
         self._stream.seek(0)
         self._stream.truncate()
         self.offset, self._digest = 0, new_digest(self._hash, self.size)
 
     def write(self, chunk: bytes) -> None:
-        """Append a chunk and update the hash."""
         rest = memoryview(chunk)
         while rest:
             rest = rest[self._stream.write(rest) :]
         self._advance(chunk)
 
     def flush(self) -> None:
-        """Sync the file to disk."""
         os.fsync(self._stream)
 
     def _advance(self, chunk: bytes) -> None:

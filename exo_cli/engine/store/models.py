@@ -389,12 +389,10 @@ class ModelStore:
         return next((folder for folder in folders if read_commit(folder) == commit and not missing_files(folder)), None)
 
     def download_folder(self, card: ModelCard) -> Path:
-        """Return the directory that a model is downloaded to."""
         return choose_download_folder(self._locations, self._expand_name(stored_name(card)), card.storage_bytes)
 
     @property
     def is_offline(self) -> bool:
-        """Whether hub access is disabled."""
         return self._offline_variable() is not None
 
     # Model management (blocking)
@@ -435,7 +433,6 @@ class ModelStore:
         return sorted(matches, key=inventory.precedence_key)
 
     def names(self) -> set[str]:
-        """Return the names of all catalog entries, presets and local models."""
         return {
             *load_catalog(),
             *self.presets.names(),
@@ -567,7 +564,6 @@ class ModelStore:
         )
 
     def _offline_variable(self) -> str | None:
-        """Return the environment variable that enables offline mode, if any."""
         return next((variable for variable in OFFLINE_VARIABLES if _is_truthy(self._environment.get(variable))), None)
 
     def _require_online(self, name: str) -> None:

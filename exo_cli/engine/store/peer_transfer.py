@@ -41,7 +41,6 @@ class TransferSource:
     """A reader that serves a model's complete and partial files to peers."""
 
     def __init__(self, folder: Path, manifest: Manifest) -> None:
-        """Serve the files of `manifest` from `folder`."""
         self.folder, self.manifest = folder, manifest
 
     @property

@@ -42,7 +42,6 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
         return self.adapter or self.model
 
     def apply_defaults(self, chat: ChatParams) -> ChatParams:
-        """Return the request with its unset parameters filled in from this preset."""
         messages = chat.messages
         if self.system and not chat.raw and not any(message.role in {"system", "developer"} for message in messages):
             messages = (ChatMessage(role="system", content=self.system), *messages)
@@ -58,12 +57,10 @@ class PresetStore:
     """The presets in one directory. All methods block on disk I/O."""
 
     def __init__(self, folder: Path) -> None:
-        """Use `folder`, which need not exist yet."""
         self._folder = folder
 
     @classmethod
     def in_model_directory(cls, models: Path) -> "PresetStore":
-        """Return the presets that belong to a model directory."""
         return cls(models / ".presets")
 
     def get(self, name: str) -> Preset | None:
@@ -93,7 +90,6 @@ class PresetStore:
         return presets
 
     def names(self) -> list[str]:
-        """Return the sorted preset names."""
         return sorted(file.stem for file in self._folder.glob("*.json") if not validate_preset_name(file.stem))
 
     def save(self, preset: Preset) -> None:

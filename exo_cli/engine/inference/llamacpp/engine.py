@@ -127,7 +127,6 @@ class LlamaCppEngine:
         return LoadResult(model_bytes, "llama.cpp, weights as stored")
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Run a two-token request."""
         params = ChatParams(
             messages=(ChatMessage(role="user", content="Hello"),),
             sampling=Sampling(temperature=0, max_tokens=2),
@@ -142,7 +141,6 @@ class LlamaCppEngine:
             raise OperationCancelledError("warm-up")
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Validate a request and start its thread."""
         if not isinstance(params, ChatParams):
             raise EngineError(
                 f"the llamacpp engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
@@ -175,11 +173,9 @@ class LlamaCppEngine:
         """Do nothing: there are no other ranks to release."""
 
     def follow(self) -> None:
-        """Raise EngineError: this engine has no follower ranks."""
         raise EngineError("the llamacpp engine supports only one rank", "wrong_rank")
 
     def close(self) -> None:
-        """Release the server and its memory."""
         self._server = None
 
     def _configure_server(self, params: "xllamacpp.CommonParams", model_path: Path) -> None:
@@ -218,7 +214,6 @@ class LlamaCppEngine:
         params.speculative.types = types
 
     def _run_request(self, server: "xllamacpp.Server", task_id: str, request: Request) -> None:
-        """Run a request to completion in its own thread, queuing its output."""
 
         def on_chunk(chunk: Chunk) -> bool:
             try:

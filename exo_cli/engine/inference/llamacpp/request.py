@@ -176,7 +176,6 @@ class Request:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the request has finished or failed."""
         return self._finish_reason is not None or self.failure is not None
 
     @property

@@ -114,7 +114,6 @@ def _find_openblas_set_num_threads() -> "ctypes._NamedFuncPointer | None":
 
 
 def _explain_backend_error(error: Exception) -> str:
-    """Explain in one line why MLX is unavailable and how to fix it."""
     machine, release = platform.machine(), platform.mac_ver()[0]
     if sys.platform == "darwin" and (machine != "arm64" or int(release.partition(".")[0] or 0) < 14):
         return f"mlx needs a Mac with Apple silicon and macOS 14 or newer (this is {machine}, macOS {release})"

@@ -137,7 +137,6 @@ class MlxEngine:
             self._release_ranks_if_idle()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Admit requests whose grammars are ready, then run one scheduler step."""
         yield from self._admit_compiled_requests()
         outputs, profiler = self._active_scheduler.step(), self._loaded.profiler
         yield from profiler.annotate(outputs) if profiler and profiler.task_ids else outputs
@@ -160,7 +159,6 @@ class MlxEngine:
 
     @property
     def cache_bytes(self) -> int:
-        """Size of this rank's KV caches."""
         if self._leader is not None:
             return self._leader.model_runner.kv_caches.size_bytes
         return 0 if self._follower is None else self._follower.rows.size_bytes
@@ -173,7 +171,6 @@ class MlxEngine:
         self._leader = self._follower = self._ring = self._scheduler = None
 
     def _admit_compiled_requests(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Move requests whose grammars are compiled to the scheduler."""
         for task_id, pending in self._grammar_queue.pop_ready(
             is_idle=not self._active_scheduler.has_unfinished_requests
         ):

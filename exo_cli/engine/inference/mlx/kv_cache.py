@@ -133,7 +133,6 @@ class KVCacheStore:
         return bool(_select_checkpointed(self._new_cache()))
 
     def put(self, cache_id: int, cache: PromptCache) -> None:
-        """Store an existing cache under `cache_id`."""
         self._detached[cache_id] = cache
 
     def get(self, cache_id: int) -> PromptCache:
@@ -143,11 +142,9 @@ class KVCacheStore:
         return self._detached[cache_id]
 
     def batch_cache(self, batch: int) -> PromptCache:
-        """Return the KV cache of a decode batch."""
         return self._batches[batch].cache
 
     def batch_size(self, batch: int) -> int:
-        """Return the number of rows in a decode batch."""
         return self._batches[batch].count
 
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
@@ -181,17 +178,14 @@ class KVCacheStore:
         trim_cache(self.batch_cache(batch), count)
 
     def drop(self, cache_id: int) -> None:
-        """Free a detached cache."""
         self._detached.pop(cache_id, None)
         self._pending_forks.pop(cache_id, None)
 
     def clear(self) -> None:
-        """Free all caches."""
         self._detached, self._pending_forks = {}, {}
         self._batches.clear()
 
     def supports_batching(self) -> bool:
-        """Whether the model's caches can be merged into a batch."""
         return all(hasattr(layer_cache, "merge") for layer_cache in iter_leaf_caches(self._new_cache()))
 
     def supports_batched_prefill(self) -> bool:
@@ -212,7 +206,6 @@ class KVCacheStore:
         return sum(map(_count_bytes, (*batches, *self._detached.values())))
 
     def cache_bytes(self, cache_id: int) -> int:
-        """Return the size of a detached cache."""
         return _count_bytes(self.get(cache_id))
 
 

@@ -39,11 +39,9 @@ class KVCacheManager:
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
     def next_cache_id(self) -> int:
-        """Return an unused cache ID."""
         return next(self._cache_ids)
 
     def count_uncached_tokens(self, request: Request) -> int:
-        """Count the request's tokens that the prefix cache does not cover."""
         return len(request.tokens) - self._prefixes.find_longest(request.tokens)[1]
 
     def allocate(self, requests: list[Request]) -> None:
@@ -156,7 +154,6 @@ class KVCacheManager:
             self._cache_prefix(cache_id, tokens, {})
 
     def save(self, disk_cache: DiskPrefixCache) -> None:
-        """Write the prefix cache to disk."""
         disk_cache.write(self._export_prefixes())
 
     def _export_prefixes(self) -> Iterator[tuple[list[int], PromptCache]]:

@@ -102,7 +102,6 @@ class GenericModel:
         self._model, self._new_cache = model, new_cache
 
     def new_cache(self) -> PromptCache:
-        """Create an empty KV cache for one request."""
         return list(self._new_cache(self._model))
 
     def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
@@ -145,11 +144,9 @@ class LocalModelRunner:
 
     @property
     def is_lazy(self) -> bool:
-        """Whether the next decode step is evaluated lazily."""
         return not self._eager or self.kv_caches.batch_size(0) > 1
 
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
-        """Set what images add to the next forward pass."""
         self._model.image_inputs = inputs
 
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
@@ -173,7 +170,6 @@ class LocalModelRunner:
         return lambda: logits
 
     def finish_tasks(self, tasks: int) -> None:
-        """Return unused MLX buffers to the system."""
         mx.clear_cache()
 
 
@@ -213,7 +209,6 @@ class Stage:
         self._backbone.layers[stage_spec.layers.start] = self._input_layer
 
     def new_cache(self) -> list[Any]:
-        """Create an empty KV cache for one request."""
         return list(import_model_module("cache").make_prompt_cache(self._model))
 
     def forward_tokens(self, tokens: mx.array, cache: list[Any]) -> mx.array:

@@ -16,7 +16,6 @@ class RankTimer:
         self._start_time = self._wait_seconds = 0.0
 
     def start(self) -> None:
-        """Start from zero."""
         self._is_running = self._is_valid = True
         self._start_time, self._wait_seconds = self._clock(), 0.0
 
@@ -26,7 +25,6 @@ class RankTimer:
         return self._clock() - self._start_time - self._wait_seconds if self._is_valid else None
 
     def waiting(self) -> AbstractContextManager[None]:
-        """Count a block as wait time."""
         return self._time_wait() if self._is_running else _DISABLED
 
     def add_wait(self, seconds: float) -> None:

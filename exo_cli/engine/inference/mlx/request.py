@@ -160,7 +160,6 @@ class Request:
         return annotate_last_delta(outputs, logprobs=self._logprobs.pop_ready(self._parser.buffered_characters))
 
     def finish(self, reason: FinishReason) -> Iterator[ParsedOutput | GenerationResult]:
-        """Yield any buffered output, then the result."""
         yield from self._replayed
         outputs = [*self._parser.feed(self._detokenizer.flush()), *self._parser.close(is_complete=reason == "stop")]
         logprobs = () if self._logprobs is None else self._logprobs.flush()

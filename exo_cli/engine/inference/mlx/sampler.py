@@ -46,7 +46,6 @@ def make_logits_processors(
 
 
 def _recent_token_ids(count: int, prompt: Sequence[int], output_tokens: Sequence[int]) -> list[int]:
-    """Return the distinct IDs among the last `count` tokens."""
     prompt_count = max(0, count - len(output_tokens))
     return sorted({*output_tokens[-count:], *prompt[len(prompt) - min(prompt_count, len(prompt)) :]})
 
@@ -90,7 +89,6 @@ class LogprobCollector(LogprobBuffer):
         mx.async_eval(*self._gathered)  # type: ignore[no-untyped-call]  # its stub has no types
 
     def read(self, token: int) -> SampledTokenLogprob:
-        """Return the gathered logprobs of the sampled `token`."""
         [sampled_logprob], *top_columns = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._gathered)
         top = sorted(zip(*top_columns, strict=True), key=lambda pair: -pair[1]) if top_columns else []
         top_logprobs = tuple(

@@ -145,7 +145,6 @@ class DecodeBatch:
         self._num_unverified = 0
 
     def __len__(self) -> int:
-        """Return the batch size."""
         return len(self.requests)
 
     def add_requests(self, requests: list[Request], sampled: SampledTokens) -> None:
@@ -193,7 +192,6 @@ class DecodeBatch:
         self._discard_unverified()
 
     def _discard_unverified(self) -> None:
-        """Trim the rest of a draft from the KV cache."""
         if self._num_unverified:
             self._model_runner.trim(self._num_unverified, self._batch_id)
             self._num_unverified = 0
@@ -231,7 +229,6 @@ class DecodeBatch:
         self._release_rows(finished_rows)
 
     def finish_cancelled(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Finish and remove cancelled requests."""
         if any(request.cancelled() for request in self.requests):
             yield from self.synchronize()
             finished_rows = [index for index, request in enumerate(self.requests) if request.cancelled()]
@@ -276,7 +273,6 @@ class DecodeBatch:
         return request
 
     def _start_forward(self) -> LogitsFuture:
-        """Start a forward pass on the sampled tokens."""
         assert self._sampled is not None, "the batch is not empty"
         logits_future = self._forward(self._sampled[0][:, None])
         for request in self.requests:
@@ -333,7 +329,6 @@ class Scheduler:
 
     @property
     def has_unfinished_requests(self) -> bool:
-        """Whether any request is waiting, prefilling or decoding."""
         return bool(self._prefill_queue or self._count_queue or self._decoding)
 
     def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:

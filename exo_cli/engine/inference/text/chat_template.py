@@ -188,7 +188,6 @@ class _Sandbox(ImmutableSandboxedEnvironment):
     intercepted_binops = frozenset({"*", "**"})
 
     def call_binop(self, context: Context, operator: str, left: Any, right: Any) -> Any:
-        """Apply the operator, or raise SecurityError if the result would be too large."""
         if _estimate_result_size(operator, left, right) > _MAX_RESULT_SIZE:
             raise SecurityError(f"the result of {operator} is too large")
         return super().call_binop(context, operator, left, right)

@@ -29,6 +29,5 @@ class LogprobBuffer:
         return tuple(ready)
 
     def flush(self) -> tuple[SampledTokenLogprob, ...]:
-        """Pop all remaining logprobs at the end of the output."""
         ready, self._pending = tuple(logprob for _, logprob in self._pending), deque()
         return ready

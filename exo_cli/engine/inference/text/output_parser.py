@@ -35,7 +35,6 @@ class StopFilter:
 
     @property
     def buffered_characters(self) -> int:
-        """Length of the buffered partial match."""
         return len(self._buffer)
 
     def feed(self, text: str) -> str:
@@ -202,7 +201,6 @@ class OutputParser:
         return self._stop_filter.matched_stop or None
 
     def feed(self, text: str) -> Iterator[ParsedOutput]:
-        """Consume `text` and yield the outputs it completes."""
         while not self.is_finished:
             if self._constrained_calls:
                 yield from self._emit_calls(self._constrained_calls.feed(text))
@@ -248,7 +246,6 @@ class OutputParser:
         return self._constrained_calls
 
     def _on_marker(self, marker: str) -> Iterator[ParsedOutput]:
-        """Apply the state transition for `marker`."""
         if self._state == "call":
             self._call_parts.append(marker)
             if self._tool_parser and marker == self._tool_parser.end:
@@ -378,7 +375,6 @@ class HarmonyParser(OutputParser):
             self._header = marker
 
     def _start_message(self, header: str) -> None:
-        """Select the parser state from a complete header."""
         self._header, self._is_after_marker = None, True
         if self._tool_parser and TO_FUNCTIONS in header:
             self._state, self._call_parts = "call", [header]

@@ -168,11 +168,9 @@ class GrammarQueue:
 
     @property
     def count(self) -> int:
-        """Number of waiting requests."""
         return len(self._waiting)
 
     def add(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
-        """Queue a request and start compiling its grammar."""
         self._waiting[task_id] = PendingGrammar(params, cancelled)
         threading.Thread(target=self._compile, args=(task_id,), daemon=True).start()
 

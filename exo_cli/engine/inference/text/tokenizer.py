@@ -65,11 +65,9 @@ class ModelTokenizer:
 
     @property
     def supports_grammar(self) -> bool:
-        """Whether output can be constrained with this tokenizer."""
         return self.grammar_compiler is not None and bool(self.eos_token_ids)
 
     def without_eos(self) -> "ModelTokenizer":
-        """Return a copy with no EOS tokens."""
         return replace(self, eos_token_ids=frozenset())
 
     def apply_chat_template(
@@ -79,7 +77,6 @@ class ModelTokenizer:
         return self.encode(self.template.render(messages, tools, think))
 
     def create_detokenizer(self, *, continues_text: bool = False) -> "StreamingDetokenizer":
-        """Create a streaming detokenizer for one request."""
         detokenizer = StreamingDetokenizer(self.decode)
         if continues_text:
             # SentencePiece strips the leading space of the first token, so start with a discarded one.
@@ -126,7 +123,6 @@ class StreamingDetokenizer:
         self._read_offset = 0
 
     def add_token(self, token: int) -> str:
-        """Append a token and return the newly completed text."""
         self._window.append(token)
         # A token's text can depend on the previous token, so decode both.
         prefix_text, full_text = self._decode(self._window[: self._read_offset]), self._decode(self._window)

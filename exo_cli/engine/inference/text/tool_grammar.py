@@ -121,7 +121,6 @@ class ConstrainedCalls:
         return self._parser.start + header + self._buffer
 
     def feed(self, text: str) -> list[ToolCall]:
-        """Consume `text`, update `constraint` and return the completed calls."""
         self._buffer += text
         calls = list[ToolCall]()
         while self._read_separator() and (tool := self._read_header()) and (call := self._read_arguments(tool, text)):

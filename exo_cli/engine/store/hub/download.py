@@ -56,7 +56,6 @@ class ProgressTracker:
         return self.peak_bytes - previous_bytes >= min(_MIN_PROGRESS_BYTES, (self._total - previous_bytes) // 8)
 
     def update(self, file: str, count: int) -> None:
-        """Set the downloaded byte count of `file`."""
         with self._lock:
             self._downloaded[file] = count
             downloaded = min(sum(self._downloaded.values()), self._total)

@@ -80,7 +80,6 @@ class HubEndpoint:
         return self.with_retries(name, attempt)
 
     def file_url(self, name: str, commit: str, path: str) -> str:
-        """Return the URL of a file in the repository of the model `name`."""
         return huggingface_hub.hf_hub_url(parse_hub_name(name).repository, path, revision=commit, endpoint=self.address)
 
     def find_xet_file(self, name: str, url: str) -> tuple[str, str] | None:
@@ -119,7 +118,6 @@ class HubEndpoint:
         return match[1] if match else ""
 
     def with_retries(self, subject: str, attempt: Callable[[], T]) -> T:
-        """Call `attempt` and return its result, retrying transient errors."""
         retrier = self.new_retrier(subject)
         while True:
             try:
@@ -128,7 +126,6 @@ class HubEndpoint:
                 retrier.back_off(error)
 
     def new_retrier(self, subject: str) -> Retrier:
-        """Create the retry state for one operation on this endpoint."""
         return Retrier(subject, self.retry_policy, self.log, f"curl -sSI {self.address}  # on the downloading node")
 
     @contextlib.contextmanager

@@ -35,7 +35,6 @@ class TransientError(Exception):
     """A failure that a retry may fix."""
 
     def __init__(self, reason: str, *, status: int = 0, retry_after_seconds: float = 0.0) -> None:
-        """Record the user-facing reason, the HTTP status and the delay the server requested."""
         super().__init__(reason)
         self.reason, self.status, self.retry_after_seconds = reason, status, retry_after_seconds
 
@@ -44,7 +43,6 @@ class Retrier:
     """Retry state of one operation. Only consecutive failures without progress count toward the limit."""
 
     def __init__(self, subject: str, retry_policy: RetryPolicy, log: Callable[[str], None], hint: str) -> None:
-        """Report retried failures to `log`, and attach `hint` to the final error."""
         self._subject, self._retry_policy, self._log, self._hint = subject, retry_policy, log, hint
         self._failures = 0
 

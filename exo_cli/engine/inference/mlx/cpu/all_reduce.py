@@ -196,6 +196,5 @@ class SocketAllReduce:
         return nanoseconds / 1e9
 
     def close(self) -> None:
-        """Close the connections."""
         self._incoming.close()
         self._outgoing.close()

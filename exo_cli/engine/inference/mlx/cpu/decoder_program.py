@@ -84,7 +84,6 @@ class DecoderProgram:
         kv_dtype: str,
         all_reduce: SocketAllReduce | None,
     ) -> None:
-        """Plan the tasks of all layers."""
         self._all_reduce = all_reduce
         self._shape, self._workspace, self._batch_shape = shape, workspace, batch_shape
         self._positions = np.arange(batch_shape[0] * batch_shape[1])

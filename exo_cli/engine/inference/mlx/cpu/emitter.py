@@ -28,19 +28,15 @@ class Value:
     ir: Any
 
     def __add__(self, other: "Value | float") -> "Value":
-        """Emit an addition."""
         return self._apply("fadd" if self._is_float else "add", other)
 
     def __sub__(self, other: "Value | float") -> "Value":
-        """Emit a subtraction."""
         return self._apply("fsub" if self._is_float else "sub", other)
 
     def __mul__(self, other: "Value | float") -> "Value":
-        """Emit a multiplication."""
         return self._apply("fmul" if self._is_float else "mul", other)
 
     def __truediv__(self, other: "Value | float") -> "Value":
-        """Emit a float division."""
         return self._apply("fdiv", other)
 
     def __floordiv__(self, other: "Value | int") -> "Value":
@@ -48,7 +44,6 @@ class Value:
         return self._apply("udiv", other)
 
     def __and__(self, other: int) -> "Value":
-        """Emit a bitwise and."""
         return self._apply("and_", other)
 
     def __rshift__(self, other: int) -> "Value":
@@ -56,7 +51,6 @@ class Value:
         return self._apply("lshr", other)
 
     def __lshift__(self, other: int) -> "Value":
-        """Emit a left shift."""
         return self._apply("shl", other)
 
     def less_than(self, other: "Value | float") -> "Value":
@@ -77,7 +71,6 @@ class Value:
         return self.replace(self.like(other).less_than(self), other)
 
     def multiply_add(self, factor: "Value", addend: "Value") -> "Value":
-        """Emit `self * factor + addend`."""
         return self.math("fmuladd", factor, addend)
 
     def math(self, name: str, *others: "Value") -> "Value":
@@ -188,7 +181,6 @@ class Variable:
 
     @property
     def value(self) -> Value:
-        """The current value."""
         return Value(self._builder, self._builder.load(self._slot, typ=self._type))
 
     @value.setter
@@ -200,13 +192,11 @@ class Emitter:
     """Emits the body of a `compile_kernel` function. `pointers` and `integers` are its arguments."""
 
     def __init__(self, function: Any) -> None:
-        """Start at the function's entry."""
         self.builder = builder = ir.IRBuilder(function.append_basic_block())
         self.scratch, *self.pointers = (Pointer(builder, arg) for arg in function.args if arg.type != LONG)
         self.integers = [Value(builder, arg) for arg in function.args if arg.type == LONG]
 
     def constant(self, values: Sequence[float], element: Any = FLOAT) -> Value:
-        """Return a constant vector."""
         return Value(self.builder, ir.Constant(vector_type(element, len(values)), list(values)))
 
     def accumulator(self, lanes: int) -> Variable:

@@ -78,7 +78,6 @@ class FusedDecoder:
     """Collects the calls to a run of layers and executes them together."""
 
     def __init__(self, layers: list[Any], shape: AttentionShape) -> None:
-        """Start with no programs; each input shape is planned on first use."""
         self._layers, self._shape = layers, shape
         self._workspace = Workspace(layers, shape, 1)
         self._program = lru_cache(_MAX_PROGRAMS)(self._plan)

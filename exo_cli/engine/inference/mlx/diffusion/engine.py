@@ -52,19 +52,16 @@ class DiffusionEngine:
         self._pipeline: DiffusionPipeline | None = None
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Reject a group of several ranks."""
         if len(ring) > 1:
             raise EngineError("the diffusion engine cannot split a model", "no_ring")
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
-        """Load all components."""
         return self._thread.submit(self._load, model_path, on_progress, cancelled).result()
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Skip the warm-up, which would take as long as an image."""
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Start rendering in the model's thread."""
         if not isinstance(params, ImageParams):
             raise EngineError("the diffusion engine only generates images", "unsupported")
         self._thread.submit(self._run_task, task_id, params, cancelled)
@@ -81,7 +78,6 @@ class DiffusionEngine:
         raise EngineError("the diffusion engine cannot split a model", "wrong_rank")
 
     def close(self) -> None:
-        """Release the model and its thread."""
         self._pipeline = None
         self._thread.shutdown()
 

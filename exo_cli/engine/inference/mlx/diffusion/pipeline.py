@@ -58,7 +58,6 @@ class DiffusionPipeline:
         self._generator, self._editor = (wrapper(pipeline=pipeline, model_id=card.model_id) for wrapper in wrappers)
 
     def weights(self) -> list[mx.array]:
-        """Return the weights of all components."""
         return list(dict(tree_flatten([component.parameters() for component in self._components])).values())
 
     def use_cpu_kernels(self, threads: int) -> None:

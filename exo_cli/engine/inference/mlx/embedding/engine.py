@@ -50,12 +50,10 @@ class EmbeddingEngine:
         self._config, self._card = config, config.instance.model_card
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Reject a group of more than one rank."""
         if len(ring) > 1:
             raise EngineError("the mlx-embedding engine cannot split a model", "no_ring")
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
-        """Load the tokenizer and the weights."""
         device.set_wired_limit()
         _configure_allocator()
         if not device.on_gpu():
@@ -89,7 +87,6 @@ class EmbeddingEngine:
         self._scheduler = EmbeddingScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Tokenize a request and queue its inputs."""
         if not isinstance(params, EmbeddingParams) or not self._card.supports(params.capability):
             raise EngineError(f"{self._card.model_id} does not support {params.capability} requests", "unsupported")
         if (params.dimensions or 0) > self._dimensions:
@@ -99,14 +96,12 @@ class EmbeddingEngine:
         self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Run one batch."""
         return self._scheduler.step()
 
     def skip(self) -> None:
         """Do nothing: there are no other ranks to release."""
 
     def follow(self) -> None:
-        """Fail: there are no other ranks."""
         raise EngineError("the embedding engine has only rank 0", "wrong_rank")
 
     def close(self) -> None:

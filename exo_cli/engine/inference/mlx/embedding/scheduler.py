@@ -47,7 +47,6 @@ class EmbeddingScheduler:
         self._is_oldest_turn = False
 
     def add_request(self, task_id: str, request: EmbeddingRequest) -> None:
-        """Queue a request."""
         self._requests[task_id] = request
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:

@@ -25,18 +25,15 @@ class Leader(LeaderRank):
     """Rank 0, which runs the first layers. `_pending_results` is a FIFO of slots for in-flight forward passes."""
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        """Start with one micro-batch per rank and no forward pass in flight."""
         super().__init__(stage, ring)
         self.num_microbatches = ring.size
         self._pending_results: deque[list[mx.array | EngineError]] = deque()
 
     def clear(self) -> None:
-        """Wait for in-flight forward passes, then clear the KV caches on all ranks."""
         self._drain_results()
         super().clear()
 
     def stop_timers(self) -> list[float | None]:
-        """Wait for in-flight forward passes, then return each rank's compute time."""
         self._drain_results()
         return super().stop_timers()
 

@@ -18,7 +18,6 @@ class RankProfiler:
         self._start_time = 0.0
 
     def add_request(self, task_id: str) -> None:
-        """Track a request that the scheduler has accepted."""
         if not self.task_ids:
             self._start_time = time.perf_counter()
             self._leader.start_timers()

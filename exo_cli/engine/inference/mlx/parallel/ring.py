@@ -204,7 +204,6 @@ class LeaderRank(ABC):
     num_microbatches = 1
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        """Set up rank 0 of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
         self.kv_caches = KVCacheStore(stage.new_cache, allows_padded_prefill=stage.allows_padded_prefill)
         self._headroom_bytes, self._headroom_expiry = 0, 0.0
@@ -217,15 +216,12 @@ class LeaderRank(ABC):
         """
 
     def fork(self, cache_id: int, source: int, length: int) -> None:
-        """Create a KV cache from a prefix of another one, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.FORK, cache_id, source, length))
 
     def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
-        """Save the untrimmable layers of a KV cache, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.CHECKPOINT, checkpoint_id, source))
 
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
-        """Restore the untrimmable layers of a forked KV cache, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.RESTORE, cache_id, checkpoint_id))
 
     def available_bytes(self) -> int:
@@ -240,7 +236,6 @@ class LeaderRank(ABC):
         return self._ring.receive().positions << 20
 
     def start_timers(self) -> None:
-        """Start measuring compute time on all ranks."""
         rank_timer.start()
         self._ring.send(FrameHeader(Op.START_TIMER))
 
@@ -253,27 +248,21 @@ class LeaderRank(ABC):
         return [own_seconds, *(None if reply.source < 0 else reply.source + reply.positions / 1e6 for reply in replies)]
 
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
-        """Move the rows of an unbatched KV cache into a decode batch, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.JOIN, cache_id, rows=count, batch=batch))
 
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
-        """Move a row out of a decode batch, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.LEAVE, cache_id, row, batch=batch))
 
     def trim(self, count: int, batch: int) -> None:
-        """Discard the last positions of a batch with one row, on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.TRIM, positions=count, batch=batch))
 
     def drop(self, cache_id: int) -> None:
-        """Free an unbatched KV cache on all ranks."""
         self._broadcast_cache_op(FrameHeader(Op.DROP, cache_id))
 
     def clear(self) -> None:
-        """Clear the KV caches on all ranks, which also lets failed ranks resume."""
         self._broadcast_cache_op(FrameHeader(Op.CLEAR))
 
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
-        """Set what images add to the next forward pass, on all ranks."""
         self._stage.image_inputs = inputs
         for index, name in enumerate(SHARED_FIELDS):
             if (value := getattr(inputs, name, None)) is not None:
@@ -308,7 +297,6 @@ class FollowerRank(ABC):
     """Base class for ranks other than 0: executes frames from the ring. Subclasses provide the forward pass."""
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        """Set up this rank of `ring` with its model shard `stage`."""
         self._stage, self._ring = stage, ring
         self._is_last_rank = ring.rank == ring.size - 1
         self.rows = KVCacheStore(stage.new_cache)
@@ -380,7 +368,6 @@ class FollowerRank(ABC):
             raise GroupLostError(f"rank {self._ring.rank} failed to keep its KV caches in sync: {error}") from error
 
     def _select_cache(self, header: FrameHeader) -> PromptCache:
-        """Return the KV cache that a COMPUTE frame extends."""
         return self.rows.get(header.target) if header.target else self.rows.batch_cache(header.batch)
 
 
