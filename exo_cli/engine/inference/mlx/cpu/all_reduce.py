@@ -175,10 +175,8 @@ class SocketAllReduce:
         scratch = self._scratch(self._size << (buffer.size - 1).bit_length())
         parts = buffer_address(scratch) + size_bytes * np.arange(self._size)
         parts[rank] = buffer_address(buffer)
-        state, ends = (
-            (buffer_address(self._status), self._outgoing.fileno(), self._incoming.fileno()),
-            parts + size_bytes,
-        )
+        state = buffer_address(self._status), self._outgoing.fileno(), self._incoming.fileno()
+        ends = parts + size_bytes
         gather = [
             build_tasks(_compile_exchange(), *state, ends[source], ends[source - 1], size_bytes)
             for source in range(rank, rank - self._size + 1, -1)

@@ -51,10 +51,8 @@ def compile_rope_and_store(shape: AttentionShape, kv_dtype: str) -> CompiledKern
 
     @jit(6, 1)
     def kernel(emitter: Emitter) -> None:
-        (qkv, key_cache, value_cache, rotation, query_norm, key_norm), [head_stride] = (
-            emitter.pointers,
-            emitter.integers,
-        )
+        qkv, key_cache, value_cache, rotation, query_norm, key_norm = emitter.pointers
+        [head_stride] = emitter.integers
 
         def load_pairs(source: Pointer, index: Value) -> list[Value]:
             if shape.interleaved_rope:

@@ -229,8 +229,6 @@ class DecoderProgram:
         out = self._rows(self._workspace.matmul_input, width)[index] + head_bytes
         if self._is_decode:
             return build_tasks(compile_attention(head_dim, kv_dtype, has_mask=False), queries, 0, 0, out, 1)
-        kernel, count = (
-            compile_prefill_attention(head_dim, kv_dtype, tile_size),
-            np.minimum(tile_size, length - position),
-        )
+        kernel = compile_prefill_attention(head_dim, kv_dtype, tile_size)
+        count = np.minimum(tile_size, length - position)
         return build_tasks(kernel, queries, 0, 0, out, count, 0, self._shape.qkv_width, width)

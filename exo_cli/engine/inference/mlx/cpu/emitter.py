@@ -107,6 +107,10 @@ class Value:
         combined: Value = combine(self.shuffle(range(half)), self.shuffle(range(half, self.lanes)))
         return combined.reduce(combine)
 
+    def sum_in_order(self) -> "Value":
+        """Add float32 lanes from first to last, which rounds differently from `reduce`."""
+        return self._wrap(FLOAT(0.0)).call(f"llvm.vector.reduce.fadd.v{self.lanes}f32", FLOAT, self)
+
     def broadcast(self, lanes: int) -> "Value":
         """Repeat a scalar in `lanes` lanes."""
         empty = ir.Constant(vector_type(self.ir.type, 1), ir.Undefined)

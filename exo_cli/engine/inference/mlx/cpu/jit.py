@@ -17,7 +17,7 @@ from exo_cli.engine.inference.mlx.cpu.object_cache import ObjectCacheEntry
 llvm: Any = llvmlite.binding  # llvmlite has no type annotations.
 ir: Any = llvmlite.ir
 Array = np.ndarray[Any, Any]
-_POINTER, _LONG = ir.PointerType(), ir.IntType(64)
+_POINTER = ir.PointerType()
 _CACHE_LINE_BYTES = 64
 _CODEGEN_LEVEL, _SPEED_LEVEL = 3, 2
 _DISABLED_PASSES = ("loop_unrolling", "loop_vectorization")  # The emitters do both; LLVM's only slow the JIT.
@@ -44,12 +44,12 @@ def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], 
     The IR function has an extra first argument, a scratch buffer, which is null in direct calls from Python.
     """
     module = ir.Module()
-    arg_types = [_POINTER] * n_pointers + [_LONG] * n_integers
+    arg_types = [_POINTER] * n_pointers + [LONG] * n_integers
     function = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, *arg_types]), "kernel")
     emit_body(function)
     trampoline = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, _POINTER]), "trampoline")
     builder, (args, scratch) = ir.IRBuilder(trampoline.append_basic_block()), trampoline.args
-    slots = [builder.gep(args, [_LONG(index)], source_etype=_LONG) for index in range(len(arg_types))]
+    slots = [builder.gep(args, [LONG(index)], source_etype=LONG) for index in range(len(arg_types))]
     builder.call(
         function, [scratch, *(builder.load(slot, typ=ir_type) for slot, ir_type in zip(slots, arg_types, strict=True))]
     )
@@ -273,11 +273,6 @@ def load_vector(builder: Any, pointer: Any, offset: Any) -> Any:
 def store_floats(builder: Any, value: Any, pointer: Any, offset: Any) -> None:
     """Emit a store of a float32 scalar or vector at element `offset`."""
     builder.store(value, builder.gep(pointer, [offset], source_etype=FLOAT), align=4)
-
-
-def reduce_sum(builder: Any, vector: Any) -> Any:
-    """Emit the sum of a vector's eight lanes, added in lane order."""
-    return call_external(builder, "llvm.vector.reduce.fadd.v8f32", FLOAT, FLOAT(0.0), vector)
 
 
 def multiply_add(builder: Any, left: Any, right: Any, addend: Any) -> Any:

@@ -14,6 +14,7 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
 from exo_cli.engine.inference.mlx.cpu.jit import (
     FLOAT,
     FLOAT_VECTOR,
@@ -25,14 +26,10 @@ from exo_cli.engine.inference.mlx.cpu.jit import (
     WeightFormat,
     call_external,
     compile_kernel,
-    constant_vector,
     emit_loop,
-    exp2,
     ir,
     load_vector,
     multiply_add,
-    reduce_sum,
-    splat,
     store_floats,
 )
 
@@ -110,18 +107,9 @@ class _MatmulEmitter:
             n_positions, n_rows, columns, out_stride = (
                 builder.trunc(size, INT) for size in (self._n_positions, rows, self._columns, self._out_stride)
             )
-            call_external(
-                *(
-                    builder,
-                    "cblas_sgemm",
-                    ir.VoidType(),
-                    *map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS)),
-                    n_positions,
-                    n_rows,
-                    columns,
-                ),
-                *(FLOAT(1.0), self._x, columns, scratch, columns, FLOAT(0.0), out, out_stride),
-            )
+            layout = map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS))
+            operands = FLOAT(1.0), self._x, columns, scratch, columns, FLOAT(0.0), out, out_stride
+            call_external(builder, "cblas_sgemm", ir.VoidType(), *layout, n_positions, n_rows, columns, *operands)
         builder.ret_void()
 
     def _dequantize_row(self, row: Any, offset: Any, out: Any) -> None:
@@ -148,12 +136,8 @@ class _MatmulEmitter:
 
             self._visit_row(row, accumulate)
             for position, total in zip(positions, self._accumulators, strict=True):
-                store_floats(
-                    builder,
-                    self._reduce_accumulators(total),
-                    self._out,
-                    builder.add(builder.mul(position, self._out_stride), row),
-                )
+                result = self._reduce_accumulators(total)
+                store_floats(builder, result, self._out, builder.add(builder.mul(position, self._out_stride), row))
 
     def _visit_row(self, row: Any, visit: Callable[[int, Any, Any], None]) -> None:
         """Loop over a row, emitting `visit(vector index in group, first column, weights)` for every eight weights."""
@@ -199,46 +183,33 @@ def rms_norm(x: mx.array, weight: mx.array, eps: float) -> mx.array:
 def compile_swiglu() -> CompiledKernel:
     """Compile SwiGLU. The kernel takes the gate, x, out and their length."""
 
-    def emit_body(function: Any) -> None:
-        _, gate, x, out, count = function.args
-        builder = ir.IRBuilder(function.append_basic_block())
-        with emit_loop(builder, count, LANES) as index:
-            gate_values = load_vector(builder, gate, index)
+    @jit(3, 1)
+    def kernel(emitter: Emitter) -> None:
+        gates, x, out = emitter.pointers
+        with emitter.loop(emitter.integers[0], LANES) as index:
+            gate = (gates + index).load(LANES)
             # exp2 clamps to the float32 range; the sigmoid saturates well before that.
-            exponents = builder.fmul(gate_values, constant_vector(-1 / math.log(2), FLOAT_VECTOR))
-            exp_neg_gate = exp2(builder, exponents)
-            result = builder.fdiv(
-                builder.fmul(gate_values, load_vector(builder, x, index)),
-                builder.fadd(exp_neg_gate, constant_vector(1.0, FLOAT_VECTOR)),
-            )
-            store_floats(builder, result, out, index)
-        builder.ret_void()
+            exp_neg_gate = (gate * (-1 / math.log(2))).exp2()
+            (out + index).store(gate * (x + index).load(LANES) / (exp_neg_gate + 1.0))
 
-    return compile_kernel(3, 1, emit_body)
+    return kernel
 
 
 @cache
 def compile_rms_norm(eps: float) -> CompiledKernel:
     """Compile RMSNorm. The kernel takes x, the weight, out, the number of rows and their width."""
 
-    def emit_body(function: Any) -> None:
-        _, x, weight, out, rows, width = function.args
-        builder = ir.IRBuilder(function.append_basic_block())
-        total = builder.alloca(FLOAT_VECTOR)
-        with emit_loop(builder, rows) as row:
-            offset = builder.mul(row, width)
-            builder.store(ir.Constant(FLOAT_VECTOR, None), total)
-            with emit_loop(builder, width, LANES) as index:
-                values = load_vector(builder, x, builder.add(offset, index))
-                builder.store(multiply_add(builder, values, values, builder.load(total, typ=FLOAT_VECTOR)), total)
-            sum_of_squares = reduce_sum(builder, builder.load(total, typ=FLOAT_VECTOR))
-            mean = builder.fadd(builder.fdiv(sum_of_squares, builder.uitofp(width, FLOAT)), FLOAT(eps))
-            inverse_rms = splat(builder, builder.fdiv(FLOAT(1.0), call_external(builder, "llvm.sqrt.f32", FLOAT, mean)))
-            with emit_loop(builder, width, LANES) as index:
-                values = builder.fmul(load_vector(builder, x, builder.add(offset, index)), inverse_rms)
-                store_floats(
-                    builder, builder.fmul(values, load_vector(builder, weight, index)), out, builder.add(offset, index)
-                )
-        builder.ret_void()
+    @jit(3, 2)
+    def kernel(emitter: Emitter) -> None:
+        (x, weight, out), (rows, width) = emitter.pointers, emitter.integers
+        with emitter.loop(rows) as row:
+            offset, squares = row * width, emitter.accumulator(LANES)
+            with emitter.loop(width, LANES) as index:
+                values = (x + offset + index).load(LANES)
+                squares.value = values.multiply_add(values, squares.value)
+            rms = (squares.value.sum_in_order() / width.convert("uitofp", FLOAT) + eps).math("sqrt")
+            scale = rms.like(1.0) / rms
+            with emitter.loop(width, LANES) as index:
+                (out + offset + index).store((x + offset + index).load(LANES) * scale * (weight + index).load(LANES))
 
-    return compile_kernel(3, 2, emit_body)
+    return kernel
