@@ -154,8 +154,7 @@ def _print_help(ctx: typer.Context, value: bool) -> None:
 
 # typer creates its own --help too late for `install_fast_conversion`.
 HelpOption = Annotated[
-    bool,
-    typer.Option("--help", "-h", help="Show this message and exit.", is_eager=True, callback=_print_help),
+    bool, typer.Option("--help", "-h", help="Show this message and exit.", is_eager=True, callback=_print_help)
 ]
 
 
@@ -315,12 +314,7 @@ def root(
     verbose: VerboseOption = False,
     plugins: Annotated[
         bool,
-        typer.Option(
-            "--plugins/--no-plugins",
-            help="Discover plugin commands.",
-            is_eager=True,
-            callback=_set_plugins,
-        ),
+        typer.Option("--plugins/--no-plugins", help="Discover plugin commands.", is_eager=True, callback=_set_plugins),
     ] = True,
     version: Annotated[
         bool, typer.Option("--version", help="Print the version.", is_eager=True, callback=_print_version)

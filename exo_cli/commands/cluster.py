@@ -99,8 +99,7 @@ def promote(
 
 _JOIN_PHASE_LABELS = {"seeking": "looking for the master", "joining": "fetching a snapshot", "catching": "catching up"}
 ListenOption = Annotated[
-    str | None,
-    typer.Option(metavar="HOST:PORT", help="Address to listen on for peers, as in exo node start."),
+    str | None, typer.Option(metavar="HOST:PORT", help="Address to listen on for peers, as in exo node start.")
 ]
 StrictOption = Annotated[
     bool, typer.Option("--strict", help="Create a cluster that requires a quorum of voters to make progress.")
@@ -185,8 +184,7 @@ HANDOVER_TIMEOUT_SECONDS = 20.0  # detecting a newly lost node takes half of thi
 
 
 def leave(
-    ctx: typer.Context,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
+    ctx: typer.Context, yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False
 ) -> None:
     """Remove this machine from its cluster.
 
@@ -463,10 +461,7 @@ def _wait_until_joined(host: Host) -> rpc.ItemResult[rpc.Cluster]:
 
 
 app = typer.Typer(
-    help="Create, join and manage a cluster.",
-    rich_markup_mode=None,
-    add_completion=False,
-    no_args_is_help=True,
+    help="Create, join and manage a cluster.", rich_markup_mode=None, add_completion=False, no_args_is_help=True
 )
 app.command()(init)
 app.command()(join)

@@ -17,10 +17,7 @@ from exo_cli.api import FailedError, Host, NotFoundError, UsageError
 from exo_cli.engine.system.installation import reinstall_command
 
 app = typer.Typer(
-    help="Print or install shell completion scripts.",
-    rich_markup_mode=None,
-    add_completion=False,
-    no_args_is_help=True,
+    help="Print or install shell completion scripts.", rich_markup_mode=None, add_completion=False, no_args_is_help=True
 )
 
 

@@ -80,10 +80,7 @@ def edit_toml(text: str, key: str, value: object) -> str:
 
 
 app = typer.Typer(
-    help="Get and set default options.",
-    rich_markup_mode=None,
-    add_completion=False,
-    no_args_is_help=True,
+    help="Get and set default options.", rich_markup_mode=None, add_completion=False, no_args_is_help=True
 )
 SETTING = views.Kind(
     "Setting",

@@ -10,15 +10,7 @@ from typing import Annotated, Generic, TypeVar
 
 import typer
 
-from exo_cli.api import (
-    PRODUCT,
-    EndpointOption,
-    Host,
-    UsageError,
-    decode_vector,
-    normalize_model_name,
-    split_inputs,
-)
+from exo_cli.api import PRODUCT, EndpointOption, Host, UsageError, decode_vector, normalize_model_name, split_inputs
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.text import replace_invalid_utf8

@@ -35,8 +35,7 @@ def events(
         ),
     ] = None,
     command: Annotated[
-        str | None,
-        typer.Option("--exec", metavar="COMMAND", help="Pipe each event to COMMAND instead of printing it."),
+        str | None, typer.Option("--exec", metavar="COMMAND", help="Pipe each event to COMMAND instead of printing it.")
     ] = None,
     reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
     output: Annotated[

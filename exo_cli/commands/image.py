@@ -43,8 +43,7 @@ def image(
         str | None, typer.Argument(metavar="PROMPT", help="Description of the image; read from stdin if omitted.")
     ] = None,
     model: Annotated[
-        str | None,
-        typer.Option("--model", "-m", metavar="MODEL", help="Image model; optional if only one is placed."),
+        str | None, typer.Option("--model", "-m", metavar="MODEL", help="Image model; optional if only one is placed.")
     ] = None,
     edit: Annotated[
         str | None, typer.Option(metavar="FILE", help="PNG, JPEG or WebP image to edit (- for stdin).")

@@ -62,16 +62,14 @@ PresetNameArgument = Annotated[
     str | None, typer.Argument(metavar="NAME", help="Preset name.", show_default="the name in --file")
 ]
 BaseModelOption = Annotated[
-    str | None,
-    typer.Option("--from", metavar="MODEL", help="Base model: a name, directory, GGUF file or preset."),
+    str | None, typer.Option("--from", metavar="MODEL", help="Base model: a name, directory, GGUF file or preset.")
 ]
 System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
 Temperature = Annotated[float | None, typer.Option(min=0, max=10, metavar="T", help="Sampling temperature.")]
 TopP = Annotated[float | None, typer.Option(min=0.001, max=1, metavar="P", help="Nucleus sampling probability mass.")]
 TopK = Annotated[int | None, typer.Option(min=0, metavar="N", help="Sample from the N most likely tokens.")]
 MinP = Annotated[
-    float | None,
-    typer.Option(min=0, max=1, metavar="P", help="Minimum token probability, relative to the top token."),
+    float | None, typer.Option(min=0, max=1, metavar="P", help="Minimum token probability, relative to the top token.")
 ]
 RepetitionPenalty = Annotated[
     float | None,
@@ -85,8 +83,7 @@ FrequencyPenalty = Annotated[
     float | None, typer.Option(min=-2, max=2, metavar="P", help="Penalize tokens by their count in the output.")
 ]
 LogitBias = Annotated[
-    list[str] | None,
-    typer.Option(metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable."),
+    list[str] | None, typer.Option(metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable.")
 ]
 PresetFileOption = Annotated[
     str | None,
@@ -183,8 +180,7 @@ ClusterOption = Annotated[
     bool, typer.Option("--cluster", help="List models and downloads on all nodes; requires a running node.")
 ]
 RevisionOption = Annotated[
-    str | None,
-    typer.Option("--revision", metavar="REVISION", help="Branch, tag or commit, as in MODEL@REVISION."),
+    str | None, typer.Option("--revision", metavar="REVISION", help="Branch, tag or commit, as in MODEL@REVISION.")
 ]
 
 

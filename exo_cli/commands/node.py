@@ -118,8 +118,7 @@ _POLL_SECONDS = 0.2
 def logs(
     ctx: typer.Context,
     node: Annotated[
-        str | None,
-        typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.", show_default="the local node"),
+        str | None, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.", show_default="the local node")
     ] = None,
     lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of recent lines to show.")] = 50,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines.")] = False,
@@ -196,8 +195,7 @@ EngineOption = Annotated[
     ),
 ]  # fmt: skip
 ListenOption = Annotated[
-    str | None,
-    typer.Option(metavar="HOST:PORT", help="Address to listen on for peers; uses PORT, PORT+1 and PORT+2."),
+    str | None, typer.Option(metavar="HOST:PORT", help="Address to listen on for peers; uses PORT, PORT+1 and PORT+2.")
 ]
 AdvertiseOption = Annotated[
     str | None,
@@ -219,25 +217,20 @@ RecordOption = Annotated[
 ChaosOption = Annotated[
     str | None,
     typer.Option(
-        metavar="FAULTS",
-        help="Inject network faults for testing, e.g. drop=5%,lose=1%,delay=10ms-200ms,seed=7.",
+        metavar="FAULTS", help="Inject network faults for testing, e.g. drop=5%,lose=1%,delay=10ms-200ms,seed=7."
     ),
 ]
 SavePrefixesOption = Annotated[
-    str | None,
-    typer.Option(metavar="SIZE", help="Persist the prefix cache to disk, up to SIZE (e.g. 2GB)."),
+    str | None, typer.Option(metavar="SIZE", help="Persist the prefix cache to disk, up to SIZE (e.g. 2GB).")
 ]
 TrustOption = Annotated[
-    bool,
-    typer.Option("--trust-remote-code", help="Run code shipped with a model, with your full privileges."),
+    bool, typer.Option("--trust-remote-code", help="Run code shipped with a model, with your full privileges.")
 ]
 VoteOption = Annotated[
-    bool,
-    typer.Option("--vote/--no-vote", help="Vote in master elections; disable on nodes that are often offline."),
+    bool, typer.Option("--vote/--no-vote", help="Vote in master elections; disable on nodes that are often offline.")
 ]
 StrictOption = Annotated[
-    bool,
-    typer.Option("--strict", help="Create a cluster that requires a quorum of voters to make progress."),
+    bool, typer.Option("--strict", help="Create a cluster that requires a quorum of voters to make progress.")
 ]
 CpuDtypeOption = Annotated[
     str | None,
@@ -248,12 +241,10 @@ CpuDtypeOption = Annotated[
 ]  # fmt: skip
 
 ShareOption = Annotated[
-    bool,
-    typer.Option("--share/--no-share", help="Download model files from peers and serve files to them."),
+    bool, typer.Option("--share/--no-share", help="Download model files from peers and serve files to them.")
 ]
 BeaconOption = Annotated[
-    bool,
-    typer.Option("--beacon/--no-beacon", help="Discover cluster peers on the local network (UDP 7100)."),
+    bool, typer.Option("--beacon/--no-beacon", help="Discover cluster peers on the local network (UDP 7100).")
 ]
 RdmaOption = Annotated[
     bool,
@@ -368,8 +359,7 @@ def _check_interface(interface: str, option: str) -> None:
     if interface not in names:
         available = ", ".join(names)
         raise UsageError(
-            f"{option}: unknown interface {interface!a}; available: {available}",
-            f"exo node start {option} {names[-1]}",
+            f"{option}: unknown interface {interface!a}; available: {available}", f"exo node start {option} {names[-1]}"
         )
 
 
@@ -383,8 +373,7 @@ def _validate_name(name: str) -> str | None:
 
 PrintOption = Annotated[bool, typer.Option("--print", help="Print the service file without installing it.")]
 SystemOption = Annotated[
-    bool,
-    typer.Option("--system", help="On macOS, install a launchd daemon that starts at boot (uses sudo)."),
+    bool, typer.Option("--system", help="On macOS, install a launchd daemon that starts at boot (uses sudo).")
 ]
 _NON_SERVICE_PARAMS = {"ctx", "detach", "solo", "output", "chaos"}  # fault injection must not persist
 

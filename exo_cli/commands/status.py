@@ -21,8 +21,7 @@ STATUS = views.Kind("Status", "cluster", "cluster_id", ())
 def status(
     ctx: typer.Context,
     check: Annotated[
-        bool,
-        typer.Option("--check", help="Exit with 8 if anything is pending or unresponsive, 7 if failed."),
+        bool, typer.Option("--check", help="Exit with 8 if anything is pending or unresponsive, 7 if failed.")
     ] = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,

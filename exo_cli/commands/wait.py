@@ -34,8 +34,7 @@ def wait(
     targets: Annotated[
         list[str],
         typer.Argument(
-            metavar="TARGET",
-            help="instance/ID, runner/ID, task/ID, node/NAME, an ID prefix or a model name.",
+            metavar="TARGET", help="instance/ID, runner/ID, task/ID, node/NAME, an ID prefix or a model name."
         ),
     ],
     goal: Annotated[

@@ -39,8 +39,7 @@ Model = Annotated[
     ),
 ]
 File = Annotated[
-    list[str] | None,
-    typer.Option(metavar="FILE", help="Add a text file to the prompt (- for stdin); repeatable."),
+    list[str] | None, typer.Option(metavar="FILE", help="Add a text file to the prompt (- for stdin); repeatable.")
 ]
 ImageFile = Annotated[
     list[str] | None,
@@ -134,8 +133,7 @@ FrequencyPenalty = Annotated[
 LogitBias = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="TOKEN=B",
-        help="Add B (-100 to 100) to a token's logit; repeatable. --top-logprobs shows token IDs.",
+        metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable. --top-logprobs shows token IDs."
     ),
 ]
 JsonSchema = Annotated[
@@ -174,9 +172,7 @@ Tools = Annotated[
 Timeout = Annotated[
     float | None,
     typer.Option(
-        metavar="TIME",
-        help="Time limit per response, including queuing and model loading.",
-        show_default="no limit",
+        metavar="TIME", help="Time limit per response, including queuing and model loading.", show_default="no limit"
     ),
 ]
 Stdin = Annotated[bool, typer.Option("--stdin/--no-stdin", help="Append piped stdin to the prompt.")]

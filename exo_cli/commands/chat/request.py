@@ -30,8 +30,7 @@ def read_attachments(host: Host, files: Sequence[str]) -> list[str]:
         remaining_bytes -= len(text.encode())
         if remaining_bytes < 0:
             raise UsageError(
-                f"--file: {file}: {PROMPT_TOO_LONG}",
-                f"head -c 10000 {quote_path(file)} | exo chat --file -",
+                f"--file: {file}: {PROMPT_TOO_LONG}", f"head -c 10000 {quote_path(file)} | exo chat --file -"
             )
         texts.append(f"File {'stdin' if file == '-' else file}:\n{text}")
     return texts

@@ -9,12 +9,7 @@ from typing import TypedDict
 from exo_cli import __version__
 from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.net.addresses import (
-    CONTROL_PORT_OFFSET,
-    DATA_PORT_OFFSET,
-    PUBLISH_PORT_OFFSET,
-    split_address,
-)
+from exo_cli.engine.net.addresses import CONTROL_PORT_OFFSET, DATA_PORT_OFFSET, PUBLISH_PORT_OFFSET, split_address
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 from exo_cli.engine.net.local_network import describe_network_error
 

@@ -25,14 +25,7 @@ from exo_cli.engine.core.models.weight_files import (
     requires_remote_code,
 )
 from exo_cli.engine.store import diffusers_layout
-from exo_cli.engine.store.files import (
-    CONFIG,
-    INDEX,
-    TOKENIZER,
-    is_auxiliary_file,
-    is_module_file,
-    select_weight_files,
-)
+from exo_cli.engine.store.files import CONFIG, INDEX, TOKENIZER, is_auxiliary_file, is_module_file, select_weight_files
 from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
 from exo_cli.engine.store.hub.gguf import fetch_gguf_header, select_gguf_paths
 from exo_cli.engine.store.manifest import Manifest, is_safe_filename

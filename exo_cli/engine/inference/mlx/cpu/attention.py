@@ -13,13 +13,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable, jit
-from exo_cli.engine.inference.mlx.cpu.jit import (
-    INT,
-    LANES,
-    Array,
-    CompiledKernel,
-    host_features,
-)
+from exo_cli.engine.inference.mlx.cpu.jit import INT, LANES, Array, CompiledKernel, host_features
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks, pool
 
 MASKED_SCORE = -1e30

@@ -23,11 +23,7 @@ class JacclChannel(MlxChannel):
         with tempfile.NamedTemporaryFile("w", prefix="exo-rdma-", suffix=".json") as file:
             json.dump(devices, file)
             file.flush()
-            settings = {
-                "MLX_RANK": str(rank),
-                "MLX_JACCL_COORDINATOR": coordinator,
-                "MLX_IBV_DEVICES": file.name,
-            }
+            settings = {"MLX_RANK": str(rank), "MLX_JACCL_COORDINATOR": coordinator, "MLX_IBV_DEVICES": file.name}
             os.environ.update(settings)
             try:
                 group = mx.distributed.init(backend="jaccl", strict=True)
