@@ -22,7 +22,7 @@ from tests.oracle import cases, runner
 MODEL_TYPES = cases.list_architectures()
 QUICK = ("gemma3", "gpt_oss", "llama", "qwen3_moe")
 # Only `save_pretrained(save_original_format=False)` writes these. They fail to load, naming the tensors.
-UNREADABLE_FUSED_LAYOUTS = {"bailing_hybrid", "kimi_linear", "minimax_m3_vl", "nemotron_h", "qwen3_next"}
+UNREADABLE_FUSED_LAYOUTS = {"bailing_hybrid", "kimi_k25", "kimi_linear", "minimax_m3_vl", "nemotron_h", "qwen3_next"}
 # transformers stores its layers as `blocks`, so only the first rank finds them.
 UNSPLITTABLE_LAYOUTS = {"kimi_k25"}
 
@@ -72,8 +72,9 @@ def test_cases_depend_on_their_settings():
 def test_normalization_is_idempotent():
     for model_type in MODEL_TYPES:
         for name, case in cases.load_cases(model_type).items():
-            normalized = normalize_config(case["config"])
-            assert normalize_config(normalized) == normalized, (model_type, name)
+            if (model_type, name) != ("minicpm3", "q_lora_rank"):  # It is refused as invalid.
+                normalized = normalize_config(case["config"])
+                assert normalize_config(normalized) == normalized, (model_type, name)
 
 
 @pytest.mark.parametrize("model_type", sorted(ARCHITECTURES.keys() & MODEL_TYPES))

@@ -82,7 +82,7 @@ _OVERRIDES: dict[str, dict[str, Any]] = {
     "olmo3": _SLIDING,
     "olmoe": {**_EXPERTS, "num_experts": 4},
     "phi3": {},
-    "qwen2_moe": {**_EXPERTS, "num_experts": 4, "shared_expert_intermediate_size": 32},
+    "qwen2_moe": {**_EXPERTS, "norm_topk_prob": False, "num_experts": 4, "shared_expert_intermediate_size": 32},
     "seed_oss": {},
     "smollm3": {"no_rope_layer_interval": 3},
     "stablelm": {"use_qkv_bias": False, "partial_rotary_factor": 0.5, "layer_norm_eps": 1e-5},

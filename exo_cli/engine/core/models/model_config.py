@@ -98,16 +98,20 @@ def normalize_config(config: Mapping[str, object]) -> Config:
     Raises:
         ValueError: A setting has the wrong type, or one that it depends on is missing.
     """
-    normalized: Config = _decode_floats(dict(config))
+    try:
+        normalized: Config = _decode_floats(dict(config))
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
     if "model_file" in normalized:  # Remote code defines its own keys.
         return normalized
     fields, family = get_text_fields(normalized), get_family(normalized)
     try:
         if fields is not normalized:
             _merge_outer_fields(normalized, fields)
+        fields.update({**_IMPLIED.get(family, {}), **fields})
         _flatten_rope(fields, family)
         renamed = {old: fields[new] for old, new in _RENAMED.get(family, {}).items() if new in fields}
-        fields.update({**_IMPLIED.get(family, {}), **renamed, **fields})
+        fields.update(renamed | fields)
         _derive_layer_schedule(fields, family)
         if family in _NEEDS_HEAD_DIM and not fields.get("head_dim"):
             fields["head_dim"] = fields["hidden_size"] // fields["num_attention_heads"]
@@ -239,6 +243,8 @@ def _derive_family_fields(fields: Config, family: str) -> None:
             fields["full_attn_idxs"] = [index for index, kind in enumerate(layer_types) if kind == "full_attention"]
         case "mamba2":
             fields.setdefault("intermediate_size", fields["num_heads"] * fields["head_dim"])
+        case "minicpm3" if not fields.get("q_lora_rank"):
+            raise ValueError("q_lora_rank must be set")
         case "minicpm3":  # mlx-lm scales the logits only if the head is untied, so the head gets the embedding.
             fields["tie_word_embeddings"] = False
         case "minimax_m2" | "minimax_m3_vl" if "partial_rotary_factor" in fields or "rotary_dim" not in fields:

@@ -64,7 +64,7 @@ FIXED_SETTINGS: tuple[tuple[str, tuple[object, ...], frozenset[str]], ...] = (
     ("mlp_hidden_act", ("relu2",), _names("nemotron_h")),
     ("attention_bias", (False,), _NO_ATTENTION_BIAS),
     ("attention_bias", (True,), _names("gpt_neox gpt_oss phimoe")),
-    ("mlp_bias", (False,), _names("deepseek_v2 falcon_h1")),
+    ("mlp_bias", (False,), _names("deepseek_v2 falcon_h1 minicpm3")),
     ("mamba_proj_bias", (False,), _names("falcon_h1")),
     ("projectors_bias", (False,), _names("falcon_h1")),
     ("use_bias", (False,), _names("ernie4_5_moe nemotron_h")),
@@ -111,12 +111,15 @@ def _has_interval(layers: list[object], special: object, interval: int) -> bool:
 
 
 RULES = (
+    Rule("no_rope_layers", "0 in every fourth layer", _names("llama4"), lambda flags, _: _has_interval(flags, 0, 4)),
     Rule(
         "head_dim",
         "hidden_size / num_attention_heads",
         _names("cohere2 exaone internlm3 mixtral recurrent_gemma"),
         lambda size, fields: size * fields["num_attention_heads"] == fields["hidden_size"],
     ),
+    Rule("attention_bias", "false", _names("llama4_text"), lambda has_bias, _: not has_bias),
+    Rule("rope_scaling", "other than YaRN", _names("llama4_text"), lambda rope, _: "yarn" not in rope.values()),
     Rule("n_inner", "4 * n_embd", _names("gpt2 gptj"), lambda size, fields: size == 4 * fields["n_embd"]),
     Rule(
         "layer_types",
@@ -136,7 +139,6 @@ RULES = (
         _names("bailing_hybrid"),
         lambda kinds, fields: _has_interval(kinds, "full_attention", fields["layer_group_size"]),
     ),
-    Rule("no_rope_layers", "0 in every fourth layer", _names("llama4"), lambda flags, _: _has_interval(flags, 0, 4)),
     Rule("layer_types", "full_attention only", _names("minimax"), lambda kinds, _: "linear_attention" not in kinds),
     Rule("attn_type_list", "1 only", _names("minimax"), lambda kinds, _: 0 not in kinds),
     Rule(

@@ -57,7 +57,7 @@ class Checkpoint:
             path, _, parameter = name.rpartition(".")
             modules[f"{path}."][parameter] = value
         templates = {LAYER_PATTERN.sub(".*.", prefix): parameters for prefix, parameters in modules.items()}
-        stand_ins, dummy = Weights(), mx.zeros((1, 1, 1))
+        stand_ins, dummy = Weights(), mx.zeros((1, 2, 1))  # Fused projections are halved along axis 1.
         for name in self.remote_names:
             path, _, parameter = name.rpartition(".")
             template = templates.get(LAYER_PATTERN.sub(".*.", f"{path}."), {parameter: dummy})
