@@ -12,6 +12,8 @@ from exo_cli.engine.core.models.weight_files import LAYER_PATTERN
 _REPLACEABLE = {"RoPE", "YarnRoPE", "SuScaledRoPE", "DeepseekV2YarnRotaryEmbedding"}
 _SCALES_ONLY_FULL_ATTENTION = {"gemma3", "gemma3n", "olmo3"}
 _IGNORES_PARTIAL_FACTOR = {"glm", "recurrent_gemma"}
+_OTHER_BASE_KEYS = {"attn_config", "layer_rope_theta", "swa_rope_theta"}
+"""Keys from which mlx-lm takes a layer's base, in place of `rope_theta`."""
 
 
 def fix_rope(model: Any, fields: Config, family: str) -> None:
@@ -29,7 +31,7 @@ def fix_rope(model: Any, fields: Config, family: str) -> None:
         )
         if is_per_type:  # transformers reads this only from a flat `rope_parameters`.
             parameters.pop("truncate", None)
-        if fields.keys() & {"layer_rope_theta", "attn_config"} or "rope_theta" not in parameters:
+        if fields.keys() & _OTHER_BASE_KEYS or "rope_theta" not in parameters:
             parameters["rope_theta"] = getattr(built, "base", None)
         if kind == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
             built._scale = parameters.get("attention_factor") or built._scale
