@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import queue
+import re
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,6 +38,8 @@ from exo_cli.engine.runner.protocol import (
 
 MAX_WAITING_TASKS = 64
 _CHUNK_BYTES = 1 << 16
+_RESOURCE_ERROR = re.compile(r"malloc\]|out of memory|Failed to open|Unable to read|\(os error")
+"""How MLX and tokenizers report memory and I/O errors, which they do not raise as MemoryError or OSError."""
 _TASK_ID: TypeAdapter[str] = TypeAdapter(Identifier)
 
 
@@ -368,7 +371,9 @@ def format_exception(error: BaseException) -> str:
 
 def select_exit_code(error: BaseException) -> int:
     """Return the exit code for a fatal error: 1, unless it is permanent. I/O and memory errors may pass."""
-    if not isinstance(error, EngineError) or isinstance(error.__cause__, OSError | MemoryError):
+    cause = error.__cause__
+    is_transient = isinstance(cause, OSError | MemoryError) or _RESOURCE_ERROR.search(str(cause))
+    if is_transient or not isinstance(error, EngineError):
         return 1
     return int(PERMANENT_EXIT_CODES.get(error.code, 1))
 

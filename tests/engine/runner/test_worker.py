@@ -86,6 +86,11 @@ def test_unencodable_request_is_rejected_and_keeps_queue_position(pipe):
         ("bad_model", ValueError(), 12),
         ("unsupported_model", None, 9),
         ("bad_model", OSError(), 1),
+        ("bad_model", RuntimeError("[load_safetensors] Invalid json header length file x"), 12),
+        ("bad_model", RuntimeError("[load_safetensors] Failed to open file x"), 1),
+        ("bad_model", RuntimeError("[metal::malloc] Resource limit (499000) exceeded."), 1),
+        ("bad_model", Exception("Too many open files (os error 24)"), 1),
+        ("no_backend", RuntimeError("cudaMallocAsync(&data, size, stream) failed: out of memory"), 1),
         ("no_ring", None, 1),
     ],
 )
