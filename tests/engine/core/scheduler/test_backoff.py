@@ -1,6 +1,5 @@
 """KeyedBackoff: per-key exponential backoff from 0.5 s to 10 s."""
 
-
 from hypothesis import given
 from hypothesis import strategies as st
 

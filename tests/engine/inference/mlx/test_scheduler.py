@@ -32,7 +32,9 @@ MODEL_RUNNERS = {
     "eager": partial(LocalModelRunner, eager=True),
     "microbatched": MicrobatchRunner,
 }
-parametrize_model_runner = pytest.mark.parametrize("runner_factory", MODEL_RUNNERS.values(), ids=MODEL_RUNNERS)
+parametrize_model_runner = pytest.mark.parametrize(
+    "runner_factory", sample(MODEL_RUNNERS.values(), MicrobatchRunner), ids=MODEL_RUNNERS
+)
 
 
 @pytest.fixture(scope="module")
@@ -96,12 +98,18 @@ class SchedulerHarness:
         return result
 
 
+_UNBATCHED_TEXTS = {}
+
+
 def generate_unbatched(model, prompts, **sampling):
+    """Return the text that each prompt yields alone. Many tests compare with the same ones, so they are kept."""
     texts = {}
     for task_id, text in prompts.items():
-        harness = SchedulerHarness(model)
-        harness.add_request(task_id, text, **sampling)
-        texts |= harness.finish()
+        if (key := (model[0], text, *sampling.items())) not in _UNBATCHED_TEXTS:
+            harness = SchedulerHarness(model)
+            harness.add_request(task_id, text, **sampling)
+            _UNBATCHED_TEXTS[key] = harness.finish()[task_id]
+        texts[task_id] = _UNBATCHED_TEXTS[key]
     return texts
 
 
@@ -114,7 +122,8 @@ def generate_unbatched(model, prompts, **sampling):
             for name in BATCHING_ARCHITECTURES
             if name != "llama"
         ),
-        *(("gemma3_text", runner) for runner in list(MODEL_RUNNERS.values())[1:]),
+        ("gemma3_text", MODEL_RUNNERS["eager"]),
+        pytest.param("gemma3_text", MicrobatchRunner, marks=pytest.mark.long),
     ],
 )
 def test_batched_output_equals_unbatched(models, architecture, runner_factory):
@@ -272,7 +281,7 @@ def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_fac
     assert harness.finish() == generate_unbatched(models("llama"), {"first": "first", "last": "last"}, max_tokens=40)
 
 
-@pytest.mark.parametrize("seed", sample(range(15), 0, 1, 2))
+@pytest.mark.parametrize("seed", sample(range(15), 0))
 def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, seed):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     rng, lengths = random.Random(seed), {}
