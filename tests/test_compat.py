@@ -8,10 +8,13 @@ from pkgutil import resolve_name
 from types import SimpleNamespace
 
 import pytest
+import typer
 
 from exo_cli import compat
-from exo_cli.api import Console, Endpoint, Host
+from exo_cli.api import Console, Endpoint, Host, UsageError
 from exo_cli.compat.table import MOVED_MODULES, RENAMED
+from exo_cli.engine.inference import Engine
+from exo_cli.engine.inference.scripted import ScriptedEngine
 
 
 @pytest.mark.parametrize("module_name", RENAMED)
@@ -93,3 +96,39 @@ def test_adapt_gives_current_names_to_a_structural_implementation():
     compat.adapt(namespace, Console)
     assert (plugin.info("x"), plugin.stdin_is_tty, namespace.info("x")) == ("x", True, 1)
     assert not hasattr(plugin, "read_lines")
+
+
+def test_override_that_declares_old_keywords_gets_them():
+    class Recorder(Console):
+        def error(self, error, *, machine=False):
+            calls.append((error, machine))
+
+        def piped(self, most_bytes):
+            return most_bytes
+
+    calls, host = [], Host(Recorder())
+    with pytest.raises(typer.Exit):
+        host.fail_all([failure := UsageError("bad")])
+    assert calls == [(failure, False)]
+    assert host.console.read_stdin(max_bytes=3) == 3
+
+
+def test_engine_may_change_a_default_under_its_old_name():
+    class Plugin(Engine):
+        seats = 1
+
+    compat.adapt(plugin := Plugin(), Engine)
+    plugin.seats = 4
+    assert plugin.max_concurrent_requests == 4
+
+
+def test_adapt_follows_delegation_and_methods_replaced_on_an_instance():
+    class Proxy:
+        def __getattr__(self, name):
+            return getattr(SimpleNamespace(begin=len, seats=2), name)
+
+    proxy, patched = Proxy(), ScriptedEngine.__new__(ScriptedEngine)
+    patched.begin = len
+    compat.adapt(proxy, Engine)
+    compat.adapt(patched, Engine)
+    assert (proxy.add_request, proxy.max_concurrent_requests, patched.add_request) == (len, 2, len)

@@ -25,9 +25,13 @@ def install_import_hook() -> None:
 
 def adapt(implementation: object, protocol: type) -> None:
     """Give the current member names to an object that implements a released `protocol` without inheriting from it."""
-    own = {*dir(type(implementation)), *getattr(implementation, "__dict__", ())}
+    attributes = getattr(implementation, "__dict__", {})
+    own = {*dir(type(implementation)), *attributes}
     for old, new, _ in _iter_renames(protocol.__module__, protocol.__name__):
-        if old in own and new not in own:
+        if new in own:
+            if callable(attributes.get(old)):  # a method that was replaced on the instance
+                attributes[new] = attributes[old]
+        elif old in own or (not hasattr(implementation, new) and hasattr(implementation, old)):  # or by `__getattr__`
             try:
                 setattr(type(implementation), new, _forward_to(old))
             except TypeError:  # a built-in type, such as SimpleNamespace
@@ -124,12 +128,23 @@ def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str
 
     def init_subclass(subclass: Any, /, **kwargs: object) -> None:
         (own_hook.__get__(None, subclass) if own_hook else super(cls, subclass).__init_subclass__)(**kwargs)  # type: ignore[arg-type]  # mypy wants a literal class
-        for old, new, _ in renames:
+        for old, new, keywords in renames:
             owner = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
             if new not in owner and owner[old] is not vars(cls)[old]:
-                setattr(subclass, new, owner[old])
+                # A plain value is only a default, which an instance may replace under the old name.
+                setattr(subclass, new, owner[old] if hasattr(owner[old], "__get__") else _forward_to(old))
+            if keywords:
+                _pass_old_keywords(subclass, new, keywords)
 
     cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, method-assign]  # the purpose
+
+
+def _pass_old_keywords(cls: type, name: str, new_names: Mapping[str, str]) -> None:
+    """Let a method that declares old keywords be called with the current ones."""
+    if code := getattr(method := getattr(cls, name), "__code__", None):
+        parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+        if old_names := {new: old for old, new in new_names.items() if old in parameters}:
+            setattr(cls, name, _accept_keywords(method, old_names))
 
 
 def _forward_to(name: str) -> property:

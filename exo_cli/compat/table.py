@@ -84,6 +84,7 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "DownloadProgress.serves": "has_layers",
     },
     "exo_cli.engine.core.ids": {
+        "ClusterId": "builtins:str",
         "derived": "derive_id",
         "AnId": "Identifier",
         "AModelName": "ModelName",
@@ -247,6 +248,7 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "Console.read_stdin": ("read_stdin", {"most_bytes": "max_bytes"}),
     },
     "exo_cli.ui.output": {
+        "Message": "JsonObject",
         "OutputPrinter.takes_summary": "allows_summary",
         "OutputPrinter.is_cut": "truncates_lines",
         "OutputPrinter.format_among": "resolve_format",
