@@ -43,6 +43,12 @@ def fp8(weight, block=(128, 128), *, exponents=False):
     return {"weight": codes, **tensors}, ((word + 0x7FFF + (word >> 16 & 1)) & 0xFFFF0000).view(np.float32)
 
 
+def fp8_for_vllm(weight):
+    tensors, exact = fp8(weight, None)
+    scale = tensors["weight_scale_inv"]
+    return {"weight": tensors["weight"], "weight_scale": scale, "input_scale": 2 * scale}, exact
+
+
 def _quantize_groups(weight, bits, zeros):
     groups = weight.reshape(len(weight), -1, GROUP)
     # Powers of two make every dequantized value exact in any float type.
@@ -82,6 +88,7 @@ FORMATS = {
     "fp8 small blocks": (lambda w: fp8(w, (48, 32)), {"quant_method": "fp8", "weight_block_size": [48, 32]}),
     "fp8 exponents": (lambda w: fp8(w, exponents=True), {"quant_method": "fp8", "scale_fmt": "ue8m0"}),
     "fp8 per tensor": (lambda w: fp8(w, None), {"quant_method": "fp8", "weight_block_size": None}),
+    "fp8 for vllm": (fp8_for_vllm, {"quant_method": "fp8", "activation_scheme": "static"}),
     "fp8 unscaled": (lambda w: ({"weight": fp8(w)[0]["weight"]}, w), None),
     "awq": (awq, {"quant_method": "awq", "bits": 4, "group_size": GROUP, "version": "gemm", "zero_point": True}),
     "gptq": (gptq, {"quant_method": "gptq", "bits": 4, "group_size": GROUP, "desc_act": False, "sym": True}),

@@ -11,7 +11,9 @@ from exo_cli.engine.core.models.quantization import ForeignQuantization, weight_
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.checkpoint import Weights
 
-_SCALE_SUFFIX = "_scale_inv"
+_SCALE_SUFFIXES = ("_scale_inv", ".weight_scale")
+"""Both multiply the weight. The second is vLLM's name for a scale per tensor."""
+_ACTIVATION_SCALES = ("activation_scale", ".input_scale", ".kv_scale", ".k_scale", ".v_scale")
 
 
 def prepare_foreign_weights(model: Any, quantization: ForeignQuantization) -> None:
@@ -27,10 +29,10 @@ def prepare_foreign_weights(model: Any, quantization: ForeignQuantization) -> No
 
 def _decode_fp8(weights: Weights, block: Any) -> Weights:
     """Lazily expand E4M3 weights to bfloat16. A scale covers a `block` of (rows, columns), unless it broadcasts."""
-    decoded = {name: value for name, value in weights.items() if not name.endswith("activation_scale")}
+    decoded = {name: value for name, value in weights.items() if not name.endswith(_ACTIVATION_SCALES)}
     for name, scale in weights.items():
-        if name.endswith(_SCALE_SUFFIX):
-            target = name.removesuffix(_SCALE_SUFFIX)
+        if name.endswith(_SCALE_SUFFIXES):
+            target = name.rpartition("_scale")[0]
             weight = mx.from_fp8(weights[target], mx.bfloat16)
             # Scales that are stored as bytes are E8M0 exponents.
             factors = 2.0 ** (scale.astype(mx.float32) - 127) if scale.dtype == mx.uint8 else scale

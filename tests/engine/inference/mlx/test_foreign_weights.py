@@ -46,6 +46,7 @@ def write_checkpoints(tmp_path, architecture, scheme):
         ("deepseek_v3", "fp8 small blocks"),
         ("ministral3", "fp8 per tensor"),
         ("llama", "fp8 exponents"),
+        ("llama", "fp8 for vllm"),
         ("llama", "awq"),
         ("deepseek_v3", "int4"),
     ],
