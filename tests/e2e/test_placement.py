@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from tests.support.fake_hub import SKIP_MODEL_CHECK
+
 pytestmark = pytest.mark.long
 CONFIG = {
     "model_type": "llama",
@@ -18,6 +20,7 @@ CONFIG = {
 @pytest.fixture(scope="module")
 def home(new_home):
     home = new_home()
+    home.environment |= SKIP_MODEL_CHECK  # the models have a size, but no weights
     home.start(name="only")
     return home
 

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 def test_auto_measures_a_peer_and_predicts_its_rate(new_home, tmp_path):
     model = write_tiny_model(tmp_path / "llama", "llama")
     # A measurement in the shared cache would change the placements of other tests.
-    first, second = new_home(), new_home(cache=None)
+    first, second = new_home(cache=None), new_home(cache=None)
     first.start()
     second.start(peer=first, name="b")
     first.exo("wait", "node/b").ok()
