@@ -69,6 +69,8 @@ _GATED_DELTA = {
     "linear_value_head_dim": 32,
     "linear_conv_kernel_dim": 4,
     "partial_rotary_factor": 0.25,
+    # mlx-lm reads the base of Qwen3.5 only from here.
+    "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0, "partial_rotary_factor": 0.25},
 }
 _GEMMA4 = {
     **_GQA,
