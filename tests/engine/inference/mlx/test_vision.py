@@ -4,6 +4,7 @@ import base64
 import sys
 from contextlib import ExitStack
 from functools import cache
+from types import SimpleNamespace
 
 import mlx.core as mx
 import pytest
@@ -173,7 +174,7 @@ def test_prompt_edge_cases(models):
 def test_text_needs_no_extra(models, monkeypatch):
     folder = models("idefics3")
     monkeypatch.delitem(sys.modules, "mlx_vlm")
-    monkeypatch.setattr(mlx_vlm_imports, "find_spec", lambda _: None)
+    monkeypatch.setattr(mlx_vlm_imports, "patches", SimpleNamespace(defer_package_init=lambda _: False))
     engine = load_engine(folder)
     assert generate(engine, make_params(()))[0][0].tokens == N_TOKENS
     with pytest.raises(EngineError, match="multimodal extra"):
