@@ -37,7 +37,7 @@ from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Table
 
-CLUSTER = views.Kind("Cluster", "cluster", "cluster_id", ())
+CLUSTER = views.RenamedKind("Cluster", "cluster", "cluster_id", ())
 INVITATION = views.Kind("Invitation", "invitation", "address", ())
 
 
@@ -265,7 +265,7 @@ def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:
     return True
 
 
-ROTATION = views.Kind("Rotation", "secret", "fingerprint", ())
+ROTATION = views.RenamedKind("Rotation", "secret", "fingerprint", ())
 ROTATE_TIMEOUT_SECONDS = 60.0
 
 

@@ -57,7 +57,7 @@ def _status_column(kind: str) -> views.Column:
     )
 
 
-CHECK_RESULT = views.Kind(
+CHECK_RESULT = views.RenamedKind(
     "Finding",
     "finding",
     "check",
@@ -87,7 +87,7 @@ DEFAULT_NODE_PORT = 7101
 MAX_CONCURRENT_PROBES = 16
 
 
-PORT_PROBE = views.Kind(
+PORT_PROBE = views.RenamedKind(
     "PortProbe",
     "peer",
     "peer",

@@ -43,8 +43,8 @@ COLUMNS = (
     _column("TARGET", "target", wide=True),
     _column("SUMMARY", "summary"),
 )
-PLUGIN = views.Kind("Plugin", "plugin", "name", COLUMNS)
-PLUGIN_HEALTH = views.Kind(
+PLUGIN = views.RenamedKind("Plugin", "plugin", "name", COLUMNS)
+PLUGIN_HEALTH = views.RenamedKind(
     "Plugin", "plugin", "name", (*COLUMNS[:4], _column("IMPORT", "import_time"), _column("HEALTH", "import_status"))
 )
 

@@ -14,7 +14,7 @@ from exo_cli.ui.display_names import shorten_model_name
 from exo_cli.ui.table import Role, Table
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-STATUS = views.Kind("Status", "cluster", "cluster_id", ())
+STATUS = views.RenamedKind("Status", "cluster", "cluster_id", ())
 
 
 @app.command()
@@ -45,7 +45,7 @@ def _label_summary(item: rpc.Status) -> rpc.Status:
         {**download, "model": shorten_model_name(str(download.get("model")))}
         for download in item.get("downloads") or ()
     ]
-    return {**item, "dropped": views.label_drop_reasons(item.get("dropped") or {}), "downloads": downloads}
+    return {**item, "dropped": views.label_drop_reasons(item, "dropped")["dropped"] or {}, "downloads": downloads}
 
 
 def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,7 @@ from exo_cli.ui.table import Role
 IDLE_TIMEOUT_SECONDS = 300.0
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-WAIT_RESULT = views.Kind(
+WAIT_RESULT = views.RenamedKind(
     "WaitTarget",
     "target",
     "target",

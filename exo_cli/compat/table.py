@@ -258,6 +258,7 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "OutputPrinter.show_list": ("show_list", {"nothing": "empty_message"}),
     },
     "exo_cli.ui.views": {
+        "label_model_fields": "exo_cli.compat.views:label_model_fields",
         "said": "format_cell",
         "shown": "field_formatter",
         "size": "size_formatter",

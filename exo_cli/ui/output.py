@@ -11,7 +11,6 @@ from typing import TypeVar, cast
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject, get_json_path
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
 from exo_cli.ui import views
 from exo_cli.ui.console import Console, Format, format_json, sanitize
 from exo_cli.ui.table import Table
@@ -100,7 +99,7 @@ class OutputPrinter:
 
     def show_list(self, kind: views.Kind, reply: views.Item, empty_message: str = "") -> None:
         """Print the reply's items. On a terminal, `empty_message` replaces an empty table."""
-        items = [add_aliases(kind.document, item) for item in reply.get("items") or ()]
+        items = [kind.add_aliases(item) for item in reply.get("items") or ()]
         if self.format is Format.JSON:
             self.console.document(views.list_document(kind, reply.get("revision"), items))
         elif self.format not in TABLE_FORMATS:
@@ -120,14 +119,14 @@ class OutputPrinter:
 
     def show_item(self, kind: views.Kind, reply: views.Item) -> None:
         """Print the reply's single item. Table formats print one row per field."""
-        item = add_aliases(kind.document, reply.get("item") or {})
+        item = kind.add_aliases(reply.get("item") or {})
         if self.format is Format.JSON:
-            self.console.document(views.item_document(kind.document, reply.get("revision"), item))
+            self.console.document({**kind.envelope(reply.get("revision")), "item": dict(item)})
         elif self.format not in TABLE_FORMATS:
             self._show_lines(kind, [item])
         else:
             if not self.fields:
-                item = hide_aliases(kind.document, item, keep_values=not self.console.on_terminal)
+                item = kind.hide_aliases(item, keep_values=not self.console.on_terminal)
             rows = views.build_item_table(self.select_fields(item))
             self.console.table(rows, headers=False, plain=not self.truncates_lines)
 

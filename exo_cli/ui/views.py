@@ -10,7 +10,7 @@ from typing import Any, cast
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases, kind_fields
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases, kind_fields
 from exo_cli.ui.table import Role, Table
 
 Item = Mapping[str, Any]
@@ -63,6 +63,31 @@ class Kind:
     name: str
     key: str
     columns: tuple[Column, ...]
+
+    def add_aliases(self, item: Item) -> Item:
+        """Return the item as JSON output has it."""
+        return item
+
+    def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
+        """Return the item as a table of its fields has it."""
+        return item
+
+    def envelope(self, revision: object, suffix: str = "") -> JsonObject:
+        """Return the keys that precede the items in JSON output. `suffix` is `List` for a list."""
+        return {"kind": self.document + suffix, "schema": 1, "revision": revision}
+
+
+class RenamedKind(Kind):
+    """A built-in kind with rows in `rpc.renames`. These must not apply to a plugin's kind of the same name."""
+
+    def add_aliases(self, item: Item) -> Item:
+        return cast("Item", add_aliases(self.document, item))
+
+    def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
+        return cast("Item", hide_aliases(self.document, item, keep_values=keep_values))
+
+    def envelope(self, revision: object, suffix: str = "") -> JsonObject:
+        return {**kind_fields(self.document, suffix), "schema": 1, "revision": revision}
 
 
 def format_cell(value: object) -> str:
@@ -150,7 +175,7 @@ def format_runner_status(item: rpc.Runner) -> str:
     return format_cell(item["status"])
 
 
-NODE = Kind(
+NODE = RenamedKind(
     "Node",
     "node",
     "node_id",
@@ -185,7 +210,7 @@ RUNNER = Kind(
         Column("LAST ERROR", field_formatter("last_error"), wide=True, elastic=True),
     ),
 )
-INSTANCE = Kind(
+INSTANCE = RenamedKind(
     "Instance",
     "instance",
     "instance_id",
@@ -199,7 +224,7 @@ INSTANCE = Kind(
         Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
     ),
 )
-TASK = Kind(
+TASK = RenamedKind(
     "Task",
     "task",
     "task_id",
@@ -231,7 +256,7 @@ NODE_FIT = Kind(
         Column("RESERVED", size_formatter("reserved_bytes")),
     ),
 )
-PLACEMENT_OPTION = Kind(
+PLACEMENT_OPTION = RenamedKind(
     "PlanOption",
     "strategy",
     "strategy",
@@ -251,13 +276,12 @@ PLACEMENT_OPTION = Kind(
 
 def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_piped: bool = False) -> Table:
     """Build a table with the kind's columns and one row per item."""
-    aliased = (add_aliases(kind.document, item) for item in items)
     columns = [
         column for column in kind.columns if (wide or not column.wide) and not (is_piped and column.terminal_only)
     ]
     return Table(
         tuple(column.header for column in columns),
-        tuple(tuple(column.cell(item) for column in columns) for item in aliased),
+        tuple(tuple(column.cell(item) for column in columns) for item in map(kind.add_aliases, items)),
         frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
         labels=tuple(column.label or column.header for column in columns),
         value_labels={index: column.value_labels for index, column in enumerate(columns) if column.value_labels},
@@ -265,9 +289,10 @@ def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_pip
     )
 
 
-def label_drop_reasons(counts: Mapping[str, int]) -> dict[str, int]:
-    """Return counts of dropped messages with the terminal labels of their reasons."""
-    return {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()}
+def label_drop_reasons(item: Item, key: str) -> JsonObject:
+    """Return a copy of an item in which the counters under `key` have their terminal labels."""
+    counts: Item = item.get(key) or {}
+    return {**item, key: {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()} or None}
 
 
 def format_field(key: str, value: object) -> str:
@@ -288,8 +313,7 @@ def format_resource_name(kind: Kind, item: Item) -> str:
 
 def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> JsonObject:
     """Wrap a list of items in the JSON output envelope."""
-    aliased = [add_aliases(kind.document, item) for item in items]
-    return {**kind_fields(kind.document, "List"), "schema": 1, "revision": revision, "items": aliased}
+    return {**kind.envelope(revision, "List"), "items": [kind.add_aliases(item) for item in items]}
 
 
 def item_document(kind: str, revision: object, item: Item) -> JsonObject:
@@ -358,7 +382,7 @@ def format_chat_stats(item: rpc.Completion) -> str:
     return ", ".join(parts)
 
 
-MODEL = Kind(
+MODEL = RenamedKind(
     "Model",
     "model",
     "model",
@@ -378,7 +402,7 @@ MODEL = Kind(
         Column("CAPABILITIES", field_formatter("capabilities"), wide=True, terminal_only=True),
     ),
 )
-NODE_MODEL = Kind(
+NODE_MODEL = RenamedKind(
     "NodeModel",
     "model",
     "model",
@@ -395,7 +419,7 @@ NODE_MODEL = Kind(
         Column("PATH", field_formatter("path"), wide=True),
     ),
 )
-MODEL_SEARCH_RESULT = Kind(
+MODEL_SEARCH_RESULT = RenamedKind(
     "SearchResult",
     "model",
     "model",

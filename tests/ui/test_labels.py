@@ -7,9 +7,10 @@ import pytest
 
 from exo_cli import schemas
 from exo_cli.api import Console, Format, Host
-from exo_cli.commands import bench, cluster, doctor, plugin
+from exo_cli.commands import bench, cluster, doctor, plugin, status, wait
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.ui import views
+from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, RELEASED_KINDS
+from exo_cli.ui import replay, views
 
 
 @pytest.mark.parametrize(
@@ -49,8 +50,36 @@ def test_progress_is_labeled_only_on_a_terminal(on_terminal, expected, capsys, m
 
 
 def test_drop_reason_without_a_label_is_kept():
-    item = views.label_drop_reasons({"old code at the door": 2, "malformed": 1})
-    assert item == {"expired join code": 2, "malformed": 1}
+    item = views.label_drop_reasons({"dropped": {"old code at the door": 2, "malformed": 1}}, "dropped")
+    assert item == {"dropped": {"expired join code": 2, "malformed": 1}}
+
+
+def test_released_model_labels():
+    assert views.label_model_fields({"status": "whole", "keeper": "exo"}) == {"status": "complete", "source": "exo"}
+
+
+@pytest.mark.parametrize("name", ["SearchResult", "Task"])
+def test_plugin_kind_with_a_built_in_name_is_printed_unchanged(name, capsys):
+    kind, item, host = views.Kind(name, "thing", "here", ()), {"here": "x", "phase": "y"}, Host(Console())
+    host.show_item(kind, {"item": item})
+    assert capsys.readouterr().out.split() == ["here", "x", "phase", "y"]
+    host.output = Format.JSON
+    host.show_list(kind, {"items": [item]})
+    assert json.loads(capsys.readouterr().out) == {
+        "kind": f"{name}List",
+        "schema": 1,
+        "revision": None,
+        "items": [item],
+    }
+
+
+def test_built_in_kinds_with_renames_apply_them():
+    modules = (views, replay, cluster, doctor, plugin, status, wait)
+    kinds = [value for module in modules for value in vars(module).values() if isinstance(value, views.Kind)]
+    for kind in kinds:
+        assert isinstance(kind, views.RenamedKind) == (kind.document in {*RELEASED_KEYS, *RELEASED_KINDS}), (
+            kind.document
+        )
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,13 @@
+"""A function that `exo_cli.api.views` had in 0.2.0."""
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def label_model_fields(item: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of a model item with the terms that the model table uses on a terminal."""
+    labels = {"keeper": "source", "here_bytes": "on_disk_bytes", "right": "verified"}
+    return {
+        labels.get(key, key): "complete" if (key, value) == ("status", "whole") else value
+        for key, value in item.items()
+    }
