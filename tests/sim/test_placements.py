@@ -5,13 +5,14 @@ from itertools import count
 import pytest
 
 from exo_cli.engine.core.consensus import handlers
+from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.events import By, InstanceCreated
 from exo_cli.engine.core.protocol.commands import DeleteInstance, MergePlacements, Submission
 from exo_cli.engine.core.scheduler import partition_merge, planner, rescheduler
 from exo_cli.engine.store.adapters import card_from_adapter_config
 from tests.sim.invariants import check_all
 from tests.sim.scenario import enable_placements, make_world
-from tests.sim.workload import Clients
+from tests.sim.workload import Clients, resolve_placement
 from tests.sim.world import InvariantViolationError
 from tests.support.builders import make_card, make_place_command
 
@@ -39,7 +40,9 @@ class Cluster:
         return results[0].subject
 
     def place(self, model="good", via=0, **options):
-        return self.submit(make_place_command(make_card(model), reschedule=True, **options), via)
+        card = make_card(model) if isinstance(model, str) else model
+        command = make_place_command(card, reschedule=True, **options)
+        return self.submit(resolve_placement(self.nodes[via], command), via)
 
     def isolate(self, name):
         others = self.world.nodes.keys() - {name}
@@ -180,3 +183,17 @@ def test_adapter_is_downloaded_by_every_rank_and_follows_rescheduling():
     [second] = cluster.settle()
     assert (second.adapter, second.node_ids == first.node_ids) == (first.adapter, False)
     assert all(cluster.nodes[0].replica.state.downloads[key]["tuned"].has_layers(None) for key in second.node_ids)
+
+
+def test_placed_model_keeps_its_engine_when_a_node_gains_another():
+    cluster = Cluster(2)
+    placed, other = (make_card(name, source="gguf") for name in ("good", "other"))
+    instance_id = cluster.place(placed, engine="auto")
+    node = cluster.nodes[1]
+    node.facts = node.facts.model_copy(update={"engines": ("llamacpp",)})
+    node.deliver(FactsChanged(node.facts))
+    cluster.run(5)
+    assert cluster.place(placed, via=1, engine="auto") == instance_id
+    cluster.place(other, engine="auto")
+    engines = {instance.model_card.model_id: instance.engine for instance in cluster.settle()}
+    assert engines == {"good": "mlx", "other": "llamacpp"}

@@ -18,10 +18,10 @@ def test_rdma_group_forms_again_after_a_node_sleeps(laptop):
         node.facts = node.facts.model_copy(update={"rdma": RdmaFacts(os_version="26.2", ports=tuple(ports))})
         node.deliver(FactsChanged(node.facts))
     cluster.run(15)
-    first_id = cluster.place(min_nodes=4, strategy="tensor", transport="rdma")
+    first_id = cluster.place(min_nodes=4, transport="rdma")
     cluster.nodes[laptop].freeze(30)
     cluster.run(30)
     [instance] = cluster.settle()
     assert instance.instance_id != first_id
-    assert (instance.transport, len(instance.shards)) == ("rdma", 4)
+    assert (instance.transport, instance.strategy, len(instance.shards)) == ("rdma", "tensor", 4)
     assert is_serving(cluster.nodes[0].replica.state, instance)

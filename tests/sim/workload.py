@@ -5,6 +5,7 @@ from random import Random
 
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.events import By
+from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol.commands import (
     Command,
     CordonNode,
@@ -17,6 +18,7 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
 from tests.sim.chats import SimChat
 from tests.sim.node import SimNode
 from tests.sim.world import World
@@ -25,6 +27,11 @@ from tests.support.builders import MIB, make_card, make_place_command, make_task
 FAULT_KINDS = ("kill", "cut", "disk", "runner", "freeze", "files", "blackout", "wipe", "clock", "nothing")
 ADMIN_PROBABILITY = 0.15
 MODELS = ("good", "good", "other", "big", "bad-load", "bad-download")
+
+
+def resolve_placement(node: SimNode, command: PlaceInstance) -> PlaceInstance:
+    """Apply the placement policy to the node's own view of the cluster, as the `place` RPC does."""
+    return resolve_command(node.replica.state, command, ModelFacts(), ModelFacts(), has_secret=True)
 
 
 @dataclass
@@ -46,7 +53,7 @@ class Clients:
         kind = rng.choice(["place", "place", "delete", "chat", "chat", "chat", "cancel", "restart"])
         kind = "admin" if self.world.admin_operations and rng.random() < ADMIN_PROBABILITY else kind
         if kind == "place":
-            self.send(self._make_place_command())
+            self.send(resolve_placement(node, self._make_place_command()))
         elif kind == "chat":
             self._start_chat(node)
         elif kind == "admin":
@@ -80,6 +87,7 @@ class Clients:
         card = make_card(name, layer_bytes=(200 if name == "big" else 10) * MIB)
         return make_place_command(
             card,
+            engine=AUTO,
             min_nodes=self.world.rng.randint(1, min(3, len(self.world.nodes))),
             new=self.world.chance(0.3),
             reschedule=self.world.chance(0.9) if self.world.has_placements else None,
