@@ -11,11 +11,11 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.dataplane.response import ResponseTracker
-from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop
+from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Step, Stop
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
 from tests.engine.inference.tiny_models import GGUF_VOCAB, TOOL_RESPONSE_TOKENS, write_gguf_model
-from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params
+from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
 
 LAYERS, CONTEXT = 2, 512
 SCRIPT = 'seats 8\nrate 2000\nrepeat forever token "w{n} "'
@@ -496,3 +496,14 @@ def test_constrained_response_resumes_if_sampling_differs(child):
     tracker.request = make_params("b")
     rest, done = run_attempt(child, tracker)
     assert summarize(delivered + deliver(tracker, rest), done)[0] == ["", '"abbbb']
+
+
+def test_llamacpp_load_failure_is_not_permanent(tmp_path):
+    """The bindings raise the same error for a missing tensor as for a GPU that is briefly out of memory."""
+    model = write_gguf_model(tmp_path / "m.gguf", layers=LAYERS, context=CONTEXT)
+    model.write_bytes(model.read_bytes().replace(b"blk.0.ffn_up", b"blk.0.ffn_xx"))
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
+        runner.send(Assign(instance=make_instance("llamacpp", layers=LAYERS), runner_id="i-1-0", threads=1))
+        runner.send(Load(model_path=str(model)))
+        failed = runner.wait_for_status("RunnerFailed")
+    assert (failed.exit_code, "llama.cpp cannot load" in failed.error_message) == (1, True)

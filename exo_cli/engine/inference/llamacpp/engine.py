@@ -121,9 +121,9 @@ class LlamaCppEngine:
             params.hostnames = [f"{folder}/s.sock"]
             try:
                 self._server = xllamacpp.Server(params)
-            except RuntimeError as error:
+            except RuntimeError as error:  # Also raised if memory is short, so the load must be retried.
                 message = f"llama.cpp cannot load {model_path.name}: see the runner log for the cause"
-                raise EngineError(message, "bad_model") from error
+                raise EngineError(message, "load_failed") from error
         return LoadResult(model_bytes, "llama.cpp, weights as stored")
 
     def warmup(self, cancelled: Cancelled) -> None:
