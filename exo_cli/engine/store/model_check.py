@@ -114,7 +114,8 @@ def _short_name(card: ModelCard) -> str:
 def _refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
     search = f"exo models search {quote_path(_QUANTIZATION_SUFFIX.sub('', _short_name(card)))}"
     if error.code == "unsupported_model":
-        message = f"the mlx engine cannot run {card.model_id}: {error.message}"
+        reason = error.message.removeprefix("the MLX engine cannot run ")
+        message = f"the mlx engine cannot run {card.model_id}: {reason}"
         hints = [f"{search}  # conversions for MLX", "exo place ORG/NAME-GGUF --engine llamacpp  # runs on one node"]
         return InfeasibleError(message, *hints, code=error.code, details=PERMANENT)
     hints = [*([f"ls -l {quote_path(folder)}"] if folder else []), f"{search}  # other uploads"]

@@ -60,7 +60,8 @@ async def test_hub_model_takes_one_request_per_weight_file_once(tmp_path):
     ("changes", "error_type", "message"),
     [
         ({"num_hidden_layers": 7}, BadDataError, r"^org/tiny cannot be loaded: .*Missing 9 parameters.*layers\.6"),
-        ({"hidden_act": "no_such_function"}, InfeasibleError, "^the mlx engine cannot run org/tiny: .*hidden_act"),
+        ({"hidden_act": "no_such_function"}, InfeasibleError, "^the mlx engine cannot run org/tiny: llama with hid"),
+        ({"rope_scaling": {"type": "yarn"}}, BadDataError, "invalid config.json: missing 'factor'$"),
     ],
 )
 async def test_hub_model_is_refused(tmp_path, changes, error_type, message):

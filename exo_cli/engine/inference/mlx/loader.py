@@ -274,7 +274,8 @@ def _build_model(folder: ModelDirectory) -> Any:
     try:
         return build_model(folder.config)
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError) as error:
-        raise EngineError(f"{folder.path.name} has an invalid config.json: {error}", "bad_model") from error
+        reason = f"missing {error}" if isinstance(error, KeyError) else error
+        raise EngineError(f"{folder.path.name} has an invalid config.json: {reason}", "bad_model") from error
 
 
 def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
