@@ -160,7 +160,7 @@ def test_load_failure_reports_reason_with_bounded_log_growth(home):
     with home.fast_forward():
         placement = home.exo("place", "broken", seconds=60).failed(7, "tensor 7 is missing")
     instance = placement.out.strip()
-    assert f"hint: exo runners restart {instance}" in placement.err
+    assert f"hint: exo delete {instance}" in placement.err
     [runner] = home.runners()
     assert runner["status"] == "RunnerFailed"
     assert "tensor 7 is missing" in runner["error"]

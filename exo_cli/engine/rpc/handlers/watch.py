@@ -88,7 +88,7 @@ def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -
         return None
     return BadStateError(
         f"instance {instance_id} failed: {item['error']}",
-        *failure_hints(state, instance),
+        failure_hints(state, instance)[0],
         f"exo delete {instance_id}",
         code="instance_failed",
         details={"instance_id": instance_id},
