@@ -164,6 +164,7 @@ RULES = (
 _LONGROPE = "LongRoPE always uses `long_factor`. transformers uses `short_factor` up to the original context length."
 EXCEPTIONS = {
     "bitnet": "Not verified: mlx-lm reads only packed ternary weights, which transformers does not write.",
+    "kimi_k25": "Cannot be split once transformers has saved it again, which renames its layers.",
     "llama4": "The QK norm has an epsilon of 1e-6, not `rms_norm_eps`.",
     "minimax": "Refused with linear attention: mlx-lm implements MiniMax-M2 under this name, not MiniMax-01.",
     "muse_spark": "Not verified: mlx-lm runs it only on Metal, and rounds to bfloat16 inside its layers.",
