@@ -154,6 +154,9 @@ def test_adapter_brings_its_own_tokenizer(tmp_path):
     base, adapter = write_case(tmp_path, CASES["llama"])
     folder = loader.open_model_directory(base, tmp_path)
     assert Adapter(adapter, folder).tokenizer_path == base
+    (adapter / "chat_template.jinja").write_text("{{ messages }}")
+    with pytest.raises(EngineError, match="own chat template but no complete tokenizer"):
+        Adapter(adapter, folder)
     write_tokenizer(adapter)
     assert Adapter(adapter, folder).tokenizer_path == adapter
 

@@ -22,7 +22,8 @@ from exo_cli.engine.inference.mlx.loader import ModelDirectory
 from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_update, attach_update, is_adaptable
 from exo_cli.engine.inference.mlx.lora.weights import StoredUpdate, convert_layer, pad_rank, pair_factors, weight_shape
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
-from exo_cli.engine.inference.model_files import load_model_json
+from exo_cli.engine.inference.model_files import load_model_json, load_optional_model_json
+from exo_cli.engine.inference.text.tokenizer import read_chat_templates
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
 _HEAD = "lm_head"
@@ -30,11 +31,15 @@ _UNTIED_HEAD = "untied_head"
 """The backbone's module for an LM head that the adapter has separated from the embedding."""
 
 
+def _read_template(folder: Path) -> str:
+    return read_chat_templates(folder, load_optional_model_json(folder, "tokenizer_config.json"))[0].strip()
+
+
 class Adapter:
     """A LoRA adapter. Call `bind` before the model's weights are evaluated, and `attach` once its modules are final."""
 
     def __init__(self, folder: Path, base: ModelDirectory) -> None:
-        """Raises EngineError unless the base model's architecture is natively supported."""
+        """Raises EngineError unless the base model's architecture is natively supported and the template usable."""
         if not base.is_native:
             raise EngineError(
                 f"adapters cannot be applied to the architecture of {base.path.name}", "unsupported_model"
@@ -43,6 +48,12 @@ class Adapter:
         # Fine-tuning may have changed the chat template or the special tokens.
         has_tokenizer = all((folder / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json"))
         self.tokenizer_path = folder if has_tokenizer else base.path
+        if not has_tokenizer and _read_template(folder) not in ("", _read_template(base.path)):
+            raise EngineError(
+                f"{folder.name} has its own chat template but no complete tokenizer: "
+                f"copy tokenizer.json and tokenizer_config.json from {base.path}",
+                "bad_model",
+            )
         self._updates: dict[str, LowRankUpdate] = {}
         self._tied_head_updates: list[LowRankUpdate] = []
 
