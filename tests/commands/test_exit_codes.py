@@ -48,6 +48,7 @@ ITEM = {
     "seconds_left": 600,
     "tries_left": 3,
     "health": "ok",
+    "term": 1,
     "target": "instance/i-1",
     "strategy": "pipeline",
 }

@@ -96,7 +96,7 @@ def test_unlisted_architecture_is_batched(tmp_path):
     folder = write_model(tmp_path / "m", "llama")
     config = {**CONFIGS["llama"], "model_type": "lfm2", "norm_eps": 1e-5, "conv_bias": False, "conv_L_cache": 3}
     config |= {"block_dim": 32, "block_ff_dim": 64, "block_multiple_of": 32, "block_ffn_dim_multiplier": 1.0}
-    config |= {"block_auto_adjust_ff_dim": False, "full_attn_idxs": [1, 4]}
+    config |= {"block_auto_adjust_ff_dim": False, "full_attn_idxs": [1, 4], "tie_word_embeddings": True}
     build_tiny_model(config).save_weights(str(folder / "model.safetensors"))
     (folder / "config.json").write_text(json.dumps(config))
     instance, progress = make_instance("mlx", layers=LAYERS), []
