@@ -56,7 +56,9 @@ def test_help_prints_to_stdout_and_exits_0(exo, argv):
     ],
 )
 def test_short_commands_avoid_slow_imports(node, argv):
-    empty_reply = reply_with({"revision": 1, "items": [], "item": {"instance_id": "i-a"}, "lines": [], "silent": []})
+    empty_reply = reply_with(
+        {"revision": 1, "items": [], "item": {"instance_id": "i-a", "term": 1}, "lines": [], "silent": []}
+    )
     node(
         **dict.fromkeys(("runners", "status", "nodes", "tasks", "delete", "wait", "complete"), empty_reply),
         chat=reply_with_chat("a"),

@@ -30,6 +30,7 @@ def run_chat(home, *argv):
     return home.exo("chat", "-o", "json", *argv, seconds=100).ok().item
 
 
+@pytest.mark.long
 def test_standalone_chat_answers_correctly(new_home):
     home = new_home()
     response = home.exo("chat", *GREEDY, "--no-stdin", "--", QUESTION, seconds=100).ok()

@@ -82,6 +82,7 @@ def test_redacted_native_export_has_same_findings_and_valid_hashes(tmp_path, nat
     assert footers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redact", [False, True])
 @pytest.mark.parametrize(("first", "last"), [(1000, 1100), (None, 700), (3990, None), (-5, None), (0, -10)])
 def test_range_export_starts_from_preceding_state(tmp_path, native_log, first, last, redact):

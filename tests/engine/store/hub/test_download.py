@@ -164,6 +164,7 @@ def test_partial_download_is_resumed_or_restarted(hub, fetch, partial, ranges, s
     assert fetch.progress == sorted(set(fetch.progress))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "fault",
     [

@@ -290,6 +290,7 @@ def test_rank_exits_after_ring_timeout(folders, monkeypatch):
         assert b"rank 1 timed out after 1 s waiting for its group" in group.children[1].errors
 
 
+@pytest.mark.long
 def test_ring_connection_failure_fails_runner():
     with RunnerProcess() as child:
         child.send(Assign(instance=make_instance("mlx", ranks=2), runner_id="i-1-0", threads=1))
