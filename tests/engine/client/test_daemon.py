@@ -35,13 +35,14 @@ def spawn_with_interrupt(log, interrupt_at):
                 signal.raise_signal(signal.SIGINT)
         return interrupt_at_line
 
+    previous_tracer = sys.gettrace()
     sys.settrace(interrupt_at_line)
     try:
         with suppress(KeyboardInterrupt), daemon.spawn_node(log):
-            sys.settrace(None)
+            sys.settrace(previous_tracer)
             return False
     finally:
-        sys.settrace(None)
+        sys.settrace(previous_tracer)
     return True
 
 
