@@ -51,8 +51,7 @@ def _label_summary(item: rpc.Status) -> rpc.Status:
 def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     yield "health", views.format_cell(item.get("health"))
     yield "cluster", views.format_cell(item.get("cluster_id"))
-    term = format_term(item["term"]) if "term" in item else "-"
-    yield "master", f"{views.format_cell(item.get('master'))}, term {term}"
+    yield "master", f"{views.format_cell(item.get('master'))}, term {format_term(item['term'])}"
     if item.get("strict"):
         yield "strict", "requires a quorum of voters"
     yield "nodes", _format_state_counts(item.get("nodes"), item.get("node_states"))

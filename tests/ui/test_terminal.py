@@ -81,7 +81,9 @@ def cluster(node):
         nodes=reply_with({"items": NODES}),
         runners=reply_with({"revision": 1, "items": [RUNNER]}),
         tasks=reply_with({"items": []}),
-        status=reply_with({"item": {"health": "failed", "master": STUDIO, "faults": [{"id": LAPTOP, "what": ERROR}]}}),
+        status=reply_with(
+            {"item": {"health": "failed", "term": 1, "master": STUDIO, "faults": [{"id": LAPTOP, "what": ERROR}]}}
+        ),
         place=reply_with({"item": INSTANCE}),
         wait=reply_with_events(make_progress_event(1), outcome=READY),
         chat=reply_with_chat(*ANSWER),
