@@ -25,7 +25,7 @@ def test_unloadable_model_is_refused_or_fails_once(new_home, tmp_path):
     home.start()
     result = home.exo("place", folder, seconds=90)
     result.failed(7, "do not match its config.json")
-    assert "after fixing the cause" in result.err
+    assert "hint: exo delete" in result.err
     statuses = [record["event"].get("runner_status", {}) for record in home.records()]
     assert [status.get("is_permanent") for status in statuses if status.get("type") == "RunnerFailed"] == [True]
     (folder / "config.json").write_text(config)
