@@ -354,11 +354,11 @@ def render_architecture_table() -> str:
     names_by_support: dict[str, list[str]] = {}
     for name, architecture in sorted(ARCHITECTURES.items()):
         options = " and ".join(f"`{key}`" for key in architecture.cross_layer_options)
+        conditions = [f"{options} are 0"] if options else []
+        conditions += [f"no `{key}` are `shared`" for key in architecture.shared_layer_lists]
         batching = "yes" if architecture.supports_batching else "no"
-        pipeline = f"if {options} are 0" if options else "yes"
+        pipeline = f"if {' and '.join(conditions)}" if conditions else "yes"
         tensor = "yes" if architecture.supports_tensor_parallel else "no"
-        if name == "glm_moe_dsa":
-            pipeline = "if no `indexer_types` are `shared`"
         names_by_support.setdefault(f"{batching} | {pipeline} | {tensor}", []).append(name)
     lines += [f"| {', '.join(names)} | {support} |" for support, names in names_by_support.items()]
     lines.append("| Others that mlx-lm loads | if a check at warm-up passes | no | no |")

@@ -217,6 +217,14 @@ assert load.__module__ == "mlx_lm.utils"
 
 
 @pytest.mark.long
+def test_model_classes():
+    from mlx_lm.models import gpt2
+    from mlx_lm.utils import _get_classes
+
+    assert _get_classes({"model_type": "gpt2"}) == (gpt2.Model, gpt2.ModelArgs)
+
+
+@pytest.mark.long
 def test_bytes_to_unicode():
     patches.restore_bytes_to_unicode()
     from transformers.models.gpt2.tokenization_gpt2 import bytes_to_unicode

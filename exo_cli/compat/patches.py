@@ -94,6 +94,11 @@ PATCHES = {
         ".inference.mlx_lm_imports .inference.mlx_vlm_imports",
         "Defers each package's `__init__`, whose import of transformers takes longer than loading a small model.",
     ),
+    "model_classes": Patch(
+        "mlx-lm",
+        ".inference.mlx_lm_imports",
+        "Calls `_get_classes`, because no public function maps a config to its model class without loading weights.",
+    ),
     "bytes_to_unicode": Patch(
         "transformers",
         ".inference.text.tokenizer",

@@ -114,10 +114,9 @@ def _short_name(card: ModelCard) -> str:
 def _refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
     search = f"exo models search {quote_path(_QUANTIZATION_SUFFIX.sub('', _short_name(card)))}"
     if error.code == "unsupported_model":
-        reason = error.message.removeprefix("the MLX engine cannot run ")
-        message = f"the mlx engine cannot run {card.model_id}: {reason}"
+        message = f"the mlx engine cannot run {card.model_id}: {error.message}"
         hints = [f"{search}  # conversions for MLX", "exo place ORG/NAME-GGUF --engine llamacpp  # runs on one node"]
         return InfeasibleError(message, *hints, code=error.code, details=PERMANENT)
     hints = [*([f"ls -l {quote_path(folder)}"] if folder else []), f"{search}  # other uploads"]
-    reason = error.message.rpartition(" cannot be loaded: ")[2]
-    return BadDataError(f"{card.model_id} cannot be loaded: {reason}", *hints, code=error.code, details=PERMANENT)
+    message = f"{card.model_id} cannot be loaded: {error.message}"
+    return BadDataError(message, *hints, code=error.code, details=PERMANENT)

@@ -22,6 +22,8 @@ class Architecture:
     """Whether `shard()` copies the KV heads when there are more ranks than heads."""
     cross_layer_options: tuple[str, ...] = ()
     """Config keys, enabled by default, that make a layer depend on more than the previous layer's output."""
+    shared_layer_lists: tuple[str, ...] = ()
+    """Config keys that list a kind per layer, in which a `shared` layer reuses an earlier layer's result."""
     inherited_options: tuple[str, ...] = ()
     """Keys that mlx-lm requires in `text_config`, but that some models have only at the top level."""
     text_prefixes: tuple[tuple[str, str], ...] = ()
@@ -115,7 +117,7 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "gemma4": Architecture("gemma4", cross_layer_options=_GEMMA4_OPTIONS, layer_outputs=3),
     "gemma4_text": Architecture("gemma4_text", cross_layer_options=_GEMMA4_OPTIONS, layer_outputs=3),
     "glm4_moe_lite": Architecture("glm4_moe_lite", supports_tensor_parallel=True),
-    "glm_moe_dsa": Architecture("glm_moe_dsa", supports_tensor_parallel=True),
+    "glm_moe_dsa": Architecture("glm_moe_dsa", supports_tensor_parallel=True, shared_layer_lists=("indexer_types",)),
     "idefics3": _IDEFICS3,
     "kimi_k2": Architecture("deepseek_v3", supports_tensor_parallel=True),
     "kimi_k25": Architecture("kimi_k25", supports_tensor_parallel=True),

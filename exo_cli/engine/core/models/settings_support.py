@@ -216,9 +216,7 @@ def find_unsupported_setting(config: Config) -> str | None:
     if not unmet:
         return None
     key, requirement = unmet[0]
-    return (
-        f"the MLX engine cannot run {model_type} with {key} = {json.dumps(fields[key]):.60}: it must be {requirement}"
-    )
+    return f"{model_type} with {key} = {json.dumps(fields[key]):.60} is not supported: it must be {requirement}"
 
 
 def format_values(values: tuple[object, ...]) -> str:

@@ -16,10 +16,10 @@ def is_splittable(config: Mapping[str, object]) -> bool:
     """Return whether the architecture is known and its layers pass nothing but hidden states to each other."""
     if not is_known_architecture(config):
         return False
-    fields = get_text_config(config)
-    if isinstance(indexers := fields.get("indexer_types"), list) and "shared" in indexers:
+    fields, architecture = get_text_config(config), ARCHITECTURES[str(config["model_type"])]
+    if any(isinstance(kinds := fields.get(key), list) and "shared" in kinds for key in architecture.shared_layer_lists):
         return False
-    return not any(fields.get(key, True) for key in ARCHITECTURES[str(config["model_type"])].cross_layer_options)
+    return not any(fields.get(key, True) for key in architecture.cross_layer_options)
 
 
 def tensor_parallel_sizes(config: Mapping[str, object]) -> tuple[int, ...] | None:

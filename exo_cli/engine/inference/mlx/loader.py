@@ -295,7 +295,7 @@ def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
         if foreign and foreign.method != "fp8" and isinstance(error, ValueError | KeyError):
             raise explain_foreign_failure(foreign, folder.config.get("model_type"), error) from error
         # The message may list hundreds of weights; the log has the full text.
-        raise EngineError(f"{folder.path.name} cannot be loaded: {str(error)[:300]}", "bad_model") from error
+        raise EngineError(f"mlx-lm rejected the files: {str(error)[:300]}", "bad_model") from error
     return model, config
 
 
