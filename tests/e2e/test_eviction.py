@@ -10,7 +10,6 @@ from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
 from tests.engine.inference.tiny_models import write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-NUM_CHATS = 30
 RESIDENT_STATUSES = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "RunnerReady", "RunnerRunning"}
 
 
@@ -40,8 +39,9 @@ def replay_states(home):
         yield record, state
 
 
-def test_models_that_do_not_fit_together_evict_each_other(home, models):
-    for number in range(NUM_CHATS):
+@pytest.mark.parametrize("n_chats", [4, pytest.param(30, marks=pytest.mark.accept)])
+def test_models_that_do_not_fit_together_evict_each_other(home, models, n_chats):
+    for number in range(n_chats):
         result = home.exo(
             "chat", "-m", models[number % 3], "--max-tokens", 2, f"number {number}", "-o", "json", seconds=100
         )
@@ -51,9 +51,9 @@ def test_models_that_do_not_fit_together_evict_each_other(home, models):
         loads += record.event.type == "InstanceCreated"
         assert all(item.reserved_bytes <= item.free_bytes - item.margin_bytes for item in node_memory(state).values())
         assert sum(item.status.type in RESIDENT_STATUSES for item in state.runners.values()) <= 1, record
-    assert loads == NUM_CHATS
+    assert loads == n_chats
     counts = home.record_counts()
-    assert (counts["InstanceCreated"], counts["InstanceDeleted"]) == (NUM_CHATS, NUM_CHATS - 1)
+    assert (counts["InstanceCreated"], counts["InstanceDeleted"]) == (n_chats, n_chats - 1)
 
 
 def test_busy_instance_is_not_evicted(home, models):

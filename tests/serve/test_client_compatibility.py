@@ -212,21 +212,12 @@ def test_sampled_requests_conform_to_openapi_schema(openapi_url):
     check_case()
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("examples", ["10", pytest.param("60", marks=pytest.mark.accept)])
-def test_full_schemathesis_run_passes(openapi_url, tmp_path, examples):
+@pytest.mark.accept
+@pytest.mark.timeout(1200)
+def test_full_schemathesis_run_passes(openapi_url, tmp_path):
     program = Path(sys.executable).with_name("schemathesis")
     (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS_CONFIG)
-    args = [
-        "--max-examples",
-        examples,
-        "--exclude-checks",
-        EXCLUDED_CHECK,
-        "--generation-database",
-        "none",
-        "--no-color",
-    ]
+    args = ["--max-examples", "60", "--exclude-checks", EXCLUDED_CHECK, "--generation-database", "none", "--no-color"]
     args += ["--seed", "0"] if settings().derandomize else []
     process = subprocess.run(
         [program, "run", openapi_url, *args], cwd=tmp_path, capture_output=True, text=True, check=False

@@ -12,7 +12,7 @@ from tests.e2e.cluster import Home, wait_until
 from tests.serve.client import CHAT_PATH, ServerHandle, join_deltas
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-ROUNDS, N_WORDS = 10, 20
+N_WORDS = 20
 MODELS = ["a", "b", "c", "d"] * 40 + ["doomed"] * 40  # an instance takes 65 at a time
 N_DISCONNECTS, N_BEFORE_DELETE = 50, 20
 # The instance to be deleted completes a fixed number of requests, then blocks.
@@ -140,11 +140,12 @@ async def reach_peak_concurrency(home, api):
             await trio.to_thread.run_sync(partial(home.call, "delete", instance_id=instance_id))
 
 
-async def test_disconnects_and_instance_deletion_do_not_affect_other_streams(home, server):
+@pytest.mark.parametrize("rounds", [4, pytest.param(10, marks=pytest.mark.accept)])
+async def test_disconnects_and_instance_deletion_do_not_affect_other_streams(home, server, rounds):
     command, api = server
     await reach_peak_concurrency(home, api)
     rng, process, rss_samples = random.Random(SEED), psutil.Process(command.process.pid), []
-    for _ in range(ROUNDS):
+    for _ in range(rounds):
         doomed = await trio.to_thread.run_sync(home.place, "doomed", home.script)
         load_round = LoadRound(api)
         await load_round.run(rng, partial(delete_after_admission, home, doomed))

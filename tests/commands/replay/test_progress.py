@@ -4,6 +4,7 @@ import os
 import pty
 import select
 import subprocess
+import sys
 import time
 
 import pytest
@@ -47,9 +48,12 @@ def test_progress_fraction_is_unknown_for_compressed_stream(name, monkeypatch):
 
 
 @pytest.mark.long
-def test_progress_is_shown_only_on_a_terminal(program_path, tmp_path):
-    long_log = write_segments(tmp_path / "long", generate_events(150_000), LogLimits(segment_bytes=8 << 20))
-    args = [program_path, "replay", str(long_log), "--check"]
+def test_progress_is_shown_only_on_a_terminal(program_path, log):
+    without_delay = (
+        "import runpy, exo_cli.commands.replay as replay; replay.PROGRESS_DELAY_SECONDS = 0; "
+        f"runpy.run_path({str(program_path)!r}, run_name='__main__')"
+    )
+    args = [sys.executable, "-c", without_delay, "replay", str(log), "--check"]
     parent_fd, child_fd = pty.openpty()
     with subprocess.Popen(
         args, stdout=subprocess.DEVNULL, stderr=child_fd, env={**os.environ, "TERM": "xterm"}
