@@ -43,8 +43,18 @@ class Value:
         """Emit an unsigned integer division."""
         return self._apply("udiv", other)
 
-    def __and__(self, other: int) -> "Value":
+    def __mod__(self, other: "Value | int") -> "Value":
+        """Emit an unsigned integer remainder."""
+        return self._apply("urem", other)
+
+    def __and__(self, other: "Value | int") -> "Value":
         return self._apply("and_", other)
+
+    def __or__(self, other: "Value | int") -> "Value":
+        return self._apply("or_", other)
+
+    def __xor__(self, other: "Value | int") -> "Value":
+        return self._apply("xor", other)
 
     def __rshift__(self, other: int) -> "Value":
         """Emit a logical right shift."""
@@ -168,6 +178,11 @@ class Pointer:
             value = value.at_most(65504.0).at_least(-65504.0).convert("fptrunc", IR_TYPES["float16"])
         self.builder.store(value.ir, self.ir, align=1)
 
+    def copy_from(self, source: "Pointer", size_bytes: Value) -> None:
+        """Copy memory that does not overlap."""
+        args = self.ir, source.ir, size_bytes.ir, ir.IntType(1)(0)
+        call_external(self.builder, "llvm.memcpy.p0.p0.i64", ir.VoidType(), *args)
+
     def prefetch(self) -> None:
         """Start loading this cache line. The address need not be valid."""
         prefetch(self.builder, self.ir)
@@ -203,6 +218,10 @@ class Emitter:
     def constant(self, values: Sequence[float], element: Any = FLOAT) -> Value:
         return Value(self.builder, ir.Constant(vector_type(element, len(values)), list(values)))
 
+    def integer(self, value: Value | int) -> Value:
+        """Return a number or unsigned scalar as a 64-bit integer."""
+        return value.convert("zext", LONG) if isinstance(value, Value) else Value(self.builder, LONG(value))
+
     def accumulator(self, lanes: int) -> Variable:
         """Return a float32 vector variable that starts at zero."""
         return Variable(self.constant([0.0] * lanes))
@@ -212,6 +231,30 @@ class Emitter:
         """Emit a loop over `range(0, end, step)`, which must not be empty."""
         with emit_loop(self.builder, end.ir if isinstance(end, Value) else LONG(end), step) as index:
             yield Value(self.builder, index)
+
+    @contextmanager
+    def loop_between(self, start: Value | int, end: Value | int, step: int = 1) -> Iterator[Value]:
+        """Emit a loop over `range(start, end, step)`, which may be empty."""
+        first, last = self.integer(start), self.integer(end)
+        with self.when(first.less_than(last)), self.loop(last - first, step) as index:
+            yield first + index
+
+    @contextmanager
+    def when(self, condition: Value) -> Iterator[None]:
+        """Emit code that runs only if a scalar condition holds."""
+        with self.builder.if_then(condition.ir):
+            yield
+
+    def call_task(self, address: Value, scratch: Pointer, *args: Pointer | Value) -> None:
+        """Call another kernel through its `trampoline_address`, which is known only at run time."""
+        builder = self.builder
+        with builder.goto_entry_block():
+            slots = builder.alloca(LONG, len(args))
+        for index, arg in enumerate(args):
+            value = builder.ptrtoint(arg.ir, LONG) if isinstance(arg, Pointer) else arg.ir
+            builder.store(value, builder.gep(slots, [LONG(index)]))
+        signature = ir.FunctionType(ir.VoidType(), [slots.type, scratch.ir.type])
+        builder.call(builder.inttoptr(address.ir, signature.as_pointer()), [slots, scratch.ir])
 
 
 def vector_type(element: Any, lanes: int) -> Any:

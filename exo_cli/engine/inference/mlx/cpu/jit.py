@@ -94,8 +94,9 @@ def host_features() -> frozenset[str]:
     """Return LLVM's names for the extensions that this CPU supports."""
     features = {name for name, is_present in llvm.get_host_cpu_features().items() if is_present}
     # On Arm, LLVM reports only some of the extensions that Linux lists.
-    if "neon" in features and "asimddp" in Path("/proc/cpuinfo").read_text().split():
-        features.add("dotprod")
+    if "neon" in features:
+        flags = Path("/proc/cpuinfo").read_text().split()
+        features |= {name for flag, name in (("asimddp", "dotprod"), ("i8mm", "i8mm")) if flag in flags}
     return frozenset(features)
 
 
@@ -128,7 +129,8 @@ def _optimize(module: Any, machine: Any) -> None:
 LANES = 8
 BYTE, SHORT, INT, LONG, FLOAT = ir.IntType(8), ir.IntType(16), ir.IntType(32), ir.IntType(64), ir.FloatType()
 FLOAT_VECTOR, INT_VECTOR = ir.VectorType(FLOAT, LANES), ir.VectorType(INT, LANES)
-IR_TYPES = {"float32": FLOAT, "float16": ir.HalfType(), "bfloat16": SHORT, "int8": BYTE, "int32": INT}
+IR_TYPES = {"float32": FLOAT, "float16": ir.HalfType(), "bfloat16": SHORT}
+IR_TYPES |= {"int8": BYTE, "int16": SHORT, "int32": INT, "int64": LONG}
 _PREFETCH_BYTES = 2048
 """Hardware prefetching stops at each page boundary, so the kernels also prefetch this far ahead."""
 _MANTISSA_BITS = 23

@@ -11,7 +11,7 @@ import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.jit import Array, TaskFunction, aligned_zeros, buffer_address, compile_functions
 
-MAX_TASK_ARGS = 9
+MAX_TASK_ARGS = 15
 """A task is a kernel address followed by up to this many arguments."""
 SCRATCH_FLOATS = 1 << 23
 """Size of each thread's scratch buffer, in float32 elements. Its pages use physical memory only once written."""
