@@ -4,6 +4,7 @@ The state and events are passed through from the node. They contain no prompts o
 """
 
 import shlex
+from contextlib import suppress
 from typing import Annotated, cast
 
 from pydantic import ConfigDict, Field, WithJsonSchema
@@ -141,6 +142,12 @@ async def show_metrics(context: ServerContext, exchange: Exchange) -> None:
         status = (await context.node.call(rpc.status(), deadline_seconds=STATUS_TIMEOUT_SECONDS))["item"]
     except ExoError:
         status = None
+    runners: list[rpc.Runner] = []
+    if status is not None:
+        with suppress(ExoError):
+            request = rpc.runners(remote_memory=True)
+            runners = (await context.node.call(request, deadline_seconds=STATUS_TIMEOUT_SECONDS))["items"]
+    context.metrics.record_runners(runners)
     running = [generation for generation in context.running.values() if generation.request.method is not rpc.events]
     exchange.start_response(200, {"content-type": METRICS_CONTENT_TYPE})
     await exchange.end(context.metrics.render(running, status))

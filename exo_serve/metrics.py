@@ -1,4 +1,4 @@
-"""Prometheus metrics. Labels come from the route table, never from a request, which bounds their cardinality."""
+"""Prometheus metrics. Labels come from routes and runners, never from a request, which bounds their cardinality."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -29,6 +29,16 @@ class Metrics:
         self._registry = registry = CollectorRegistry()
         self._requests = Counter("exo_requests", "HTTP requests", ["path", "status"], registry=registry)
         self._tokens = Counter("exo_tokens", "Prompt and generated tokens", ["kind"], registry=registry)
+        self._cached_tokens = Counter("exo_cached_tokens", "Prompt tokens from the prefix cache", registry=registry)
+        self._cache_bytes = Gauge(
+            "exo_kv_cache_bytes", "KV caches of a runner when it was last idle", ["model", "runner"], registry=registry
+        )
+        self._hit_ratio = Gauge(
+            "exo_prefix_cache_hit_ratio",
+            "Share of prompt tokens from the prefix cache since the runner started, for all clients",
+            ["model", "runner"],
+            registry=registry,
+        )
         self._first_token_seconds = Histogram(
             "exo_first_token_seconds", "Time to first token", buckets=_LATENCY_BUCKETS, registry=registry
         )
@@ -52,11 +62,23 @@ class Metrics:
         for usage in (result.item["usage"] for result in results):
             self._tokens.labels("prompt").inc(usage["prompt_tokens"])
             self._tokens.labels("generated").inc(usage["tokens"])
+            self._cached_tokens.inc(usage.get("cached_tokens", 0))
             first_token_seconds = usage["first_token_seconds"]
             if first_token_seconds is not None:
                 self._first_token_seconds.observe(first_token_seconds)
                 if usage["tokens"] > 1 and usage["seconds"] > first_token_seconds:
                     self._token_rate.observe((usage["tokens"] - 1) / (usage["seconds"] - first_token_seconds))
+
+    def record_runners(self, runners: Sequence[rpc.Runner]) -> None:
+        """Replace the cache gauges with those of the cluster's current runners."""
+        self._cache_bytes.clear()
+        self._hit_ratio.clear()
+        for runner in runners:
+            if memory := runner.get("memory"):
+                labels = runner["model"] or "", runner["runner_id"]
+                self._cache_bytes.labels(*labels).set(memory["cache_bytes"])
+                if memory["prompt_tokens"]:
+                    self._hit_ratio.labels(*labels).set(memory["cached_tokens"] / memory["prompt_tokens"])
 
     def render(self, running: Sequence[Generation], status: rpc.Status | None) -> bytes:
         """Render all metrics in Prometheus text format. `status` is the cluster status, or None if the node is down."""

@@ -24,7 +24,7 @@ LOG_LINES = 200
 
 def fetch_snapshot(client: Client) -> TopSnapshot:
     """Fetch the cluster's current status, nodes, runners and tasks."""
-    runners = client.call(rpc.runners())
+    runners = client.call(rpc.runners(remote_memory=True))
     return TopSnapshot(
         cluster=client.call(rpc.status())["item"],
         nodes=client.call(rpc.nodes())["items"],

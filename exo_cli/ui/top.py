@@ -30,6 +30,16 @@ def _format_resident_memory(item: rpc.Runner) -> str:
     return format_bytes(memory["resident_bytes"] if (memory := item.get("memory")) else None)
 
 
+def _format_cache_size(item: rpc.Runner) -> str:
+    return format_bytes(memory.get("cache_bytes") if (memory := item.get("memory")) else None)
+
+
+def _format_hit_rate(item: rpc.Runner) -> str:
+    """Format the share of prompt tokens that came from the prefix cache, which only rank 0 counts."""
+    memory = item.get("memory")
+    return f"{memory['cached_tokens'] / memory['prompt_tokens']:.0%}" if memory and memory.get("prompt_tokens") else "-"
+
+
 NODE = Kind(
     "Node",
     "node",
@@ -54,6 +64,8 @@ RUNNER = Kind(
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("NODE", field_formatter("node_id"), elastic=True, role=Role.NODE),
         Column("MEMORY", _format_resident_memory),
+        Column("CACHE", _format_cache_size),
+        Column("HITS", _format_hit_rate),
         Column("ERROR", field_formatter("error"), role=Role.MESSAGE),
     ),
 )

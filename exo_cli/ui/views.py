@@ -224,6 +224,14 @@ INSTANCE = RenamedKind(
         Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
     ),
 )
+
+
+def _format_task_tokens(item: rpc.Task) -> str:
+    if "prefilled_tokens" in item:
+        return f"{item['prefilled_tokens']}/{item.get('prompt_tokens')}"
+    return format_cell(item.get("tokens"))
+
+
 TASK = RenamedKind(
     "Task",
     "task",
@@ -233,7 +241,7 @@ TASK = RenamedKind(
         Column("PHASE", field_formatter("phase"), value_labels={"reading": "prefill", "writing": "decode"}),
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("NODE", field_formatter("node"), elastic=True),
-        Column("TOKENS", field_formatter("tokens")),
+        Column("TOKENS", _format_task_tokens),
         Column("TOKENS/S", field_formatter("tokens_per_second")),
         Column("AGE", lambda item: f"{item.get('age_seconds') or 0:.0f} s"),
         Column("CLIENT", field_formatter("client"), elastic=True, role=Role.OPTIONAL),

@@ -5,6 +5,7 @@ import pytest
 from exo_cli.engine.core.strategies import tensor
 from tests.engine.inference.conftest import disable_compile
 from tests.engine.inference.mlx.test_checkpoints import check_split_reuse
+from tests.engine.inference.mlx.test_disk_cache import check_split_restore
 from tests.engine.inference.mlx.test_memory_model import check_published_model, lazy_ops
 from tests.support.published_configs import PUBLISHED_CONFIGS
 from tests.support.tiny_architectures import CONFIGS
@@ -26,6 +27,21 @@ def test_pipeline_reuses_prefixes(tmp_path, name):
 @pytest.mark.parametrize("name", sorted(tensor.architectures.intersection(CONFIGS)))
 def test_tensor_group_reuses_prefixes(tmp_path, name):
     check_split_reuse(tmp_path, name, 2, strategy="tensor")
+
+
+@pytest.mark.parametrize("name", CONFIGS)
+def test_pipeline_restores_saved_prefixes(tmp_path, name):
+    check_split_restore(tmp_path, name, borders=(0, 1, 6))
+
+
+@pytest.mark.parametrize("name", sorted(tensor.architectures.intersection(CONFIGS)))
+def test_tensor_group_restores_saved_prefixes(tmp_path, name):
+    check_split_restore(tmp_path, name, strategy="tensor")
+
+
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
+def test_quantized_cache_is_restored(tmp_path, strategy):
+    check_split_restore(tmp_path, "qwen3_5", kv_bits=8, strategy=strategy)
 
 
 def test_tensor_group_with_quantized_cache(tmp_path):

@@ -22,9 +22,10 @@ NODES = [
         "memory_available_bytes": 2 << 30,
     }
 ]
+MEMORY = {"resident_bytes": 3 << 30, "cache_bytes": 1 << 30, "prompt_tokens": 200, "cached_tokens": 150}
 RUNNERS = [
     {"runner_id": f"i-{name}-0", "instance_id": f"i-{name}", "status": "RunnerReady", "model": f"m{name}",
-     "node_id": "n-a", "memory": {"resident_bytes": 3 << 30}} for name in "xy"
+     "node_id": "n-a", "memory": MEMORY} for name in "xy"
 ]  # fmt: skip
 TASKS = [{"task_id": "t-1", "phase": "writing", "model": "mx", "node_id": "n-a", "node": "desk", "tokens": 9,
           "tokens_per_second": 41.5, "age_seconds": 2.0}]  # fmt: skip
@@ -55,6 +56,7 @@ def test_piped_top_prints_one_snapshot(exo, cluster):
     rows = [line.split()[:4] for line in rest if line]
     assert ["n-a", "desk\\x1b[31m", "alive", "6.0"] in rows
     assert ["i-y-0", "RunnerReady", "my", "n-a"] in rows
+    assert outcome.out.count("1.0 GiB") == outcome.out.count("75%") == 2
     assert "\x1b" not in outcome.out
 
 

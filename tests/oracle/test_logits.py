@@ -12,8 +12,8 @@ from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.model_config import get_family, get_text_fields, normalize_config
 from exo_cli.engine.core.models.settings_support import EXCEPTIONS, VERIFIED_FAMILIES, find_unsupported_setting
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, StageSpec
-from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
 from exo_cli.engine.inference.mlx.quantize import quantize_model
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from tests.engine.inference.rank_groups import compute_sharded_logits
@@ -188,9 +188,7 @@ def test_shared_indexers_prevent_a_pipeline():
 )
 def test_prefixes_saved_without_the_corrections_expire(tmp_path, monkeypatch, model_type, style, is_kept):
     path, _ = write_case(tmp_path, model_type, style)
-    layer_cache = import_model_module("cache").KVCache()
-    layer_cache.update_and_fetch(*[mx.ones((1, 1, 1, 4))] * 2)
     with monkeypatch.context() as patch:
-        patch.setattr("exo_cli.engine.inference.mlx.prefix_cache.may_need_correction", lambda _: False)
-        DiskPrefixCache(tmp_path / "prefixes", path, "stored", 1 << 20).write([([1], [layer_cache])])
-    assert len(list(DiskPrefixCache(tmp_path / "prefixes", path, "stored", 1 << 20).read())) == is_kept
+        patch.setattr("exo_cli.engine.inference.mlx.disk_cache.keys.may_need_correction", lambda _: False)
+        old_key = fingerprint_model(path, "stored")
+    assert (fingerprint_model(path, "stored") == old_key) == is_kept

@@ -19,7 +19,11 @@ async def test_state_endpoint_returns_cluster_state(node, api):
 
 async def test_event_stream_follows_log_until_server_stops(node, context, api):
     """An event stream does not count as a running inference request."""
-    fake = node(events=reply_with_events(STREAM_START, *RECORDS, outcome=None), status=reply_with({"item": {}}))
+    fake = node(
+        events=reply_with_events(STREAM_START, *RECORDS, outcome=None),
+        status=reply_with({"item": {}}),
+        runners=reply_with({"items": []}),
+    )
     async with api.connect() as client:
         await client.request("GET", "/events?after=6")
         await client.read_until('id: 8\ndata: {"index":8,"event":{"type":"TaskDeleted"}}\n\n')

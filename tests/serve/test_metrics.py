@@ -14,6 +14,7 @@ from tests.support.fake_rpc_server import (
 )
 
 STATUS = {"item": {"index": 41, "log_bytes": 9000, "term": 3, "nodes": 2, "instances": 1, "open_streams": 1}}
+NO_RUNNERS = reply_with({"items": []})
 
 
 async def scrape_metrics(api):
@@ -25,7 +26,7 @@ async def scrape_metrics(api):
 
 
 async def test_metrics_count_requests_and_tokens(node, api):
-    node(chat=reply_with_chat("a"), status=reply_with(STATUS))
+    node(chat=reply_with_chat("a"), status=reply_with(STATUS), runners=NO_RUNNERS)
     await api.chat(n=2)
     await api.chat(stream=True)
     await api.chat(n=0)
@@ -41,11 +42,23 @@ async def test_metrics_count_requests_and_tokens(node, api):
     assert not any("secret" in str(key) for key in values)
 
 
+async def test_cache_gauges_follow_the_runners(node, api):
+    memory = {"cache_bytes": 4096, "prompt_tokens": 200, "cached_tokens": 150}
+    runners = [{"runner_id": "i-1-0", "model": "m", "memory": memory}, {"runner_id": "i-1-1", "model": "m"}]
+    node(status=reply_with(STATUS), runners=lambda params: reply_with({"items": runners})(params))
+    values = await scrape_metrics(api)
+    assert values["exo_kv_cache_bytes", "m", "i-1-0"] == 4096
+    assert values["exo_prefix_cache_hit_ratio", "m", "i-1-0"] == 0.75
+    runners.clear()
+    assert not any("i-1-0" in key for key in await scrape_metrics(api))
+
+
 async def test_gauges_count_running_and_waiting_requests(node, api):
     events = {"busy": [], "m": make_chunk_events("a")}
     node(
         chat=lambda params: reply_with_events(STARTED, *events[params["model"]], outcome=None)(params),
         status=reply_with(STATUS),
+        runners=NO_RUNNERS,
     )
     async with api.connect() as waiting, api.connect() as decoding:
         await waiting.request("POST", CHAT_PATH, {"model": "busy", "messages": MESSAGES, "stream": True})

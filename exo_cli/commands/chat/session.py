@@ -197,6 +197,7 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
             stop=conversation.stop,
             timeout_seconds=remaining_seconds,
             client=PRODUCT,
+            report_progress=host.console.can_redraw or None,
             **conversation.request_options,
         ),
         deadline_seconds=remaining_seconds,
@@ -263,7 +264,24 @@ def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, c
     raise BadStateError(f"{problem}: {notice}", *hints, code="truncated", details=details)
 
 
+_MIN_PREFILL_PROGRESS_TOKENS = 256
+"""Below this, a progress bar would only flash."""
+
+
+def _show_prefill(host: Host, event: rpc.GenerationEvent) -> None:
+    done, total, cached = (
+        event.get("prefilled_tokens", 0),
+        event.get("prompt_tokens", 0),
+        event.get("cached_tokens", 0),
+    )
+    if total - cached >= _MIN_PREFILL_PROGRESS_TOKENS:
+        line = f"prefilling {done}/{total} tokens" + (f" ({cached} cached)" if cached else "")
+        host.console.progress(line, completed=done - cached, total=total - cached)
+
+
 def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, event: rpc.GenerationEvent) -> None:
+    if event.get("type") in {"chunk", "reasoning", "call"}:
+        host.console.end_progress()
     match event.get("type"):
         case "waiting":
             writer.pause()
@@ -280,6 +298,8 @@ def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, 
             save_last_model(
                 host, requested if requested and not requested.startswith("i-") else str(event.get("model"))
             )
+        case "prefill" if not writer.has_output:
+            _show_prefill(host, event)
         case "chunk":
             writer.write_text(str(event.get("text", "")), event.get("logprobs"))
         case "reasoning":

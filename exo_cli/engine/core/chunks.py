@@ -123,13 +123,21 @@ class Embeddings(FrozenModel):
     truncated: tuple[int, ...] = ()
 
 
+class PrefillProgress(FrozenModel):
+    """`prefilled_tokens` of the `prompt_tokens` are in the KV cache, including the `cached_tokens` found there."""
+
+    prefilled_tokens: int
+    prompt_tokens: int
+    cached_tokens: int = 0
+
+
 class ProgressChunk(FrozenModel):
-    """The progress of an image task. It is sent only on request."""
+    """The progress of an image task or of a prefill. A client gets it only on request."""
 
     type: Literal["ProgressChunk"] = "ProgressChunk"
     task_id: Identifier
     sequence: int = Field(ge=0)
-    progress: ImageProgress
+    progress: ImageProgress | PrefillProgress
 
 
 FinishReason = Literal["stop", "length", "cancelled", "error"]

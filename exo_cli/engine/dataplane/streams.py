@@ -19,6 +19,7 @@ from exo_cli.engine.core.chunks import (
     Frame,
     GeneratedToken,
     ImageChunk,
+    PrefillProgress,
     ProgressChunk,
     PromptChunk,
     SampledTokenLogprob,
@@ -117,6 +118,7 @@ class Stream:
     first_token_at: float | None = None
     canceled_at: float | None = None
     tokens: int = 0
+    prefill: PrefillProgress | None = None
     failure: Exception | None = None
     buffered_bytes: int = 0
     on_update: Callable[[], None] | None = None
@@ -179,7 +181,9 @@ class Stream:
     def put_tool_call(self, call: ToolCall) -> None:
         self._put_if_open(CallChunk(task_id=self.task_id, sequence=self._next_sequence, call=call))
 
-    def put_progress(self, progress: ImageProgress) -> None:
+    def put_progress(self, progress: ImageProgress | PrefillProgress) -> None:
+        if isinstance(progress, PrefillProgress):
+            self.prefill = progress
         self._put_if_open(ProgressChunk(task_id=self.task_id, sequence=self._next_sequence, progress=progress))
 
     def put_image(self, image: Image) -> None:

@@ -8,10 +8,18 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from exo_cli.compat import adapt
-from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.chunks import (
+    Embeddings,
+    FinishReason,
+    GeneratedToken,
+    PrefillProgress,
+    SampledTokenLogprob,
+    TextKind,
+    Usage,
+)
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol.secret import Secret
@@ -136,6 +144,7 @@ class TextDelta:
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     prompt_usage: Usage | None = None
     generated: tuple[GeneratedToken, ...] = ()
+    prefill: PrefillProgress | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +206,14 @@ class Engine(Protocol):
 
     def close(self) -> None:
         """Release all resources."""
+
+
+@runtime_checkable
+class ElasticCache(Protocol):
+    """An optional part of an `Engine`, whose prefix cache can use memory beyond its reservation."""
+
+    def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
+        """Set how much more each rank may use, and free any excess. Called on every rank, between other calls."""
 
 
 Factory = Callable[[EngineConfig, str], Engine]

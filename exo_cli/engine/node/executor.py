@@ -12,6 +12,8 @@ import trio
 from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
+from exo_cli.engine.core.placement.engines import engine_name
+from exo_cli.engine.core.placement.memory import spare_cache_bytes
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus
@@ -38,6 +40,7 @@ from exo_cli.engine.runner.protocol import (
     Connect,
     Done,
     Generate,
+    LimitCache,
     Load,
     Memory,
     Report,
@@ -60,6 +63,7 @@ class _RunnerProcess:
     bind_host: str = ""
     error: str | None = None
     memory: Memory | None = None
+    spare_bytes: tuple[int, ...] = ()
     commands: list[RunnerCommand] = field(default_factory=list[RunnerCommand])
     wakeup: trio.Event = field(default_factory=trio.Event)
 
@@ -140,6 +144,16 @@ class ActionExecutor:
             case _:
                 self._forward_task(action)
 
+    def limit_caches(self) -> None:
+        """Tell each loaded MLX runner when the spare memory for its prefix cache has changed."""
+        for process in self._processes.values():
+            instance = process.local.instance
+            if process.memory is None or engine_name(instance.engine) != "mlx":
+                continue
+            if (spare_bytes := spare_cache_bytes(self._state(), instance)) != process.spare_bytes:
+                process.spare_bytes = spare_bytes
+                process.enqueue(LimitCache(spare_bytes=spare_bytes))
+
     async def shut_down_all(self) -> None:
         """Stop all runners concurrently and wait until they are reaped."""
         async with trio.open_nursery() as nursery:
@@ -159,7 +173,13 @@ class ActionExecutor:
         threads = self._threads()
         # A shard placed at stored precision must not widen to float32, which would exceed its memory reservation.
         precision: Literal["stored", "auto"] = "stored" if local.shard.precision == "stored" else "auto"
-        assign = Assign(instance=local.instance, runner_id=local.runner_id, threads=threads, precision=precision)
+        assign = Assign(
+            instance=local.instance,
+            runner_id=local.runner_id,
+            threads=threads,
+            precision=precision,
+            reports_prefill=True,
+        )
 
         def on_start(handle: RunnerHandle) -> None:
             process.handle = handle

@@ -276,6 +276,7 @@ class Node:
             self.replica.context.open_streams = self.open_streams
             await self.event_loop.enqueue(Tick())
             await self.requests.clean_up()
+            self.executor.limit_caches()
             self.relay.expire_idle_streams()
             self.event_loop.diagnostics.journal.flush_counts(trio.current_time())
             self.output.rotate_if_full()

@@ -38,6 +38,7 @@ from exo_cli.engine.core.runners import (
     RunnerWarmingUp,
 )
 from exo_cli.engine.inference import (
+    ElasticCache,
     Engine,
     EngineConfig,
     GroupLostError,
@@ -46,7 +47,18 @@ from exo_cli.engine.inference import (
     create_engine,
 )
 from exo_cli.engine.runner import oneshot
-from exo_cli.engine.runner.protocol import Assign, Connect, Done, Generate, Load, Memory, StatusReport, Stop, Warmup
+from exo_cli.engine.runner.protocol import (
+    Assign,
+    Connect,
+    Done,
+    Generate,
+    LimitCache,
+    Load,
+    Memory,
+    StatusReport,
+    Stop,
+    Warmup,
+)
 from exo_cli.engine.runner.worker import (
     Inbox,
     InboxEntry,
@@ -74,6 +86,8 @@ class RunnerLoop:
         self._setting: EngineConfig | None = None
         self._assigned_engine: Engine | None = None
         self._worker: Worker | None = None
+        self._cache_limit: LimitCache | None = None
+        self._reports_prefill = False
         self._model_bytes = 0
         self._note: str | None = None
 
@@ -107,6 +121,7 @@ class RunnerLoop:
         while self._worker is not None and self._worker.n_running:
             if self._worker.has_capacity and self._inbox.has_request():
                 break
+            self._limit_cache()
             self._worker.step()
             self._report_if_idle()
         return self._inbox.next()
@@ -119,6 +134,8 @@ class RunnerLoop:
                 if self._worker is not None and self._assigned_setting.shard.rank == 0:
                     self._engine.skip()
                     self._report_if_idle()
+            case LimitCache():
+                self._limit_cache()
             case MalformedCommand(error):
                 raise RunnerCommandError(f"malformed command: {error}")
             case _ if self._inbox.is_stopping():
@@ -144,7 +161,13 @@ class RunnerLoop:
                 self._require_status(entry, "RunnerLoaded")
                 self._report_status(RunnerWarmingUp())
                 self._engine.warmup(self._inbox.is_stopping)
-                self._worker = Worker(self._engine, self._assigned_setting.shard.rank, self._inbox, self._writer)
+                self._worker = Worker(
+                    self._engine,
+                    self._assigned_setting.shard.rank,
+                    self._inbox,
+                    self._writer,
+                    reports_prefill=self._reports_prefill,
+                )
                 self._report_status(RunnerReady())
                 self._report_memory()
             case _:
@@ -154,7 +177,7 @@ class RunnerLoop:
         shard = command.instance.shard_for_runner(command.runner_id)
         if shard is None or self._setting is not None:
             raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
-        self._inbox.may_reject = shard.rank == 0
+        self._inbox.may_reject, self._reports_prefill = shard.rank == 0, command.reports_prefill
         self._setting = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
         self._assigned_engine = create_engine(self._setting)
 
@@ -185,6 +208,14 @@ class RunnerLoop:
             self._report_status(RunnerRunning())
         self._worker.add_request(command)
         self._report_if_idle()
+
+    def _limit_cache(self) -> None:
+        """Apply the latest limit, if it is new."""
+        limit = self._inbox.cache_limit
+        if limit is not None and limit is not self._cache_limit and isinstance(engine := self._engine, ElasticCache):
+            self._cache_limit = limit
+            engine.set_spare_bytes(limit.spare_bytes)
+            self._report_memory()
 
     def _report_if_idle(self) -> None:
         if self._status.type == "RunnerRunning" and self._inbox.is_idle():

@@ -10,7 +10,15 @@ from typing import Annotated, Literal
 
 from pydantic import Field, TypeAdapter
 
-from exo_cli.engine.core.chunks import Embeddings, FinishReason, GeneratedToken, SampledTokenLogprob, TextKind, Usage
+from exo_cli.engine.core.chunks import (
+    Embeddings,
+    FinishReason,
+    GeneratedToken,
+    PrefillProgress,
+    SampledTokenLogprob,
+    TextKind,
+    Usage,
+)
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
@@ -32,13 +40,14 @@ PERMANENT_EXIT_CODES = {
 
 
 class Assign(FrozenModel):
-    """Assign a shard to the runner. Always the first command."""
+    """Assign a shard to the runner. Always the first command. Released nodes do not set `reports_prefill`."""
 
     type: Literal["Assign"] = "Assign"
     instance: Instance
     runner_id: Identifier
     threads: int = Field(ge=1)
     precision: Literal["auto", "stored", "float32"] = "auto"
+    reports_prefill: bool = False
 
 
 class Connect(FrozenModel):
@@ -83,13 +92,22 @@ class Cancel(FrozenModel):
     task_id: Identifier
 
 
+class LimitCache(FrozenModel):
+    """Set how much memory the prefix cache of each rank may use beyond its reservation. It starts with none."""
+
+    type: Literal["LimitCache"] = "LimitCache"
+    spare_bytes: tuple[int, ...]
+
+
 class Stop(FrozenModel):
     """Free the model, report RunnerShutdown and exit with code 0."""
 
     type: Literal["Stop"] = "Stop"
 
 
-RunnerCommand = Annotated[Assign | Connect | Load | Warmup | Generate | Cancel | Stop, Field(discriminator="type")]
+RunnerCommand = Annotated[
+    Assign | Connect | Load | Warmup | Generate | Cancel | LimitCache | Stop, Field(discriminator="type")
+]
 
 
 class StatusReport(FrozenModel):
@@ -108,7 +126,7 @@ class StepText(FrozenModel):
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     call: ToolCall | None = None
-    progress: ImageProgress | None = Field(default=None, exclude_if=lambda value: value is None)
+    progress: ImageProgress | PrefillProgress | None = Field(default=None, exclude_if=lambda value: value is None)
     prompt_usage: Usage | None = Field(default=None, exclude_if=lambda value: value is None)
     generated: tuple[GeneratedToken, ...] = Field(default=(), exclude_if=lambda value: not value)
 

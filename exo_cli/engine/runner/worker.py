@@ -28,6 +28,7 @@ from exo_cli.engine.runner.protocol import (
     Cancel,
     Done,
     Generate,
+    LimitCache,
     RunnerCommand,
     Step,
     StepImage,
@@ -81,6 +82,7 @@ class Inbox:
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self.may_reject = True
+        self.cache_limit: LimitCache | None = None
 
     def start(self) -> None:
         threading.Thread(target=self._read_commands, name="commands", daemon=True).start()
@@ -95,11 +97,11 @@ class Inbox:
             return entry if entry.task_id in self._cancel_flags else SkippedTask(entry.task_id)
 
     def has_request(self) -> bool:
-        """Return whether the next entry is a request or a skipped task, without blocking."""
+        """Return whether the next entry is a request, or cannot delay one, without blocking."""
         if self._peeked is None:
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
-        return isinstance(self._peeked, Generate | SkippedTask)
+        return isinstance(self._peeked, Generate | SkippedTask | LimitCache)
 
     def is_idle(self) -> bool:
         return not self._cancel_flags
@@ -140,6 +142,9 @@ class Inbox:
                 self._cancel(command.task_id)
             case Generate():
                 self._admit_request(command)
+            case LimitCache():
+                self.cache_limit = command  # A full batch must not delay it.
+                self._entries.put(command)
             case Stop():
                 self._stopping.set()
                 self._entries.put(command)
@@ -234,8 +239,10 @@ class Worker:
     A task error fails only that task. The loss of a rank fails all tasks and is re-raised.
     """
 
-    def __init__(self, engine: Engine, rank: int, inbox: Inbox, writer: ReportWriter) -> None:
-        self._engine, self._rank = engine, rank
+    def __init__(
+        self, engine: Engine, rank: int, inbox: Inbox, writer: ReportWriter, *, reports_prefill: bool = False
+    ) -> None:
+        self._engine, self._rank, self._reports_prefill = engine, rank, reports_prefill
         self._inbox, self._writer = inbox, writer
         self._digests: dict[str, str] = {}
         self.prompt_tokens = self.cached_tokens = 0
@@ -302,6 +309,8 @@ class Worker:
         for task_id, output in outputs:
             if isinstance(output, TextDelta | ToolCall):
                 texts.append(_to_step_text(task_id, output))
+                if isinstance(output, TextDelta) and output.prefill and self._reports_prefill:
+                    texts.append(StepText(task_id=task_id, progress=output.prefill))
             elif isinstance(output, ImageProgress):
                 texts.append(StepText(task_id=task_id, progress=output))
             elif isinstance(output, Image):

@@ -5,6 +5,7 @@ loaded or not. Nodes therefore report the budget for all their runners, not just
 """
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import accumulate
@@ -251,6 +252,20 @@ def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
         free = node.facts.memory_available_bytes + loaded[node_id] if free is None else free
         by_node[node_id] = NodeMemory(free, headroom_bytes(node.facts), reserved[node_id])
     return by_node
+
+
+def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
+    """Return how much memory each rank's prefix cache may use beyond its reservation.
+
+    A node's runners share half of what is neither reserved nor used by other programs. The other half absorbs changes
+    that are not yet in the state. A node's budget includes what its runners hold, so placement sees this as free.
+    """
+    by_node = node_memory(state, instance.engine)
+    n_runners = Counter(shard.node_id for _, shard in _reserved_shards(state))
+    return tuple(
+        by_node[node_id].usable_bytes // (2 * max(1, n_runners[node_id])) if node_id in by_node else 0
+        for node_id in instance.node_ids
+    )
 
 
 def headroom_bytes(facts: NodeFacts) -> int:

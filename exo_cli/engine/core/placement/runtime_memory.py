@@ -4,8 +4,9 @@ Placement reserves these amounts, and the runner's scheduler uses the same funct
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import zip_longest
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention
@@ -132,12 +133,16 @@ class CacheBudget:
         """Return the size of one sequence's cache on each rank."""
         return [sum(n * self.memory.cache_bytes(spec, tokens) for spec, n in rank.items()) for rank in self._ranks]
 
-    def excess_bytes(self, lengths: Iterable[int], n_checkpoints: int) -> int:
-        """Return by how much these sequences and checkpoints exceed the reservation of the fullest rank, or 0."""
+    def excess_bytes(self, lengths: Iterable[int], n_checkpoints: int, spare_bytes: Sequence[int] = ()) -> int:
+        """Return by how much these sequences and checkpoints exceed the memory of the fullest rank, or 0.
+
+        Each rank has its reservation and, if given, its `spare_bytes`.
+        """
         sizes = [self._cached_sequence_bytes(length + CACHE_GROWTH_TOKENS) for length in lengths]
+        limits = map(sum, zip_longest(self.reserved_bytes, spare_bytes, fillvalue=0))
         return max(
-            max(0, sum(size[rank] for size in sizes) + n_checkpoints * self._checkpoint_bytes[rank] - reserved_bytes)
-            for rank, reserved_bytes in enumerate(self.reserved_bytes)
+            max(0, sum(size[rank] for size in sizes) + n_checkpoints * self._checkpoint_bytes[rank] - limit_bytes)
+            for rank, limit_bytes in enumerate(limits)
         )
 
 

@@ -10,7 +10,14 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TokenLogprob, Usage
+from exo_cli.engine.core.chunks import (
+    FinishReason,
+    GeneratedToken,
+    PrefillProgress,
+    SampledTokenLogprob,
+    TokenLogprob,
+    Usage,
+)
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MIN_SAMPLING_VALUE
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
 from exo_cli.engine.core.tasks import ChatParams
@@ -297,7 +304,12 @@ class Request:
             should_report = self._params.report_prompt and not self._usage.prompt_tokens
             if not self._usage.tokens:
                 self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
-            return (TextDelta("", 0, prompt_usage=self._usage if should_report else None),)
+            prefill = PrefillProgress(
+                prefilled_tokens=int(progress["processed"]),
+                prompt_tokens=int(progress["total"]),
+                cached_tokens=int(progress["cache"]),
+            )
+            return (TextDelta("", 0, prompt_usage=self._usage if should_report else None, prefill=prefill),)
         if "draft_n" in (timings := chunk.get("timings") or {}):
             self._draft_counts[-1] = int(timings["draft_n"]), int(timings["draft_n_accepted"])
         num_generated = self._resumed_tokens + int(timings.get("predicted_n", 0))

@@ -4,7 +4,6 @@ MLX is not imported until `connect` or `load`, because a runner may first wait h
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,6 +25,7 @@ from exo_cli.engine.inference.text.structured_output import GrammarQueue
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
+    from exo_cli.engine.inference.mlx.rank_cache import RankCache
     from exo_cli.engine.inference.mlx.scheduler import Scheduler
     from exo_cli.engine.inference.mlx.shard_loader import LeaderShard
 
@@ -47,6 +47,7 @@ class MlxEngine:
         self._leader: LeaderShard | None = None
         self._follower: FollowerRank | None = None
         self._scheduler: Scheduler | None = None
+        self._spare_bytes: Sequence[int] = ()
         self.max_concurrent_requests = 1
         self._tasks_received = self._tasks_finished = 0
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
@@ -113,8 +114,8 @@ class MlxEngine:
         ):
             self.max_concurrent_requests = MAX_CONCURRENT_REQUESTS
         self._scheduler = Scheduler(model_runner, leader.tokenizer, leader.scheduler_config)
-        if leader.disk_cache is not None:
-            self._scheduler.restore_prefixes(leader.disk_cache)
+        self._scheduler.set_spare_bytes(self._spare_bytes)
+        self._scheduler.import_prefixes(leader.legacy_prefixes)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Add a request to the scheduler, or to the grammar queue if it has a JSON schema or tools."""
@@ -163,11 +164,18 @@ class MlxEngine:
             return self._leader.model_runner.kv_caches.size_bytes
         return 0 if self._follower is None else self._follower.rows.size_bytes
 
+    def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
+        """Limit the prefix cache. An idle rank shrinks its part at once; otherwise rank 0's next step shrinks all."""
+        self._spare_bytes = spare_bytes
+        if self._scheduler is not None:
+            self._scheduler.set_spare_bytes(spare_bytes)
+        if (rank_cache := self._rank_cache) is not None:
+            rank_cache.shrink(spare_bytes)
+
     def close(self) -> None:
-        """Save the prefix cache and release the model and ring before the process exits."""
-        if self._scheduler is not None and (disk_cache := self._loaded.disk_cache) is not None:
-            with suppress(Exception):  # Best effort: unsaved prefixes are recomputed.
-                self._scheduler.save_prefixes(disk_cache)
+        """Finish saving the prefix cache and release the model and ring before the process exits."""
+        if (rank_cache := self._rank_cache) is not None:
+            rank_cache.flush()
         self._leader = self._follower = self._ring = self._scheduler = None
 
     def _admit_compiled_requests(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -186,7 +194,13 @@ class MlxEngine:
 
     def _release_ranks_if_idle(self) -> None:
         if not self._active_scheduler.has_unfinished_requests and not self._grammar_queue.count:
+            self._active_scheduler.prepare_idle()
             self._loaded.model_runner.finish_tasks(self._tasks_received)
+
+    @property
+    def _rank_cache(self) -> "RankCache | None":
+        rank = self._follower if self._leader is None else self._leader.model_runner
+        return None if rank is None else rank.rank_cache
 
     @property
     def _active_scheduler(self) -> "Scheduler":

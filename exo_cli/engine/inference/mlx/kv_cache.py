@@ -58,14 +58,24 @@ def quantize_kv_cache(model: Any, bits: int, group_size: int) -> None:
     model.make_cache = lambda: copy.deepcopy(template)
 
 
-def _keeps_all_positions(layer_cache: Any) -> bool:
+def keeps_all_positions(layer_cache: Any) -> bool:
+    """Return whether a leaf cache is for full attention, and so can be trimmed to any prefix."""
     caches = import_model_module("cache")
     return type(layer_cache) in (caches.KVCache, caches.QuantizedKVCache)
 
 
 def _select_checkpointed(cache: PromptCache) -> PromptCache:
     """Return the caches that cannot always be rewound by trimming."""
-    return [leaf for leaf in iter_leaf_caches(cache) if not _keeps_all_positions(leaf)]
+    return [leaf for leaf in iter_leaf_caches(cache) if not keeps_all_positions(leaf)]
+
+
+def compact_checkpoint(leaves: PromptCache) -> PromptCache:
+    """Copy sliding windows and recurrent states, without the rest of the prefill chunk that they keep alive."""
+    checkpoint = copy.deepcopy(leaves)
+    _compact_recurrent_states(checkpoint)
+    _compact_windows(checkpoint)
+    mx.eval(cache_state(checkpoint))
+    return checkpoint
 
 
 def _compact_windows(cache: PromptCache) -> None:
@@ -91,7 +101,7 @@ class KVCacheStore:
 
     def __init__(self, new_cache: Callable[[], PromptCache], *, allows_padded_prefill: bool = True) -> None:
         """Use `new_cache` to create an empty cache for a single request."""
-        self._new_cache, self._allows_padded_prefill = new_cache, allows_padded_prefill
+        self.new_cache, self._allows_padded_prefill = new_cache, allows_padded_prefill
         self._detached: dict[int, PromptCache] = {}
         self._pending_forks: dict[int, list[tuple[PromptCache, int]]] = {}
         self._batches: defaultdict[int, _BatchCache] = defaultdict(_BatchCache)
@@ -102,13 +112,13 @@ class KVCacheStore:
         If `source` is 0, the row is empty and `length` is its left padding.
         """
         if source == 0:
-            self._pending_forks.setdefault(cache_id, []).append((self._new_cache(), length))
+            self._pending_forks.setdefault(cache_id, []).append((self.new_cache(), length))
             return
         clone = copy.deepcopy(self.get(source))
         for layer_cache in iter_leaf_caches(clone):
             if layer_cache.is_trimmable():
                 layer_cache.trim(getattr(layer_cache, "offset", layer_cache.size()) - length)
-            if _keeps_all_positions(layer_cache) and not layer_cache.empty():
+            if keeps_all_positions(layer_cache) and not layer_cache.empty():
                 # Otherwise the first write would copy the source's whole buffer, however short the prefix.
                 arrays = (layer_cache.keys, layer_cache.values)
                 layer_cache.keys, layer_cache.values = tree_map(lambda array: array[..., :length, :], arrays)
@@ -117,11 +127,7 @@ class KVCacheStore:
 
     def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
         """Copy the sliding windows and recurrent states of a detached cache. `drop` frees the copy."""
-        checkpoint = copy.deepcopy(_select_checkpointed(self.get(source)))
-        _compact_recurrent_states(checkpoint)
-        _compact_windows(checkpoint)
-        mx.eval(cache_state(checkpoint))
-        self._detached[checkpoint_id] = checkpoint
+        self._detached[checkpoint_id] = compact_checkpoint(_select_checkpointed(self.get(source)))
 
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
         """Rewind the layers that `fork` could not trim. The fork must be at the checkpoint's position."""
@@ -130,7 +136,10 @@ class KVCacheStore:
 
     def needs_checkpoints(self) -> bool:
         """Whether any layer, on any rank, has a cache that may become untrimmable."""
-        return bool(_select_checkpointed(self._new_cache()))
+        return bool(_select_checkpointed(self.new_cache()))
+
+    def __contains__(self, cache_id: int) -> bool:
+        return cache_id in self._detached
 
     def put(self, cache_id: int, cache: PromptCache) -> None:
         self._detached[cache_id] = cache
@@ -186,12 +195,12 @@ class KVCacheStore:
         self._batches.clear()
 
     def supports_batching(self) -> bool:
-        return all(hasattr(layer_cache, "merge") for layer_cache in iter_leaf_caches(self._new_cache()))
+        return all(hasattr(layer_cache, "merge") for layer_cache in iter_leaf_caches(self.new_cache()))
 
     def supports_batched_prefill(self) -> bool:
         """Whether prompts can be prefilled together. Sliding-window caches miscount left-padded rows."""
         return self._allows_padded_prefill and all(
-            type(layer_cache) is import_model_module("cache").KVCache for layer_cache in self._new_cache()
+            type(layer_cache) is import_model_module("cache").KVCache for layer_cache in self.new_cache()
         )
 
     def is_trimmable(self, cache_id: int) -> bool:

@@ -1,35 +1,44 @@
 """KV cache management for the scheduler: the memory budget, prefix reuse, checkpoints and eviction."""
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Sequence
 from weakref import WeakKeyDictionary
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHECKPOINTS, CacheBudget
+from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.mlx.prefix_cache import (
     MIN_PREFIX_TOKENS,
     Checkpoints,
-    DiskPrefixCache,
     PrefixEntry,
     PrefixIndex,
+    Trim,
     common_prefix_length,
 )
 from exo_cli.engine.inference.mlx.request import Request
 
-_SUPERSEDED_FRACTION = 0.75
-"""An entry is evicted first once a request has copied this much of it."""
+_MAX_PREFIXES = 512
+"""Lookups scan all entries, and Metal limits the number of buffers."""
+_RESTORE_SPEEDUP = 32
+"""About how many tokens load from disk in the time that one is prefilled."""
+_MAX_RESTORE_ATTEMPTS = 3
 
 
 class KVCacheManager:
     """Allocates KV caches to requests and reuses prefixes, evicting them when running requests need the memory.
 
-    Cached prefixes stay within `budget`. Concurrent requests may exceed it by half of `available_bytes()`, the free
-    memory of the rank that has least.
+    Cached prefixes stay within `budget` plus the spare memory that the node grants. Concurrent requests may exceed
+    that by half of `available_bytes()`, the free memory of the rank that has least.
     """
 
-    def __init__(self, model_runner: ModelRunner, budget: CacheBudget, available_bytes: Callable[[], int]) -> None:
+    def __init__(
+        self, model_runner: ModelRunner, budget: CacheBudget, available_bytes: Callable[[], int], *, uses_disk: bool
+    ) -> None:
         self._model_runner, self._budget, self._available_bytes = model_runner, budget, available_bytes
+        self._disk = DiskCoordinator(model_runner) if uses_disk else None
+        self._spare_bytes: Sequence[int] = ()
+        self._is_eviction_due = self._has_eviction_plan = False
         self.fits_workspace = budget.memory.fits_workspace
         self._prefixes = PrefixIndex()
         self._running: dict[Request, Checkpoints] = {}
@@ -40,6 +49,48 @@ class KVCacheManager:
 
     def next_cache_id(self) -> int:
         return next(self._cache_ids)
+
+    def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
+        """Set how much memory each rank may use beyond its reservation, from the next step on."""
+        self._spare_bytes, self._is_eviction_due = spare_bytes, True
+
+    def prepare_idle(self) -> None:
+        """Leave an eviction plan with every rank if the cache uses spare memory; see `RankCache`."""
+        if not self._has_eviction_plan and self._count_excess_bytes([], ()):
+            plan = list(self._prefixes.plan_eviction())
+            self._model_runner.broadcast("set_eviction_plan", plan, self._budget.reserved_bytes)
+            self._has_eviction_plan = True
+
+    def prepare_step(self) -> None:
+        """Catch up with what any rank evicted while idle, and give back spare memory that the node has withdrawn."""
+        if self._has_eviction_plan:
+            n_evictions = max(count or 0 for count in self._model_runner.gather("count_evictions"))
+            self._model_runner.broadcast("follow_eviction_plan", n_evictions)
+            for _ in range(n_evictions):
+                self._prefixes.shrink()
+            self._checkpoint_ids, self._has_eviction_plan = self._used_checkpoints(), False
+        if self._is_eviction_due:
+            self._is_eviction_due = False
+            self.evict_prefixes(self._running_lengths())
+
+    def restore_from_disk(self, request: Request) -> None:
+        """Load the request's longest saved prefix into memory, if that is faster than prefilling it."""
+        if self._disk is None or request.is_benchmark:
+            return
+        tokens, in_memory = request.tokens, self._prefixes.find_longest(request.tokens)[1]
+        min_length = in_memory + max(MIN_PREFIX_TOKENS, in_memory // _RESTORE_SPEEDUP)
+        for _ in range(_MAX_RESTORE_ATTEMPTS if min_length < len(tokens) else 0):
+            if not (length := self._disk.find_longest(tokens[:-1], min_length)):
+                return
+            self.evict_prefixes([*self._running_lengths(), length])
+            if self._disk.load(cache_id := self.next_cache_id(), tokens[:length]):
+                self._cache_prefix(cache_id, tokens[:length], {}, length)
+                return
+
+    def save_chunk(self, request: Request, start: int) -> None:
+        """Save to disk what a request has just prefilled from `start` on, alone in its batch."""
+        if self._disk is not None and not request.is_benchmark:
+            self._disk.save_chunk(request.cache_id, request.tokens, start, request.num_computed_tokens)
 
     def count_uncached_tokens(self, request: Request) -> int:
         return len(request.tokens) - self._prefixes.find_longest(request.tokens)[1]
@@ -63,15 +114,14 @@ class KVCacheManager:
             )
             self._running[request] = self._inherit_checkpoints(request, source) if request.num_computed_tokens else {}
             self._plan_checkpoints(request)
-        self.evict_prefixes([len(request.tokens) for request in self._running])
+        self.evict_prefixes(self._running_lengths())
 
     def _inherit_checkpoints(self, request: Request, source: int) -> Checkpoints:
         """Finish rewinding the request's copy of `source`, and return the checkpoints within that prefix."""
         entry, length = self._prefixes.entries[source], request.num_computed_tokens
         if not entry.is_trimmable and length < len(entry.tokens):
             self._model_runner.restore_checkpoint(request.cache_id, entry.checkpoints[length])
-        if length >= _SUPERSEDED_FRACTION * len(entry.tokens):
-            self._prefixes.demote(source)
+        self._prefixes.record_copy(source, length)
         return {position: checkpoint for position, checkpoint in entry.checkpoints.items() if position <= length}
 
     def _plan_checkpoints(self, request: Request) -> None:
@@ -96,9 +146,11 @@ class KVCacheManager:
         if len(checkpoints) == MAX_CHECKPOINTS:
             del checkpoints[min(checkpoints.keys() - self.checkpoint_positions[request])]
         checkpoints[position] = self.next_cache_id()
-        self.evict_prefixes([len(running.tokens) for running in self._running])
+        self.evict_prefixes(self._running_lengths())
         self._model_runner.save_checkpoint(checkpoints[position], request.cache_id)
         self._checkpoint_ids.add(checkpoints[position])
+        if self._disk is not None and not request.is_benchmark:
+            self._disk.save(request.cache_id, request.tokens[:position])
 
     def release(self, request: Request) -> None:
         """Move the request's KV cache, if it still has one, into the prefix cache."""
@@ -106,7 +158,10 @@ class KVCacheManager:
         if request.cache_id and request.is_benchmark:
             self._free_caches([request.cache_id])
         elif request.cache_id:
-            self._cache_prefix(request.cache_id, request.tokens[: request.num_computed_tokens], checkpoints)
+            tokens = request.tokens[: request.num_computed_tokens]
+            if self._disk is not None:
+                self._disk.save(request.cache_id, tokens, len(request.prompt))
+            self._cache_prefix(request.cache_id, tokens, checkpoints, len(request.prompt))
         request.cache_id = 0
         self._free_unused_checkpoints()
 
@@ -128,7 +183,9 @@ class KVCacheManager:
         if not can_rewind or any(self.count_reusable_tokens(other, request) > 0 for other in waiting):
             snapshot_id = self.next_cache_id()
             self._model_runner.fork(snapshot_id, request.cache_id, request.num_computed_tokens)
-            self._cache_prefix(snapshot_id, request.tokens[: request.num_computed_tokens], checkpoints)
+            self._cache_prefix(
+                snapshot_id, request.tokens[: request.num_computed_tokens], checkpoints, len(request.prompt)
+            )
 
     def can_admit(self, request: Request, others: Iterable[Request]) -> bool:
         """Whether `request` fits alongside `others`, after evicting prefixes. A lone request always fits."""
@@ -146,46 +203,42 @@ class KVCacheManager:
         request.cache_id = 0
         self.release(request)
 
-    def restore(self, disk_cache: DiskPrefixCache) -> None:
-        """Load the prefixes that an earlier runner saved."""
-        for tokens, cache in disk_cache.read():
-            cache_id = self.next_cache_id()
-            self._model_runner.kv_caches.put(cache_id, cache)
-            self._cache_prefix(cache_id, tokens, {})
-
-    def save(self, disk_cache: DiskPrefixCache) -> None:
-        disk_cache.write(self._export_prefixes())
-
-    def _export_prefixes(self) -> Iterator[tuple[list[int], PromptCache]]:
-        """Yield a complete cache for each entry and checkpoint, the most useful first."""
-        kv_caches = self._model_runner.kv_caches
-        for source, entry in reversed(self._prefixes.entries.items()):
-            for position in () if entry.is_trimmable else sorted(entry.checkpoints, reverse=True):
-                kv_caches.fork(cache_id := self.next_cache_id(), source, position)
-                kv_caches.restore_checkpoint(cache_id, entry.checkpoints[position])
-                yield entry.tokens[:position], kv_caches.get(cache_id)
-                kv_caches.drop(cache_id)
-            yield entry.tokens, kv_caches.get(source)
+    def import_prefixes(self, prefixes: Iterable[tuple[list[int], PromptCache]]) -> None:
+        """Add (tokens, cache) pairs of an unsplit model to the memory tier."""
+        for tokens, cache in prefixes:
+            self._model_runner.kv_caches.put(cache_id := self.next_cache_id(), cache)
+            self._cache_prefix(cache_id, tokens, {}, len(tokens))
 
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
         self._prefixes, self._running, self._checkpoint_ids = PrefixIndex(), {}, set()
+        self._has_eviction_plan = False
         self._model_runner.clear()
 
-    def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints) -> None:
-        entry = PrefixEntry(tokens, self._model_runner.kv_caches.is_trimmable(cache_id), checkpoints)
+    def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints, prompt_length: int) -> None:
+        entry = PrefixEntry(tokens, self._model_runner.kv_caches.is_trimmable(cache_id), checkpoints, prompt_length)
         self._free_caches(self._prefixes.add(cache_id, entry))
         self.evict_prefixes([])
 
     def evict_prefixes(self, running_lengths: list[int]) -> int:
-        """Evict prefixes until they fit in the budget beside the running sequences. Return the remaining excess."""
+        """Trim and evict prefixes until they fit beside the running sequences. Return the remaining excess."""
+        trims: list[Trim] = []
         while True:
-            lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
-            excess_bytes = self._budget.excess_bytes(lengths + running_lengths, len(self._used_checkpoints()))
-            if not excess_bytes or not lengths:
-                self._free_unused_checkpoints()
-                return excess_bytes
-            self._free_caches([self._prefixes.evict()])
+            excess_bytes = self._count_excess_bytes(running_lengths, self._spare_bytes)
+            if len(self._prefixes.entries) <= (0 if excess_bytes else _MAX_PREFIXES):
+                break
+            trims.append(self._prefixes.shrink())
+        if trims:
+            self._model_runner.broadcast("trim", trims)
+        self._free_unused_checkpoints()
+        return excess_bytes
+
+    def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int]) -> int:
+        lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
+        return self._budget.excess_bytes(lengths + running_lengths, len(self._used_checkpoints()), spare_bytes)
+
+    def _running_lengths(self) -> list[int]:
+        return [len(request.tokens) for request in self._running]
 
     def _used_checkpoints(self) -> set[int]:
         owners = (*self._running.values(), *(entry.checkpoints for entry in self._prefixes.entries.values()))

@@ -4,6 +4,7 @@ Shapes: B = batch size, L = sequence length of the call, D = hidden size, V = vo
 """
 
 import copy
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -11,7 +12,8 @@ from typing import Any, Protocol
 import mlx.core as mx
 
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state, is_recurrent, iter_leaf_caches
+from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state, iter_leaf_caches
+from exo_cli.engine.inference.mlx.rank_cache import RankCache, RankMethod, advance_placeholders
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx_lm_imports import ModelParts, get_model_parts, import_model_module
 
@@ -27,6 +29,7 @@ class ModelRunner(Protocol):
     """
 
     kv_caches: KVCacheStore
+    rank_cache: RankCache
     num_microbatches: int
     """Maximum number of decode batches in flight."""
 
@@ -42,6 +45,12 @@ class ModelRunner(Protocol):
 
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
         """Restore the untrimmable layers of a forked cache on every rank."""
+
+    def broadcast(self, method: RankMethod, *args: Any) -> None:
+        """Call a method of every rank's `RankCache`, without waiting for the other ranks."""
+
+    def gather(self, method: RankMethod, *args: Any) -> list[Any]:
+        """Like `broadcast`, but return the results in rank order, with None for a failed rank. It stalls a pipeline."""
 
     def available_bytes(self) -> int:
         """Return the free device memory of the rank that has least."""
@@ -134,10 +143,11 @@ class LocalModelRunner:
         """Wrap a full model. `eager` means that its kernels compute single-token inputs immediately."""
         self._model, self._eager = model, eager
         self.kv_caches = KVCacheStore(model.new_cache, allows_padded_prefill=model.allows_padded_prefill)
+        self.rank_cache = RankCache(self.kv_caches, frozenset)
         self._steps = 0
         self.fork, self.trim = self.kv_caches.fork, self.kv_caches.trim
         self.add_to_batch, self.remove_from_batch = self.kv_caches.add_to_batch, self.kv_caches.remove_from_batch
-        self.drop, self.clear = self.kv_caches.drop, self.kv_caches.clear
+        self.drop, self.clear = self.kv_caches.drop, self.rank_cache.clear
         self.save_checkpoint = self.kv_caches.save_checkpoint
         self.restore_checkpoint = self.kv_caches.restore_checkpoint
         self.available_bytes = device.available_bytes
@@ -145,6 +155,12 @@ class LocalModelRunner:
     @property
     def is_lazy(self) -> bool:
         return not self._eager or self.kv_caches.batch_size(0) > 1
+
+    def broadcast(self, method: RankMethod, *args: Any) -> None:
+        self.rank_cache.call(method, *args)
+
+    def gather(self, method: RankMethod, *args: Any) -> list[Any]:
+        return [self.rank_cache.call(method, *args)]
 
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
         self._model.image_inputs = inputs
@@ -186,12 +202,14 @@ class Stage:
 
     Running the stages in order matches the full model bit for bit. Placeholders stand in for other ranks' layers,
     because some architectures select masks by layer index, and masks and RoPE offsets come from those layers' caches.
+    After the first forward pass, `placeholders` holds the indexes of those leaf caches.
     """
 
     def __init__(self, model: Any, stage_spec: StageSpec) -> None:
         """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
         self._model, self._local_layers = model, stage_spec.layers
         self.image_inputs: ImageInputs | None = None
+        self.placeholders, self._has_run = frozenset[int](), False
         parts = get_model_parts(model)
         self._backbone = parts.backbone
         self.hidden_size = int(parts.language_model.args.hidden_size)
@@ -220,6 +238,10 @@ class Stage:
             embeddings = inputs.merge_embeddings(self._embedding(tokens))
             with inputs.applied_to(self._backbone.layers, self._local_layers):
                 hidden = self._backbone(tokens, cache=cache, input_embeddings=embeddings)
+        if not self._has_run:
+            # Not every layer has a cache, so only the model's own loop knows which cache belongs to which layer.
+            marks = (hasattr(leaf, "is_placeholder") for leaf in iter_leaf_caches(cache))
+            self.placeholders, self._has_run = frozenset(itertools.compress(itertools.count(), marks)), True
         return hidden
 
     def embed(self, tokens: mx.array) -> mx.array:
@@ -313,19 +335,8 @@ class _PlaceholderLayer:
         self._extra_outputs = (None,) * (n_outputs - 1)
 
     def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> Any:
-        rows, positions = hidden.shape[:2]
-        for cache in iter_leaf_caches(arg for arg in (*args, *kwargs.values()) if hasattr(arg, "is_trimmable")):
-            if is_recurrent(cache):
-                # Rows can be extracted from a batch only if every state exists.
-                cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]
-                cache.advance(positions)
-            elif hasattr(cache, "bits"):
-                cache.offset += positions  # A quantized cache is never batched, so it needs no arrays.
-            elif type(cache).__name__ == "KVCache" and 0 < cache.offset <= cache.keys.shape[2] - positions:
-                cache.offset += positions  # The buffer has room, and its contents are never read.
-            else:
-                dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
-                cache.update_and_fetch(dummy_kv, dummy_kv)
+        caches = iter_leaf_caches(arg for arg in (*args, *kwargs.values()) if hasattr(arg, "is_trimmable"))
+        advance_placeholders(caches, *hidden.shape[:2])
         return (hidden, *self._extra_outputs) if self._extra_outputs else hidden
 
 

@@ -9,12 +9,12 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
 import mlx.core as mx
 
-from exo_cli.engine.core.chunks import FinishReason, Usage
+from exo_cli.engine.core.chunks import FinishReason, PrefillProgress, Usage
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, CacheBudget
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -88,6 +88,7 @@ def select_prefill_batch(
         ):
             continue
         if cache_manager.can_admit(request, running):
+            cache_manager.restore_from_disk(request)
             return _extend_prefill_batch(request, prefill_queue, running, cache_manager, chunk_tokens)
     return []
 
@@ -292,6 +293,14 @@ def finish_request(request: Request, reason: FinishReason) -> Iterator[tuple[str
         yield request.task_id, output
 
 
+def _describe_progress(request: Request) -> PrefillProgress:
+    return PrefillProgress(
+        prefilled_tokens=request.num_computed_tokens,
+        prompt_tokens=len(request.tokens),
+        cached_tokens=request.cached_tokens,
+    )
+
+
 INTERLEAVED_CHUNK_TOKENS = 512
 """The largest prefill chunk that decoding requests have to wait for."""
 _CLEAR_EVERY_STEPS = 256
@@ -308,6 +317,7 @@ class SchedulerConfig:
     available_bytes: Callable[[], int]
     speculation: SpeculationConfig | None = None
     vision: "VisionEncoder | None" = None
+    uses_disk: bool = False
 
 
 class Scheduler:
@@ -315,9 +325,12 @@ class Scheduler:
 
     def __init__(self, model_runner: ModelRunner, tokenizer: ModelTokenizer, config: SchedulerConfig) -> None:
         self._model_runner, self._tokenizer, self._config = model_runner, tokenizer, config
-        self._cache_manager = KVCacheManager(model_runner, config.budget, config.available_bytes)
+        self._cache_manager = KVCacheManager(
+            model_runner, config.budget, config.available_bytes, uses_disk=config.uses_disk
+        )
         self._uses_checkpoints = model_runner.kv_caches.needs_checkpoints()
-        self.restore_prefixes, self.save_prefixes = self._cache_manager.restore, self._cache_manager.save
+        self.import_prefixes = self._cache_manager.import_prefixes
+        self.set_spare_bytes, self.prepare_idle = self._cache_manager.set_spare_bytes, self._cache_manager.prepare_idle
         self._prefill_queue: deque[Request] = deque()
         self._count_queue: deque[Request] = deque()
         self._reset_decode_batches()
@@ -356,11 +369,12 @@ class Scheduler:
             yield request.task_id, GenerationResult("stop", Usage(prompt_tokens=len(request.prompt)))
         prefill_batch: list[Request] = []
         try:
+            self._cache_manager.prepare_step()
             yield from self._finish_cancelled()
             prefill_batch = self._schedule_prefill()
             sampled = self._prefill(prefill_batch) if prefill_batch else None
             if prefill_batch and sampled is None:
-                yield prefill_batch[0].task_id, TextDelta("", 0)
+                yield prefill_batch[0].task_id, TextDelta("", 0, prefill=_describe_progress(prefill_batch[0]))
                 return
             # From here on, an error fails all running requests.
             prefilled, prefill_batch = prefill_batch, []
@@ -430,10 +444,10 @@ class Scheduler:
         for request, chunk in zip(prefill_batch, chunks, strict=True):
             request.num_computed_tokens += len(chunk)
         self._prefill_tokens_since_decode += input_ids.size
-        if logits is None:
-            return None
-        sampled = sample_batch(prefill_batch, logits)
+        sampled = None if logits is None else sample_batch(prefill_batch, logits)
         if len(prefill_batch) == 1:
+            self._cache_manager.save_chunk(first, first.num_computed_tokens - longest)
+        if sampled is not None and len(prefill_batch) == 1:
             self._cache_manager.snapshot_prompt(
                 first, [request for request in self._prefill_queue if not request.cache_id]
             )
@@ -543,7 +557,7 @@ def run_warmup(
         tokens = tokenizer.apply_chat_template((hello,)) or tokens
     length = max(1, min(config.chunk_tokens + 1, INTERLEAVED_CHUNK_TOKENS + 1, config.context_tokens - 1))
     prompt = (tokens * (length // len(tokens) + 1))[:length]
-    scheduler = Scheduler(model_runner, tokenizer.without_eos(), config)
+    scheduler = Scheduler(model_runner, tokenizer.without_eos(), replace(config, uses_disk=False))
     sampling = Sampling(max_tokens=_WARMUP_TOKENS, seed=0)
     params = ChatParams(messages=(hello,), sampling=sampling, raw=True, prompt_token_ids=tuple(prompt))
     scheduler.add_request("warm-up", params, cancelled)

@@ -1,5 +1,6 @@
 """Prepares one rank of the MLX engine: its weights, precision and kernels, and what rank 0 needs to serve."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
@@ -14,12 +15,14 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
 from exo_cli.engine.inference.mlx import device, loader
+from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
+from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
+from exo_cli.engine.inference.mlx.disk_cache.legacy import FAST_KERNELS_MODE, read_legacy_prefixes
 from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
-from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, quantize_kv_cache
 from exo_cli.engine.inference.mlx.lora.adapter import Adapter
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, ModelRunner, Stage, StageSpec
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
-from exo_cli.engine.inference.mlx.prefix_cache import FAST_KERNELS_MODE, DiskPrefixCache
 from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig
 from exo_cli.engine.inference.mlx.speculation import SpeculationConfig, estimate_verify_costs
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
@@ -41,7 +44,7 @@ class LeaderShard:
     default_sampling: Sampling
     supports_batching: bool | None
     profiler: RankProfiler | None
-    disk_cache: DiskPrefixCache | None
+    legacy_prefixes: Iterable[tuple[list[int], PromptCache]]
 
 
 class ShardLoader:
@@ -73,6 +76,10 @@ class ShardLoader:
         self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
         self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
         self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
+        self._uses_disk = wants_disk = config.prefixes_folder is not None
+        if ring and not ring.all_agree(wants_disk) and wants_disk:
+            note = f"{self.precision.note}; prefixes are not saved: --save-prefixes is not set on every node"
+            self._uses_disk, self.precision = False, replace(self.precision, note=note)
         self._model = loader.load_model(
             folder, self._stage_spec, self.precision, on_progress, cancelled, self._prepare_weights
         )
@@ -95,12 +102,14 @@ class ShardLoader:
 
     def create_follower(self, ring: "Ring") -> "FollowerRank":
         """Return the shard as a rank that executes rank 0's commands."""
-        return self._strategy.Follower(Stage(self._model, self._stage_spec), ring)
+        follower = self._strategy.Follower(Stage(self._model, self._stage_spec), ring)
+        follower.rank_cache.files = self._open_cache_files()
+        return follower
 
     def create_leader(self, cancelled: Cancelled) -> LeaderShard:
-        """Add the parts that only rank 0 has: speculation, image input and the on-disk prefix cache."""
+        """Add the parts that only rank 0 has: speculation and image input."""
         config, instance, folder = self._config, self._config.instance, self._folder
-        speculation = vision = profiler = disk_cache = None
+        speculation = vision = profiler = None
         if instance.effective_draft != "none":
             draft_model = self._load_draft_model(cancelled)
             costs = estimate_verify_costs(self._model, fast_kernels=self.precision.fast_kernels)
@@ -118,13 +127,11 @@ class ShardLoader:
         else:
             runner = leader = self._strategy.Leader(Stage(self._model, self._stage_spec), self._ring)
             profiler = RankProfiler(leader)
-        if config.prefixes_folder is not None and self._ring is None:  # A sharded KV cache is not saved.
-            disk_cache = DiskPrefixCache(
-                config.prefixes_folder,
-                folder.path,
-                self._compute_mode,
-                config.prefixes_bytes,
-                config.resources.adapter_path,
+        runner.rank_cache.files = self._open_cache_files()
+        legacy_prefixes: Iterable[tuple[list[int], PromptCache]] = ()
+        if config.prefixes_folder is not None and self._ring is None:
+            legacy_prefixes = read_legacy_prefixes(
+                config.prefixes_folder, folder.path, self._compute_mode, config.resources.adapter_path
             )
         # Without a layout, no workspace was reserved for larger chunks.
         gpu_chunk_tokens = MAX_CHUNK_TOKENS if instance.model_card.layout else INTERLEAVED_CHUNK_TOKENS
@@ -135,10 +142,20 @@ class ShardLoader:
             runner.available_bytes,
             speculation=speculation,
             vision=vision,
+            uses_disk=self._uses_disk,
         )
         return LeaderShard(
-            runner, self._tokenizer, limits, folder.sampling, folder.supports_batching, profiler, disk_cache
+            runner, self._tokenizer, limits, folder.sampling, folder.supports_batching, profiler, legacy_prefixes
         )
+
+    def _open_cache_files(self) -> CacheFiles | None:
+        config, mode = self._config, f"{self._compute_mode}, in blocks"
+        if config.prefixes_folder is None or not self._uses_disk:
+            return None
+        if (tp_size := _tensor_parallel_size(config.instance)) > 1:
+            mode += f", slice {config.shard.rank} of {tp_size}"
+        name = fingerprint_model(self._folder.path, mode, config.resources.adapter_path)
+        return CacheFiles(config.prefixes_folder / name, config.prefixes_bytes)
 
     def _load_draft_model(self, cancelled: Cancelled) -> DraftModel | None:
         draft, target = self._config.instance.draft_instance, self._config.instance.model_card

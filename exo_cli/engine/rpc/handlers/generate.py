@@ -12,6 +12,7 @@ import trio
 from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, ProgressChunk, PromptChunk, TokenLogprob
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.image_input import describe_omission, replace_images
+from exo_cli.engine.core.images import ImageProgress
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
@@ -45,6 +46,7 @@ class GenerationHandlers:
         Emits `waiting`, `started`, `chunk`, `reasoning` and `call`. Returns the usage, seed, finish reason and matched
         stop string (`stopped_by`). `timeout_seconds` bounds only the wait for a ready instance. With `place`, a model
         that has no instance is placed on demand. With `report_prompt`, a `prompt` event precedes the output.
+        With `report_progress`, it also emits `prefill` (`prefilled_tokens`, `prompt_tokens`, `cached_tokens`).
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
         """
         request = ChatParams.model_validate(
@@ -113,6 +115,7 @@ class _Generation:
         self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
         self._model, self._client = params.get("model"), _client_name(params)
         self._auto_place_client = self._client if params.get("place") else None
+        self._reports_progress = bool(params.get("report_progress"))
         self._deadline = WaitDeadline(params)
         self._min_context = preset.context_tokens if preset else None
         self._migration: Migration | None = None
@@ -223,6 +226,8 @@ class _Generation:
                     if isinstance(frame, Finish):
                         is_finished = True
                         return _result_or_raise(response.finish(frame, trio.current_time()), task_id, instance)
+                    if isinstance(frame, ProgressChunk) and not self._reports_progress:
+                        continue
                     if (chunk := response.add_chunk(frame, trio.current_time())) is not None:
                         await self._emit(_chunk_event(chunk, next(self._sequence)))
         except ExoError as error:
@@ -247,7 +252,8 @@ def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
     if isinstance(frame, ImageChunk):
         return cast("rpc.GenerationEvent", {"type": "image", "sequence": sequence, **frame.image.model_dump()})
     if isinstance(frame, ProgressChunk):
-        return cast("rpc.GenerationEvent", {"type": "progress", "sequence": sequence, **frame.progress.model_dump()})
+        kind = "progress" if isinstance(frame.progress, ImageProgress) else "prefill"
+        return cast("rpc.GenerationEvent", {"type": kind, "sequence": sequence, **frame.progress.model_dump()})
     if isinstance(frame, PromptChunk):
         return {
             "type": "prompt",

@@ -23,8 +23,11 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import resolve_model_name, resolve_node, resolve_request_target, serves_model
 from exo_cli.engine.rpc.node_json import cluster_status_item, local_node_item, node_items
+from exo_cli.engine.rpc.peers import gather_items
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import resolve_short_name, short_names, shorten_model_name
+
+_REMOTE_MEMORY_SECONDS = 1.0
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -123,14 +126,27 @@ class StatusHandlers:
             item = local_node_item(self._node)
         return {"revision": self._node.state.index, "item": item}
 
-    async def runners(self, _params: rpc.Empty, _emit: object) -> rpc.ListResult[rpc.Runner]:
-        """List the runners, including orphaned ones. `memory` is set only for local runners."""
+    async def runners(self, params: rpc.RunnersParams, _emit: object) -> rpc.ListResult[rpc.Runner]:
+        """List the runners, including orphaned ones. Other nodes are asked for `memory` only on request."""
         # A runner leaves the state when its process exits; one that never started is derived from its instance.
         items = runner_items_with_logs(self._node)
         for item in items:
             memory = self._node.runner_memory.get(item["runner_id"])
             item["memory"] = cast("rpc.Memory", memory.model_dump(exclude={"type"})) if memory else None
-        return {"revision": self._node.state.index, "items": items}
+        revision = self._node.state.index
+        if params.get("remote_memory"):
+            await self._add_remote_memory(items)
+        return {"revision": revision, "items": items}
+
+    async def _add_remote_memory(self, items: list[rpc.Runner]) -> None:
+        hosts = {item["node_id"] for item in items} - {self._node.node_id}
+        peers = [node for node in node_items(self._node) if node["node_id"] in hosts and node["state"] == "alive"]
+        with trio.move_on_after(_REMOTE_MEMORY_SECONDS):
+            by_node = await gather_items(self._node, peers, rpc.runners(), self.runners, rpc.Runner)
+            for item in items:
+                for remote in by_node.get(item["node_id"] or "", ()):
+                    if remote["runner_id"] == item["runner_id"]:
+                        item["memory"] = remote.get("memory")
 
     async def instances(self, params: rpc.ModelParams, _emit: object) -> rpc.InstanceList:
         """List the instances. `presets` holds each one's aliases: matching presets and catalog short names."""

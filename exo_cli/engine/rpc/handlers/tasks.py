@@ -58,7 +58,7 @@ class TaskHandlers:
     def _task_item(self, task: GenerationTask, stream: Stream, now: float) -> rpc.Task:
         instance = self._node.state.instances.get(task.instance_id)
         decode_seconds = now - stream.first_token_at if stream.first_token_at is not None else 0.0
-        return {
+        item: rpc.Task = {
             "task_id": task.task_id,
             "kind": task.type,
             "stage": "prefill" if stream.first_token_at is None else "decode",
@@ -69,3 +69,6 @@ class TaskHandlers:
             "age_seconds": round(now - stream.started_at, 1),
             "client": task.client,
         }
+        if stream.first_token_at is None and (prefill := stream.prefill) is not None:
+            item["prompt_tokens"], item["prefilled_tokens"] = prefill.prompt_tokens, prefill.prefilled_tokens
+        return item

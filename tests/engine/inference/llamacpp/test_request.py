@@ -34,7 +34,10 @@ def make_request(tokenizer_metadata):
 
 
 def make_progress_chunk(total, cache=0):
-    return {"choices": [{"finish_reason": None, "text": ""}], "prompt_progress": {"total": total, "cache": cache}}
+    return {
+        "choices": [{"finish_reason": None, "text": ""}],
+        "prompt_progress": {"total": total, "cache": cache, "processed": cache},
+    }
 
 
 def make_text_chunk(content, token_count, logprobs=None):

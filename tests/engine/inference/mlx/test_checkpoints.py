@@ -9,10 +9,11 @@ import pytest
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
 from exo_cli.engine.inference.mlx.loader import open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
-from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache, common_prefix_length
+from exo_cli.engine.inference.mlx.prefix_cache import common_prefix_length
 from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.store.inventory import card_from_folder
@@ -47,7 +48,7 @@ def write_model(folder, name):
 class Server:
     """A scheduler with exactly the memory that placement reserves."""
 
-    def __init__(self, folder, context=1024, kv_bits=None):
+    def __init__(self, folder, context=1024, kv_bits=None, disk=None, disk_bytes=1 << 30):
         card = card_from_folder(folder, "m", "folder")
         self.budget = CacheBudget(RuntimeMemory(card, context, on_cpu=True), [range(card.n_layers)])
         stage = load_stage(folder)
@@ -55,7 +56,9 @@ class Server:
             quantize_kv_cache(stage._model, kv_bits, card.layout.kv_group_size)
         self.runner = LocalModelRunner(stage)
         tokenizer = load_tokenizer(folder, open_model_directory(folder, folder).config).without_eos()
-        self.scheduler = Scheduler(self.runner, tokenizer, SchedulerConfig(context, 64, self.budget, lambda: 0))
+        self.runner.rank_cache.files = disk and CacheFiles(disk / "model", disk_bytes)
+        config = SchedulerConfig(context, 64, self.budget, lambda: 0, uses_disk=disk is not None)
+        self.scheduler = Scheduler(self.runner, tokenizer, config)
         self.logprobs, self.texts = {}, {}
 
     def submit(self, params, cancelled=lambda: False):
@@ -75,11 +78,12 @@ class Server:
         request = self.submit(params)
         while self.scheduler.has_unfinished_requests:
             self.step()
+        self.runner.rank_cache.flush()
         return request
 
     def assert_matches_cold_run(self, request, params):
         self.scheduler._cache_manager.clear()
-        self.scheduler._uses_checkpoints = False
+        self.scheduler._uses_checkpoints, self.scheduler._cache_manager._disk = False, None
         cold = self.run(params)
         assert (cold.cached_tokens, cold.output_tokens) == (0, request.output_tokens)
         assert self.logprobs[cold.task_id]
@@ -116,18 +120,6 @@ def test_shared_text_inside_a_message_is_reused_once_seen_twice(tmp_path):
         request = server.run(params := chat(document + question))
     assert request.cached_tokens > len(SYSTEM + document)
     server.assert_matches_cold_run(request, params)
-
-
-@pytest.mark.parametrize("name", ["gpt_oss", "nemotron_h"])
-def test_checkpoints_survive_a_restart(tmp_path, name):
-    folder = write_model(tmp_path / "m", name)
-    before, after, disk_cache = Server(folder), Server(folder), DiskPrefixCache(tmp_path / "p", folder, "", 1 << 30)
-    first = before.run(FIRST)
-    before.scheduler.save_prefixes(disk_cache)
-    after.scheduler.restore_prefixes(disk_cache)
-    request = after.run(SECOND_TURN)
-    assert request.cached_tokens >= 0.9 * len(first.prompt)
-    after.assert_matches_cold_run(request, SECOND_TURN)
 
 
 @pytest.mark.parametrize("name", sample(["gpt_oss", "nemotron_h"], "gpt_oss"))

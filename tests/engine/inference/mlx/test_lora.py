@@ -12,9 +12,9 @@ from mlx.utils import tree_flatten
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx import loader
+from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
 from exo_cli.engine.inference.mlx.lora.adapter import Adapter
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
-from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated, import_model_module
 from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference.rank_groups import compute_sharded_logits
@@ -163,14 +163,7 @@ def test_adapter_brings_its_own_tokenizer(tmp_path):
 
 def test_saved_prefixes_belong_to_one_adapter(tmp_path):
     base, adapter = write_case(tmp_path, CASES["llama"])
-    entry = import_model_module("cache").KVCache()
-    entry.update_and_fetch(mx.ones((1, 1, 2, 4)), mx.ones((1, 1, 2, 4)))
-
-    def open_cache(adapter):
-        return DiskPrefixCache(tmp_path / "prefixes", base, "stored", 1 << 20, adapter)
-
-    open_cache(adapter).write([([1, 2], [entry])])
-    assert [tokens for tokens, _ in open_cache(adapter).read()] == [[1, 2]]
-    assert not list(open_cache(None).read())
+    key = fingerprint_model(base, "stored", adapter)
+    assert fingerprint_model(base, "stored", adapter) == key != fingerprint_model(base, "stored")
     write_adapter(adapter, CASES["patterns"]["config"], create_weights(CASES["patterns"]["tensors"]))
-    assert not list(open_cache(adapter).read())
+    assert fingerprint_model(base, "stored", adapter) != key

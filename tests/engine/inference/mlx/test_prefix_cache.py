@@ -1,128 +1,63 @@
-"""Persistence of the prefix cache across runner processes."""
+"""The memory tier of the prefix cache: spare memory, trimming, and giving memory back while idle."""
 
-import os
-
-import mlx.core as mx
 import pytest
 
-from exo_cli.engine.inference.mlx.prefix_cache import DiskPrefixCache
-from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-from exo_cli.engine.runner.protocol import Stop
-from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
-from tests.engine.runner.child_harness import RunnerProcess
+from exo_cli.engine.inference.mlx.prefix_cache import PrefixEntry, PrefixIndex, Trim
+from tests.engine.inference.mlx.test_checkpoints import Server, chat, write_model
+from tests.support.tiers import sample
 
-QUESTION = "a long and shared prefix " * 8
-
-
-@pytest.fixture
-def model(tmp_path):
-    folder = tmp_path / "model"
-    folder.mkdir()
-    (folder / "model.safetensors").write_bytes(b"weights")
-    return folder
+CONTEXT = 640
+MAIN, SUBAGENT = ("a" * 560, "Done.", "Go on."), chat("b" * 150, system="Search the files.")
 
 
-def make_cache(positions):
-    cache = import_model_module("cache").KVCache()
-    cache.update_and_fetch(*(mx.full((1, 1, positions, 4), value) for value in (1.0, 2.0)))
-    return [cache]
+def entry(tokens, checkpoints=None, prompt_length=None):
+    return PrefixEntry(list(tokens), checkpoints is None, checkpoints or {}, prompt_length or len(tokens))
 
 
-def list_prefixes(disk_cache):
-    return [tokens for tokens, _ in disk_cache.read()]
+def test_plan_trims_to_checkpoints_and_frees_each_with_its_last_owner():
+    entries = {1: entry(range(2000), {100: 7, 1000: 8}), 2: entry(range(500), {100: 7})}
+    index = PrefixIndex(entries.items())
+    plan = list(index.plan_eviction())
+    assert plan == [
+        [Trim(1, 1000, 8)],
+        [Trim(1, 100, 7), Trim(8)],
+        [Trim(1)],
+        [Trim(2, 100, 7)],
+        [Trim(2), Trim(7)],
+    ]
+    assert [index.shrink() for _ in plan] == [trims[0] for trims in plan]
 
 
-def test_entries_round_trip_in_lru_order(tmp_path, model):
-    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([1, 2], make_cache(2)), ([3, 4, 5], make_cache(3))])
-    entries = list(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).read())
-    assert [tokens for tokens, _ in entries] == [[3, 4, 5], [1, 2]]
-    (cache,) = entries[0][1]
-    keys, values = cache.keys_and_values()
-    assert (keys.shape, keys.min().item(), values.min().item()) == ((1, 1, 3, 4), 1.0, 2.0)
+def test_next_turn_replaces_its_predecessor_but_a_subagent_does_not():
+    index = PrefixIndex([(1, entry(range(1000), prompt_length=950))])
+    assert index.add(2, entry([*range(800), *[0] * 300])) == []
+    assert index.add(3, entry([*range(945), *[0] * 300])) == [1]
 
 
-def test_unused_cache_capacity_is_not_saved(tmp_path, model):
-    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([1, 2], make_cache(2))])
-    ((_, (cache,)),) = disk_cache.read()
-    assert cache.state[0].shape == (1, 1, 2, 4)
-    # The restored cache can still grow.
-    keys, _ = cache.update_and_fetch(*(mx.full((1, 1, 1, 4), 3.0) for _ in range(2)))
-    assert keys[0, 0, :, 0].tolist() == [1.0, 1.0, 3.0]
+def test_prefix_is_trimmed_before_it_is_evicted(tmp_path):
+    server = Server(write_model(tmp_path / "m", "llama"), context=CONTEXT + 256)
+    first = server.run(chat(MAIN[0]))
+    server.run(SUBAGENT)
+    assert server.runner.kv_caches.size_bytes <= server.budget.reserved_bytes[0]
+    request = server.run(chat(*MAIN))
+    assert request.cached_tokens == first.num_computed_tokens - 256
+    server.assert_matches_cold_run(request, chat(*MAIN))
 
 
-def test_cache_directory_is_private(tmp_path, model):
-    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], make_cache(1))])
-    (folder,) = (tmp_path / "p").iterdir()
-    assert folder.stat().st_mode & 0o777 == 0o700
+@pytest.mark.parametrize("name", sample(["llama", "gpt_oss", "qwen3_5"], "gpt_oss", rest=pytest.mark.accept))
+def test_spare_memory_keeps_a_conversation_until_it_is_withdrawn(tmp_path, name):
+    server = Server(write_model(tmp_path / "m", name), context=CONTEXT)
+    scheduler, store, reserved_bytes = server.scheduler, server.runner.kv_caches, server.budget.reserved_bytes[0]
+    scheduler.set_spare_bytes([1 << 30])
+    first = server.run(chat(MAIN[0]))
+    server.run(SUBAGENT)
+    assert server.run(chat(*MAIN)).cached_tokens >= len(first.prompt) - 4
+    assert store.size_bytes > reserved_bytes
 
-
-def test_cache_is_keyed_by_weights_and_precision(tmp_path, model):
-    DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20).write([([1], make_cache(1))])
-    assert list_prefixes(DiskPrefixCache(tmp_path / "p", model, "float32", 1 << 20)) == []
-    os.utime(model / "model.safetensors", (1, 1))
-    assert list_prefixes(DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)) == []
-
-
-def test_oldest_entries_are_evicted_across_models(tmp_path, model):
-    folder = tmp_path / "p"
-    DiskPrefixCache(folder, model, "float32", 1 << 20).write([([9], make_cache(100))])
-    (size,) = (file.stat().st_size for file in folder.rglob("*.safetensors"))
-    disk_cache = DiskPrefixCache(folder, model, "stored", 2 * size + 99)
-    disk_cache.write([([2], make_cache(100)), ([1], make_cache(100))])
-    assert list_prefixes(disk_cache) == [[1], [2]]
-    assert list_prefixes(DiskPrefixCache(folder, model, "float32", 1)) == []
-
-
-def test_oversized_entry_does_not_evict_others(tmp_path, model):
-    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 12)
-    disk_cache.write([([1], make_cache(1000)), ([2], make_cache(1))])
-    assert list_prefixes(disk_cache) == [[2]]
-    disk_cache.write([([3], make_cache(1000))])
-    assert list_prefixes(disk_cache) == [[2]]
-
-
-def test_temp_file_of_another_runner_is_left_intact(tmp_path, model):
-    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([1], make_cache(1))])
-    (folder,) = (tmp_path / "p").iterdir()
-    temp_file = folder / "4711.draft.safetensors"
-    temp_file.write_bytes(b"partial")
-    assert list_prefixes(disk_cache) == [[1]]
-    assert temp_file.exists()
-
-
-@pytest.mark.parametrize("content", [b"", b"\x00" * 100, b"\xff" * 9], ids=["empty", "zeros", "short"])
-def test_corrupt_entry_is_skipped_and_deleted(tmp_path, model, content):
-    disk_cache = DiskPrefixCache(tmp_path / "p", model, "stored", 1 << 20)
-    disk_cache.write([([2], make_cache(1)), ([1], make_cache(1))])
-    first = min((tmp_path / "p").rglob("*.safetensors"), key=lambda file: file.stat().st_mtime_ns)
-    first.write_bytes(content)
-    assert list_prefixes(disk_cache) == [[2]]
-    assert not first.exists()
-
-
-@pytest.mark.long
-def test_restarted_runner_reuses_saved_prefix(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
-    results = []
-    for _ in range(2):
-        with RunnerProcess("--prefixes", str(tmp_path / "p"), "1000000000") as child:
-            child.make_ready(model=folder, layers=LAYERS, context=CONTEXT)
-            child.submit("t-1", QUESTION, temperature=0, max_tokens=12)
-            usage = child.wait_for_done("t-1").usage
-            results.append((child.generated_text("t-1"), usage.cached_tokens))
-            child.send(Stop())
-            child.wait_for_status("RunnerShutdown")
-    assert results[1][0] == results[0][0]
-    assert results[0][1] == 0
-    assert results[1][1] > len(QUESTION) // 2
-
-
-def test_fast_kernels_read_the_exact_cache_but_do_not_write_it(tmp_path, model):
-    exact, fast = (DiskPrefixCache(tmp_path / "p", model, mode, 1 << 20) for mode in ("stored", "stored, fast"))
-    exact.write([([1], make_cache(1))])
-    assert list_prefixes(fast) == [[1]]
-    fast.write([([2], make_cache(1))])
-    assert (list_prefixes(exact), list_prefixes(fast)) == ([[1]], [[2]])
+    scheduler.prepare_idle()
+    scheduler.set_spare_bytes([0])
+    server.runner.rank_cache.shrink([0])
+    assert 0 < store.size_bytes <= reserved_bytes
+    server.run(SUBAGENT)
+    manager = scheduler._cache_manager
+    assert store._detached.keys() == manager._prefixes.entries.keys() | manager._used_checkpoints()

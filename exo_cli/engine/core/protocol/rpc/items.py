@@ -209,7 +209,7 @@ class Memory(TypedDict):
 
 
 class Runner(Outcome):
-    """A runner process. `memory` and `log_path` are reported only for runners on the connected node."""
+    """A runner process. `log_path`, and by default `memory`, are reported only for the connected node's runners."""
 
     runner_id: str
     instance_id: str
@@ -443,7 +443,10 @@ class ModelInfo(TypedDict, total=False):
 
 
 class Task(TypedDict):
-    """A running request, without its text. `stage` is prefill or decode."""
+    """A running request, without its text. `stage` is prefill or decode.
+
+    While a long prompt is in prefill, `prefilled_tokens` of its `prompt_tokens` are cached or computed.
+    """
 
     task_id: str
     kind: str | None
@@ -451,6 +454,8 @@ class Task(TypedDict):
     model: str | None
     instance_id: str | None
     tokens: int | None
+    prompt_tokens: NotRequired[int]
+    prefilled_tokens: NotRequired[int]
     tokens_per_second: float | None
     age_seconds: float | None
     client: str | None

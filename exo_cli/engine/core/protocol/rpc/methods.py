@@ -228,13 +228,19 @@ class InstanceParams(CommandMetadata, total=False):
     keep_alive_seconds: int | None
 
 
+class RunnersParams(TypedDict, total=False):
+    """With `remote_memory`, ask the other nodes for the `memory` of their runners."""
+
+    remote_memory: bool
+
+
 class WhyParams(TypedDict, total=False):
     """A runner, instance, model or node (default: all)."""
 
     id: str
 
 
-runners = Method("runners", Empty, ListResult[items.Runner], Never)
+runners = Method("runners", RunnersParams, ListResult[items.Runner], Never)
 instances = Method("instances", ModelParams, InstanceList, Never)
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
 place = Method("place", PlaceParams, Placement, Never)
@@ -288,6 +294,7 @@ class RoutingParams(Timeouts, total=False):
 
     model: str | None
     client: str | None
+    report_progress: bool | None
     place: bool
 
 
@@ -323,7 +330,6 @@ class ImageRequest(RoutingParams, total=False):
     seed: int | None
     steps: int | None
     guidance: float | None
-    report_progress: bool
 
 
 class EmbeddingRequest(RoutingParams, total=False):
@@ -339,7 +345,9 @@ class EmbeddingRequest(RoutingParams, total=False):
 class GenerationEvent(TypedDict, total=False):
     """An event of a request. If it migrates, `waiting` and `started` recur, and the output continues."""
 
-    type: Required[Literal["waiting", "started", "prompt", "chunk", "reasoning", "call", "image", "progress"]]
+    type: Required[
+        Literal["waiting", "started", "prompt", "chunk", "reasoning", "call", "image", "progress", "prefill"]
+    ]
     sequence: int
     text: str  # waiting, chunk, reasoning
     logprobs: list[items.Logprob]
@@ -349,7 +357,8 @@ class GenerationEvent(TypedDict, total=False):
     node_id: str
     warning: str
     max_tokens: int | None
-    prompt_tokens: int  # prompt
+    prefilled_tokens: int  # prefill
+    prompt_tokens: int  # prompt, prefill
     cached_tokens: int
     id: str  # call
     name: str

@@ -29,18 +29,6 @@ class Leader(LeaderRank):
         self.num_microbatches = ring.size
         self._pending_results: deque[list[mx.array | EngineError]] = deque()
 
-    def clear(self) -> None:
-        self._drain_results()
-        super().clear()
-
-    def stop_timers(self) -> list[float | None]:
-        self._drain_results()
-        return super().stop_timers()
-
-    def _query_headroom(self) -> int:
-        self._drain_results()
-        return super()._query_headroom()
-
     def _drain_results(self) -> None:
         while self._pending_results:
             self._receive_result()

@@ -8,6 +8,7 @@ A frame is a `FrameHeader`, followed by hidden states for COMPUTE. MLX does not 
 a dtype, so the header records it.
 """
 
+import json
 import os
 import sys
 import threading
@@ -18,15 +19,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import mlx.core as mx
+import numpy as np
 
 from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, positions_to_rows, release_prefill_buffers
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
+from exo_cli.engine.inference.mlx.rank_cache import RankCache, RankMethod
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.vision.inputs import SHARED_FIELDS, ImageInputs
 from exo_cli.engine.system.resources import usable_cpu_count
@@ -35,7 +38,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
 
 _CLEAR_POOL_EVERY_STEPS = 256
-_DTYPES = (mx.float32, mx.float16, mx.bfloat16)
+_DTYPES = (mx.float32, mx.float16, mx.bfloat16, mx.int32)
 _WAIT_HISTORY_SIZE = 8
 _HEADROOM_TTL_SECONDS = 1.0
 _SLEEP_FRACTION = 0.7
@@ -62,6 +65,8 @@ class Op(IntEnum):
     RESTORE = 10
     HEADROOM = 11
     TRIM = 12
+    BROADCAST = 13
+    GATHER = 14
     START_TIMER = 20
     STOP_TIMER = 21
     IMAGE_INPUT = 30
@@ -78,6 +83,7 @@ class FrameHeader:
 
     COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
     TRIM discards the last `positions` of that cache.
+    BROADCAST and GATHER are followed by a `RankCache` call as JSON. GATHER returns to rank 0 with each rank's result.
     IMAGE_INPUT is followed by field `target` of the next COMPUTE's `ImageInputs`, [`rows`, `positions`, `source`].
     """
 
@@ -154,6 +160,14 @@ class Ring:
         with self.guard_communication(self._previous):
             return self._channel.receive((header.rows, header.positions, hidden_size), _DTYPES[header.dtype_index])
 
+    def send_json(self, op: Op, value: object) -> None:
+        text = json.dumps(value, separators=(",", ":")).encode()
+        words = np.frombuffer(text + b" " * (-len(text) % 4), np.int32)
+        self.send(FrameHeader(op, positions=len(words)), mx.array(words).reshape(1, -1, 1))
+
+    def receive_json(self, header: FrameHeader) -> Any:
+        return json.loads(np.asarray(self.receive_hidden(header, 1)).tobytes())
+
     def all_agree(self, vote: bool) -> bool:
         """Block until every rank has voted, and return whether all voted True."""
         with self.guard_communication():
@@ -206,6 +220,7 @@ class LeaderRank(ABC):
     def __init__(self, stage: Stage, ring: Ring) -> None:
         self._stage, self._ring = stage, ring
         self.kv_caches = KVCacheStore(stage.new_cache, allows_padded_prefill=stage.allows_padded_prefill)
+        self.rank_cache = RankCache(self.kv_caches, lambda: stage.placeholders)
         self._headroom_bytes, self._headroom_expiry = 0, 0.0
 
     @abstractmethod
@@ -224,6 +239,18 @@ class LeaderRank(ABC):
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
         self._broadcast_cache_op(FrameHeader(Op.RESTORE, cache_id, checkpoint_id))
 
+    def broadcast(self, method: RankMethod, *args: Any) -> None:
+        self._ring.send_json(Op.BROADCAST, [method, args, []])
+        self.rank_cache.call(method, *args)
+
+    def gather(self, method: RankMethod, *args: Any) -> list[Any]:
+        self._drain_results()
+        self._ring.send_json(Op.GATHER, [method, args, [self.rank_cache.call(method, *args)]])
+        return list(self._ring.receive_json(self._ring.receive())[-1])
+
+    def _drain_results(self) -> None:  # noqa: B027  # Only a pipeline has any.
+        """Receive the results of all forward passes in flight, so that the next frame is the reply to a query."""
+
     def available_bytes(self) -> int:
         """Return the least free device memory of all ranks. The answer is reused, because asking stalls a pipeline."""
         if time.monotonic() >= self._headroom_expiry:
@@ -232,6 +259,7 @@ class LeaderRank(ABC):
         return self._headroom_bytes
 
     def _query_headroom(self) -> int:
+        self._drain_results()
         self._ring.send(FrameHeader(Op.HEADROOM, positions=device.available_bytes() >> 20))
         return self._ring.receive().positions << 20
 
@@ -241,6 +269,7 @@ class LeaderRank(ABC):
 
     def stop_timers(self) -> list[float | None]:
         """Return each rank's compute time in seconds since `start_timers`, or None where it is unknown."""
+        self._drain_results()
         own_seconds, followers = rank_timer.stop(), range(1, self._ring.size)
         for rank in followers:
             self._ring.send(FrameHeader(Op.STOP_TIMER, rank))
@@ -260,7 +289,9 @@ class LeaderRank(ABC):
         self._broadcast_cache_op(FrameHeader(Op.DROP, cache_id))
 
     def clear(self) -> None:
-        self._broadcast_cache_op(FrameHeader(Op.CLEAR))
+        self._drain_results()
+        self.rank_cache.clear()
+        self._ring.send(FrameHeader(Op.CLEAR))
 
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
         self._stage.image_inputs = inputs
@@ -300,7 +331,9 @@ class FollowerRank(ABC):
         self._stage, self._ring = stage, ring
         self._is_last_rank = ring.rank == ring.size - 1
         self.rows = KVCacheStore(stage.new_cache)
+        self.rank_cache = RankCache(self.rows, lambda: stage.placeholders, ring.rank)
         self._failure: Exception | None = None
+        self._has_missed_pass = False
         self._steps = 0
 
     @abstractmethod
@@ -315,6 +348,10 @@ class FollowerRank(ABC):
                 self._handle_compute(header)
                 self._release_buffers(header)
                 failure = failure or self._failure
+                self._has_missed_pass |= header.op is Op.FAILED or self._failure is not None
+                continue
+            if header.op is Op.BROADCAST or header.op is Op.GATHER:
+                self._handle_call(header)
                 continue
             if header.op is Op.HEADROOM:
                 self._ring.send(replace(header, positions=min(header.positions, device.available_bytes() >> 20)))
@@ -323,9 +360,11 @@ class FollowerRank(ABC):
                 self._handle_timer(header)
                 continue
             if header.op is Op.CLEAR:
-                self._failure = None
-            if self._failure is None:
-                self._apply_cache_op(header)
+                self._failure, self._has_missed_pass = None, False
+                self.rank_cache.clear()
+            elif self._failure is None:
+                with self._keeping_in_sync():
+                    apply_cache_op(self.rows, header)
             if not self._is_last_rank:
                 self._ring.send(header)
         if not self._is_last_rank:
@@ -342,6 +381,16 @@ class FollowerRank(ABC):
                 self._ring.send(header, value)
         self._stage.image_inputs = ImageInputs(**fields) if fields else None
         return header
+
+    def _handle_call(self, header: FrameHeader) -> None:
+        """Run a `RankCache` call, unless a failed forward pass has left this rank's caches behind."""
+        method, args, results = call = self._ring.receive_json(header)
+        if header.op is Op.BROADCAST and not self._is_last_rank:
+            self._ring.send_json(header.op, call)
+        with self._keeping_in_sync():
+            results.append(None if self._has_missed_pass else self.rank_cache.call(method, *args))
+        if header.op is Op.GATHER:
+            self._ring.send_json(header.op, call)
 
     def _handle_timer(self, header: FrameHeader) -> None:
         if header.op is Op.START_TIMER:
@@ -361,9 +410,10 @@ class FollowerRank(ABC):
         elif self._steps % _CLEAR_POOL_EVERY_STEPS == 0:
             mx.clear_cache()
 
-    def _apply_cache_op(self, header: FrameHeader) -> None:
+    @contextmanager
+    def _keeping_in_sync(self) -> Iterator[None]:
         try:
-            apply_cache_op(self.rows, header)
+            yield
         except Exception as error:  # Usually out of memory. Cache IDs would no longer match across ranks.
             raise GroupLostError(f"rank {self._ring.rank} failed to keep its KV caches in sync: {error}") from error
 
@@ -388,7 +438,5 @@ def apply_cache_op(caches: KVCacheStore, header: FrameHeader) -> None:
             caches.trim(header.positions, header.batch)
         case Op.DROP:
             caches.drop(header.target)
-        case Op.CLEAR:
-            caches.clear()
         case _:
             raise AssertionError(f"{header.op!r} is not a cache operation")

@@ -1,0 +1,58 @@
+"""Serialize trees of arrays and scalars as a length-prefixed JSON header followed by the arrays' bytes."""
+
+import json
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from mlx.utils import tree_map
+
+_LENGTH_BYTES = 4
+# NumPy has no bfloat16, so arrays travel as unsigned integers of their size.
+_UNSIGNED_DTYPES = {1: mx.uint8, 2: mx.uint16, 4: mx.uint32, 8: mx.uint64}
+
+
+@dataclass(frozen=True, slots=True)
+class HostArray:
+    """The bits of an MLX array, which any thread may read."""
+
+    bits: np.ndarray[Any, Any]
+    dtype: str
+
+
+def encode_tree(tree: Any) -> list[memoryview]:
+    """Return the parts of a file. They are copies, so the arrays may change while another thread writes them."""
+    parts: list[memoryview] = []
+
+    def describe(array: mx.array) -> dict[str, object]:
+        bits = np.array(array.view(_UNSIGNED_DTYPES[array.dtype.size]), order="C")
+        parts.append(bits.reshape(-1).view(np.uint8).data)
+        dtype = "bool_" if array.dtype == mx.bool_ else str(array.dtype).rpartition(".")[2]
+        return {"dtype": dtype, "shape": array.shape}
+
+    header = json.dumps(tree, default=describe).encode()
+    return [memoryview(len(header).to_bytes(_LENGTH_BYTES) + header), *parts]
+
+
+def decode_tree(data: memoryview) -> Any:
+    """Return the tree with a `HostArray` that points into `data` for each array. Tuples become lists."""
+    offset = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
+
+    def read_array(fields: dict[str, Any]) -> object:
+        nonlocal offset
+        if fields.keys() != {"dtype", "shape"}:
+            return fields
+        bits = np.frombuffer(data, f"u{getattr(mx, fields['dtype']).size}", math.prod(fields["shape"]), offset)
+        offset += bits.nbytes
+        return HostArray(bits.reshape(fields["shape"]), fields["dtype"])
+
+    return json.loads(bytes(data[_LENGTH_BYTES:offset]), object_hook=read_array)
+
+
+def to_device(tree: Any) -> Any:
+    """Copy each `HostArray` of a tree into an MLX array."""
+    return tree_map(
+        lambda leaf: mx.array(leaf.bits).view(getattr(mx, leaf.dtype)) if isinstance(leaf, HostArray) else leaf, tree
+    )

@@ -1,0 +1,53 @@
+"""Rank 0's side of the disk tier: when all ranks save, and which prefix all of them can restore."""
+
+from exo_cli.engine.inference.mlx.disk_cache.keys import BLOCK_TOKENS, PrefixKeys, key_positions
+from exo_cli.engine.inference.mlx.model_runner import ModelRunner
+from exo_cli.engine.inference.mlx.prefix_cache import MIN_PREFIX_TOKENS
+
+_STATE_INTERVAL_TOKENS = 4096
+"""How much of an interrupted prefill a model with sliding windows or recurrent states may lose."""
+
+
+class DiskCoordinator:
+    """Saves and restores the detached caches of all ranks. Other ranks get hashes, never tokens."""
+
+    def __init__(self, model_runner: ModelRunner) -> None:
+        self._model_runner, self._has_state = model_runner, model_runner.kv_caches.needs_checkpoints()
+
+    def save_chunk(self, cache_id: int, tokens: list[int], start: int, end: int) -> None:
+        """Save the blocks that a prefill chunk has completed, so that little is left to write during decode."""
+        if self._has_state and start // _STATE_INTERVAL_TOKENS < end // _STATE_INTERVAL_TOKENS:
+            self.save(cache_id, tokens[:end])
+        elif start // BLOCK_TOKENS < end // BLOCK_TOKENS:
+            keys = self._keys(tokens[:end]).blocks(end - end % BLOCK_TOKENS)
+            self._model_runner.broadcast("save", cache_id, keys, start // BLOCK_TOKENS)
+
+    def save(self, cache_id: int, tokens: list[int], prompt_length: int = 0) -> None:
+        """Save a cache that holds `tokens`. Given `prompt_length`, also save what a repeated prompt needs."""
+        keys = self._keys(tokens)
+        can_rewind = not self._has_state and prompt_length <= len(tokens)
+        for length in (can_rewind * (prompt_length - 1), len(tokens)):
+            if length >= MIN_PREFIX_TOKENS:
+                self._model_runner.broadcast("save", cache_id, keys.prefix(length), 0)
+
+    def find_longest(self, tokens: list[int], min_length: int) -> int:
+        """Return the length of the longest prefix of at least `min_length` tokens that all ranks hold, or 0."""
+        keys, held = self._keys(tokens), set(self._model_runner.rank_cache.find())
+        ends = {key_positions(key).stop for key in held}
+        lengths = [end for end in ends if min_length <= end <= len(tokens) and keys.last(end) in held]
+        if not lengths:
+            return 0
+        needed = {length: keys.prefix(length) for length in lengths}
+        for found in self._model_runner.gather("find", sorted({key for each in needed.values() for key in each})):
+            held.intersection_update(found or ())
+        return max((length for length in lengths if held.issuperset(needed[length])), default=0)
+
+    def load(self, cache_id: int, tokens: list[int]) -> bool:
+        """Load a prefix on all ranks at once. Return False, with its damaged files deleted, if any rank fails."""
+        self._model_runner.broadcast("load", cache_id, self._keys(tokens).prefix(len(tokens)), len(tokens))
+        if not (is_loaded := all(self._model_runner.gather("holds", cache_id))):
+            self._model_runner.drop(cache_id)
+        return is_loaded
+
+    def _keys(self, tokens: list[int]) -> PrefixKeys:
+        return PrefixKeys(tokens, has_state=self._has_state)

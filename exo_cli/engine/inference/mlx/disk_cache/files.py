@@ -1,0 +1,160 @@
+"""Checksummed files, written in the background under one LRU size limit for all models and runners of a node.
+
+A file starts with the CRC-32 of its name and content, so it needs no fsync: whatever a crash leaves reads as a miss.
+Only the owner can read the files, because they reveal conversations.
+"""
+
+import os
+import queue
+import shutil
+import stat
+import sys
+import threading
+import time
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from exo_cli.engine.system.files import atomic_path
+
+_CHECKSUM_BYTES = 4
+_MAX_QUEUED_BYTES = 256 << 20
+_MIN_FREE_DISK_BYTES, _MIN_FREE_DISK_DIVISOR = 1 << 30, 20
+"""The cache leaves room for the event log: this many bytes, or this fraction of a small disk."""
+_SCAN_DIVISOR = 16
+"""A runner writes this fraction of the limit before it counts the files again, including those of other runners."""
+_RETRY_SECONDS = 60.0
+_MTIME_STEP_NANOSECONDS = 1_000
+
+
+class CacheFiles:
+    """One model's directory. Modification times give the LRU order. No method raises OSError."""
+
+    def __init__(self, directory: Path, limit_bytes: int) -> None:
+        """`limit_bytes` applies to the parent of `directory`."""
+        self._directory, self.limit_bytes = directory, limit_bytes
+        self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._queued: dict[str, int] = {}
+        self._progress = threading.Condition()
+        self._room_bytes, self._retry_at = 0, 0.0
+        threading.Thread(target=self._run_jobs, name="prefix writer", daemon=True).start()
+
+    def list_names(self) -> list[str]:
+        with suppress(OSError):
+            return [name for name in os.listdir(self._directory) if not name.startswith(".")]  # noqa: PTH208  # faster
+        return []
+
+    def contains(self, name: str) -> bool:
+        """Whether the file exists or is about to be written."""
+        return name in self._queued or os.access(self._directory / name, os.F_OK)
+
+    def read(self, name: str) -> memoryview | None:
+        """Return a file's content, or delete the file and return None if it is damaged."""
+        with suppress(OSError):
+            data = memoryview((self._directory / name).read_bytes())
+            if data[:_CHECKSUM_BYTES] == _checksum(name, [data[_CHECKSUM_BYTES:]]):
+                return data[_CHECKSUM_BYTES:]
+        with suppress(OSError):
+            (self._directory / name).unlink()
+        return None
+
+    def wait_for_room(self, deadline: float) -> bool:
+        """Wait until the monotonic `deadline` for the queue to have room. Return whether `write` may be called."""
+        with self._progress:
+            has_room = self._progress.wait_for(
+                lambda: sum(self._queued.values()) < _MAX_QUEUED_BYTES, deadline - time.monotonic()
+            )
+        return has_room and time.monotonic() >= self._retry_at
+
+    def write(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
+        """Queue a file. It replaces only files that were last used before `used_at_ns`."""
+        with self._progress:
+            self._queued[name] = sum(part.nbytes for part in parts)
+        self._jobs.put(partial(self._write_queued, name, parts, used_at_ns))
+
+    def touch(self, names: Sequence[str]) -> list[int]:
+        """Mark the files of a prefix as used, and return their times. Its tail is older, so it is evicted first."""
+        now = time.time_ns()
+        times = [now - index * _MTIME_STEP_NANOSECONDS for index in range(len(names))]
+
+        def set_times() -> None:
+            for name, used_at_ns in zip(names, times, strict=True):
+                with suppress(OSError):
+                    os.utime(self._directory / name, ns=(used_at_ns, used_at_ns))
+
+        self._jobs.put(set_times)
+        return times
+
+    def flush(self, timeout_seconds: float) -> None:
+        """Wait for the queued files to be written."""
+        with self._progress:
+            self._progress.wait_for(lambda: not self._queued, timeout_seconds)
+
+    def _run_jobs(self) -> None:
+        while True:
+            self._jobs.get()()
+
+    def _write_queued(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
+        try:
+            if time.monotonic() >= self._retry_at:
+                self._write_file(name, [memoryview(_checksum(name, parts)), *parts], used_at_ns)
+        except OSError as error:
+            self._retry_at = time.monotonic() + _RETRY_SECONDS
+            sys.stderr.write(f"cannot save the prefix cache in {self._directory}: {error.strerror or error}\n")
+        finally:
+            with self._progress:
+                self._queued.pop(name, None)
+                self._progress.notify_all()
+
+    def _write_file(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
+        for directory in (self._directory.parent, self._directory):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        size = sum(part.nbytes for part in parts)
+        if size > self._room_bytes:
+            self._room_bytes = self._make_room(size, used_at_ns)
+        if size > self._room_bytes:
+            return
+        self._room_bytes -= size
+        with atomic_path(self._directory / name, self._directory / f".{os.getpid()}.tmp") as temporary:
+            with open(temporary, "xb", opener=partial(os.open, mode=0o600)) as file:
+                file.writelines(parts)
+            os.utime(temporary, ns=(used_at_ns, used_at_ns))
+
+    def _make_room(self, size: int, used_at_ns: int) -> int:
+        """Evict older files until `size` bytes fit, unless they never would. Return how much may now be written."""
+        files, disk = _list_files(self._directory.parent), shutil.disk_usage(self._directory)
+        spare_disk_bytes = disk.free - min(_MIN_FREE_DISK_BYTES, disk.total // _MIN_FREE_DISK_DIVISOR)
+        room = min(self.limit_bytes - sum(file_size for _, file_size, _ in files), spare_disk_bytes)
+        # A time in the future comes from a clock that has since been set back.
+        older = [each for each in files if not used_at_ns <= each[0] <= time.time_ns()]
+        evictable_bytes = sum(file_size for _, file_size, _ in older)
+        if size > spare_disk_bytes + evictable_bytes:
+            raise OSError("the disk is almost full")
+        if size > room + evictable_bytes:
+            return 0
+        batch_bytes = max(size, min(self.limit_bytes, room + evictable_bytes) // _SCAN_DIVISOR)
+        for _, file_size, file in older:
+            if room >= batch_bytes:
+                break
+            file.unlink(missing_ok=True)
+            room += file_size
+        return min(room, batch_bytes)
+
+
+def _checksum(name: str, parts: Sequence[memoryview]) -> bytes:
+    checksum = zlib.crc32(os.fsencode(name))
+    for part in parts:
+        checksum = zlib.crc32(part, checksum)
+    return checksum.to_bytes(_CHECKSUM_BYTES)
+
+
+def _list_files(folder: Path) -> list[tuple[int, int, Path]]:
+    """Return (mtime in ns, size, path) of all cache files, oldest first, tolerating concurrent deletion."""
+    files = []
+    for file in folder.glob("*/*"):
+        with suppress(FileNotFoundError):
+            if stat.S_ISREG((status := file.stat()).st_mode):
+                files.append((status.st_mtime_ns, status.st_size, file))
+    return sorted(files)

@@ -1,0 +1,71 @@
+"""The keys of the disk tier: a directory per model and compute mode, and a file name per prefix."""
+
+import hashlib
+import json
+from importlib.metadata import version
+from pathlib import Path
+from typing import Literal
+
+from exo_cli.engine.core.models.settings_support import may_need_correction
+from exo_cli.engine.inference.model_files import load_optional_model_json
+
+BLOCK_TOKENS = 256
+_CORRECTIONS_VERSION = "corrections 1"
+"""Change this when `model_config` or `mlx_lm_fixes` changes what a model computes, so that saved prefixes expire."""
+
+
+def fingerprint_model(model: Path, compute_mode: str, adapter: Path | None = None) -> str:
+    """Hash what determines KV values: the metadata of model and adapter files, library versions and compute mode."""
+    if adapter is not None:
+        compute_mode += f", adapter {fingerprint_model(adapter, str(adapter))}"
+    file_stats = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(model.glob("*.*"))]
+    libraries = [version(name) for name in ("mlx", "mlx-lm")]
+    if may_need_correction(load_optional_model_json(model, "config.json")):
+        libraries.append(_CORRECTIONS_VERSION)
+    return _hash([file_stats, libraries, compute_mode])
+
+
+class PrefixKeys:
+    """The keys `KIND-END-HASH` of a token sequence. Each hash covers all tokens before END."""
+
+    def __init__(self, tokens: list[int], *, has_state: bool) -> None:
+        """`has_state` means that the model has sliding windows or recurrent states."""
+        self._tokens, self._has_state = tokens, has_state
+        self._chain = [""]
+        for end in range(BLOCK_TOKENS, len(tokens) + 1, BLOCK_TOKENS):
+            self._chain.append(self._hash_prefix(end))
+
+    def blocks(self, length: int) -> list[str]:
+        """Return the keys of the full-attention blocks that cover `length` tokens. The last may be partial."""
+        ends = [*range(BLOCK_TOKENS, length, BLOCK_TOKENS), length]
+        return [self._key("block", end) for end in ends]
+
+    def last(self, length: int) -> str:
+        """Return the last key of `prefix(length)`."""
+        return self._key("state" if self._has_state else "block", length)
+
+    def prefix(self, length: int) -> list[str]:
+        """Return all keys needed to continue after `length` tokens."""
+        return [*self.blocks(length), *[self.last(length)] * self._has_state]
+
+    def _key(self, kind: Literal["block", "state"], end: int) -> str:
+        return f"{kind}-{end}-{self._hash_prefix(end) if end % BLOCK_TOKENS else self._chain[end // BLOCK_TOKENS]}"
+
+    def _hash_prefix(self, end: int) -> str:
+        index = (end - 1) // BLOCK_TOKENS
+        return _hash([self._chain[index], self._tokens[index * BLOCK_TOKENS : end]])
+
+
+def is_block(key: str) -> bool:
+    """Return whether a key names a full-attention block, and not a state."""
+    return key.startswith("block-")
+
+
+def key_positions(key: str) -> slice:
+    """Return the token positions of a block. For a state, only `stop` applies."""
+    end = int(key.split("-")[1])
+    return slice((end - 1) // BLOCK_TOKENS * BLOCK_TOKENS, end)
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:32]

@@ -1,0 +1,117 @@
+"""Save and load the layers of one rank.
+
+A file is named `KEY.MASK`, where the hexadecimal mask has a bit for each layer cache of the full model that it holds.
+After a new split, a rank can therefore use any files that together cover its layers.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from mlx.utils import tree_map
+
+from exo_cli.engine.inference.mlx.disk_cache.codec import HostArray, decode_tree, encode_tree, to_device
+from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
+from exo_cli.engine.inference.mlx.disk_cache.keys import is_block, key_positions
+from exo_cli.engine.inference.mlx.kv_cache import cache_state, compact_checkpoint, keeps_all_positions
+
+Layers = Mapping[int, Any]
+"""A rank's layer caches, by their index among the leaf caches of the full model."""
+_MAX_WAIT_SECONDS = 2.0
+"""How long inference waits for a slow disk. What is skipped is saved with a later turn."""
+
+
+def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved: int) -> None:
+    """Mark `keys` as used, and queue those after the first `n_saved` that are missing.
+
+    A state key must be at the caches' current position.
+    """
+    names = [f"{key}.{_mask(layers):x}" for key in keys]
+    deadline, remaining_bytes = time.monotonic() + _MAX_WAIT_SECONDS, files.limit_bytes
+    for key, name, used_at_ns in list(zip(keys, names, files.touch(names), strict=True))[n_saved:]:
+        if files.contains(name):
+            continue
+        if remaining_bytes <= 0 or not files.wait_for_room(deadline):
+            return
+        parts = encode_tree(_select_block(layers, key_positions(key)) if is_block(key) else _select_states(layers))
+        remaining_bytes -= sum(part.nbytes for part in parts)
+        files.write(name, parts, used_at_ns)
+
+
+def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
+    """Map each key whose files cover all of `layers` to the names of those files."""
+    own_mask, masks_by_key = _mask(layers), defaultdict[str, list[int]](list)
+    for name in files.list_names():
+        key, _, suffix = name.partition(".")
+        with suppress(ValueError, IndexError):  # Not a file of ours.
+            key_positions(key)
+            masks_by_key[key].append(int(suffix, 16))
+    found = {}
+    for key, masks in masks_by_key.items():
+        missing, names = own_mask, []
+        for mask in sorted(masks, key=lambda mask: (mask ^ own_mask).bit_count()):
+            if mask & missing:
+                missing &= ~mask
+                names.append(f"{key}.{mask:x}")
+        if not missing:
+            found[key] = names
+    return found
+
+
+def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
+    """Fill the empty caches `layers` from `keys`. Return False if a file is missing or damaged."""
+    found, length = find_files(files, layers), key_positions(keys[-1]).stop
+    is_intact, arrays = all(key in found for key in keys), dict[int, Any]()
+    wanted = [(key, name) for key in keys for name in found.get(key, ())]
+    files.touch([name for _, name in wanted])
+    for key, name in wanted:
+        # Read on after a failure, so that the next save replaces every damaged file.
+        if (data := files.read(name)) is None or not is_intact:
+            is_intact = False
+            continue
+        for index, tree in decode_tree(data):
+            if index in layers and is_block(key):
+                if index not in arrays:
+                    arrays[index] = tree_map(partial(_allocate, length), tree)
+                tree_map(partial(_copy_block, key_positions(key)), arrays[index], tree)
+            elif index in layers:
+                layers[index].state = to_device(tree)
+    while is_intact and arrays:
+        index, tree = arrays.popitem()
+        (layers[index].keys, layers[index].values), layers[index].offset = to_device(tree), length
+    mx.eval(cache_state(list(layers.values())))
+    return is_intact
+
+
+def _mask(layers: Layers) -> int:
+    return sum(1 << index for index in layers)
+
+
+def _select_block(layers: Layers, positions: slice) -> list[tuple[int, Any]]:
+    return [
+        (index, tree_map(lambda array: array[..., positions, :], (leaf.keys, leaf.values)))
+        for index, leaf in layers.items()
+        if keeps_all_positions(leaf) and not leaf.empty()
+    ]
+
+
+def _select_states(layers: Layers) -> list[tuple[int, Any]]:
+    stateful = {index: leaf for index, leaf in layers.items() if not keeps_all_positions(leaf)}
+    return list(zip(stateful, cache_state(compact_checkpoint(list(stateful.values()))), strict=True))
+
+
+def _allocate(length: int, block: HostArray) -> HostArray:
+    *outer, _, width = block.bits.shape
+    return HostArray(np.empty((*outer, length, width), block.bits.dtype), block.dtype)
+
+
+def _copy_block(positions: slice, target: HostArray, block: HostArray) -> None:
+    if block.dtype != target.dtype:  # A cache that an older version saved keeps its type as it grows.
+        converted = to_device(block).astype(getattr(mx, target.dtype))
+        [block] = decode_tree(memoryview(b"".join(encode_tree([converted]))))
+    target.bits[..., positions, :] = block.bits

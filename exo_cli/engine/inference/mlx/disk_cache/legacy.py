@@ -1,0 +1,36 @@
+"""Read the whole-sequence files that 0.1.0 and 0.2.0 saved for unsplit models. The size limit evicts them in time."""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+FAST_KERNELS_MODE = ", fast"
+"""Marks the compute mode of caches from int8 activations or in float16."""
+
+
+def read_legacy_prefixes(
+    folder: Path, model: Path, compute_mode: str, adapter: Path | None = None
+) -> Iterator[tuple[list[int], PromptCache]]:
+    """Yield (tokens, lazily loaded cache) pairs, least recently used first, and delete corrupt files.
+
+    The fast kernels also read what the exact kernels saved.
+    """
+    files: list[Path] = []
+    for mode in (compute_mode, compute_mode.replace(FAST_KERNELS_MODE, "")):
+        with suppress(OSError):
+            found = (folder / fingerprint_model(model, mode, adapter)).glob("*.safetensors")
+            files = files or sorted(found, key=lambda file: file.stat().st_mtime_ns)
+    for file in files:
+        try:
+            cache, metadata = import_model_module("cache").load_prompt_cache(str(file), return_metadata=True)
+            tokens = [int(token) for token in json.loads(metadata["tokens"])]
+        except Exception:  # MLX raises several types.
+            with suppress(OSError):
+                file.unlink()
+            continue
+        yield tokens, cache

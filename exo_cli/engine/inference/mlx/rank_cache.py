@@ -1,0 +1,170 @@
+"""One rank's part of the prefix cache: trimming entries, and moving its layers to and from disk."""
+
+import ctypes
+import sys
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Literal
+
+import mlx.core as mx
+from mlx.utils import tree_map
+
+from exo_cli.engine.inference.mlx.disk_cache.layers import Layers, find_files, load_layers, save_layers
+from exo_cli.engine.inference.mlx.kv_cache import (
+    KVCacheStore,
+    PromptCache,
+    is_recurrent,
+    iter_leaf_caches,
+    keeps_all_positions,
+)
+
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
+
+RankMethod = Literal[
+    "trim", "set_eviction_plan", "count_evictions", "follow_eviction_plan", "save", "find", "load", "holds"
+]
+"""The methods of `RankCache` that rank 0 calls on all ranks. Their arguments and results are JSON values."""
+Trims = Sequence[Sequence[int]]
+"""The fields of each `Trim`."""
+_FLUSH_SECONDS = 2.0
+
+
+class RankCache:
+    """Executes rank 0's decisions about cached prefixes. `files` is set if the disk tier is enabled.
+
+    An idle group does not communicate, so rank 0 leaves an eviction plan with each rank. A rank that must give memory
+    back follows the plan on its own, and all ranks catch up with the furthest before the next request.
+    """
+
+    def __init__(self, store: KVCacheStore, get_placeholders: Callable[[], frozenset[int]], rank: int = 0) -> None:
+        """`get_placeholders` returns the indexes of the leaf caches that belong to other ranks."""
+        self._store, self._get_placeholders, self._rank = store, get_placeholders, rank
+        self.files: CacheFiles | None = None
+        self._plan: deque[Trims] = deque()
+        self._n_evictions = self._reserved_bytes = 0
+
+    def call(self, method: RankMethod, *args: Any) -> Any:
+        return getattr(self, method)(*args)
+
+    def clear(self) -> None:
+        """Free all caches, including those of running requests."""
+        self._plan, self._n_evictions = deque(), 0
+        self._store.clear()
+
+    # Memory tier
+
+    def trim(self, trims: Trims) -> None:
+        for trim in trims:
+            self._trim_lazily(*trim)
+        self._release_memory(trims)
+
+    def set_eviction_plan(self, plan: Sequence[Trims], reserved_bytes: Sequence[int]) -> None:
+        self._plan, self._n_evictions, self._reserved_bytes = deque(plan), 0, reserved_bytes[self._rank]
+
+    def shrink(self, spare_bytes: Sequence[int]) -> None:
+        """Follow the plan until the caches exceed the reservation by at most this rank's `spare_bytes`."""
+        excess_bytes = self._store.size_bytes - self._reserved_bytes - spare_bytes[self._rank] if self._plan else 0
+        applied: list[Sequence[int]] = []
+        while self._plan and excess_bytes > 0:
+            applied += (trims := self._plan.popleft())
+            excess_bytes -= sum(self._trim_lazily(*trim) for trim in trims)
+            self._n_evictions += 1
+        self._release_memory(applied)
+
+    def count_evictions(self) -> int:
+        return self._n_evictions
+
+    def follow_eviction_plan(self, n_evictions: int) -> None:
+        """Catch up with the first `n_evictions` steps of the plan, and discard the rest."""
+        self.trim([trim for _ in range(n_evictions - self._n_evictions) for trim in self._plan.popleft()])
+        self._plan, self._n_evictions = deque(), 0
+
+    def _trim_lazily(self, cache_id: int, length: int, checkpoint_id: int) -> int:
+        """Apply a `Trim` without copying, and return the bytes that `_release_memory` will free."""
+        size_bytes = self._store.cache_bytes(cache_id)
+        if not length:
+            self._store.drop(cache_id)
+            return size_bytes
+        self._store.fork(cache_id, cache_id, length)
+        if checkpoint_id:
+            self._store.restore_checkpoint(cache_id, checkpoint_id)
+        return size_bytes - self._store.cache_bytes(cache_id)
+
+    def _release_memory(self, trims: Trims) -> None:
+        """Copy the caches that are now slices of larger buffers, and return the freed memory to the system."""
+        lengths = {cache_id: length for cache_id, length, _ in trims}
+        for cache_id in filter(lengths.get, lengths):
+            for leaf in filter(keeps_all_positions, iter_leaf_caches(self._store.get(cache_id))):
+                if not leaf.empty():
+                    leaf.keys, leaf.values = tree_map(mx.contiguous, (leaf.keys, leaf.values))
+                    mx.eval(leaf.keys, leaf.values)
+        if trims:
+            mx.clear_cache()
+            # glibc keeps freed blocks of up to 32 MiB on its heap.
+            if sys.platform == "linux" and (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+                malloc_trim(0)
+
+    # Disk tier
+
+    def save(self, cache_id: int, keys: Sequence[str], n_saved: int) -> None:
+        """Start saving a detached cache; see `save_layers`."""
+        assert self.files is not None, "the disk tier is enabled on all ranks or none"
+        with _log_errors():
+            save_layers(self.files, self._select_layers(self._store.get(cache_id)), keys, n_saved)
+
+    def find(self, keys: Sequence[str] | None = None) -> list[str]:
+        """Return those of `keys` (default: all) that this rank can load."""
+        assert self.files is not None, "the disk tier is enabled on all ranks or none"
+        self.flush()
+        found = find_files(self.files, self._select_layers(self._store.new_cache()))
+        return list(found) if keys is None else [key for key in keys if key in found]
+
+    def load(self, cache_id: int, keys: Sequence[str], length: int) -> None:
+        """Load a prefix of `length` tokens as a detached cache, if its files are intact."""
+        assert self.files is not None, "the disk tier is enabled on all ranks or none"
+        cache = self._store.new_cache()
+        with _log_errors():
+            if load_layers(self.files, self._select_layers(cache), keys):
+                leaves = list(iter_leaf_caches(cache))
+                advance_placeholders((leaves[index] for index in self._get_placeholders()), 1, length)
+                self._store.put(cache_id, cache)
+
+    def holds(self, cache_id: int) -> bool:
+        return cache_id in self._store
+
+    def flush(self) -> None:
+        if self.files is not None:
+            self.files.flush(_FLUSH_SECONDS)
+
+    def _select_layers(self, cache: PromptCache) -> Layers:
+        placeholders = self._get_placeholders()
+        return {index: leaf for index, leaf in enumerate(iter_leaf_caches(cache)) if index not in placeholders}
+
+
+@contextmanager
+def _log_errors() -> Iterator[None]:
+    """Turn a failure of the disk tier, such as running out of memory, into a cache miss."""
+    try:
+        yield
+    except Exception:
+        traceback.print_exc()
+
+
+def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> None:
+    """Advance the leaf caches of other ranks' layers, from which masks and RoPE offsets may be derived."""
+    for cache in caches:
+        cache.is_placeholder = True
+        if is_recurrent(cache):
+            # Rows can be extracted from a batch only if every state exists.
+            cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]
+            cache.advance(positions)
+        elif hasattr(cache, "bits"):
+            cache.offset += positions  # A quantized cache is never batched, so it needs no arrays.
+        elif type(cache).__name__ == "KVCache" and 0 < cache.offset <= cache.keys.shape[2] - positions:
+            cache.offset += positions  # The buffer has room, and its contents are never read.
+        else:
+            dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
+            cache.update_and_fetch(dummy_kv, dummy_kv)

@@ -1,0 +1,178 @@
+"""The disk tier of the prefix cache. Restored requests are compared with cold runs."""
+
+import os
+import shutil
+from contextlib import ExitStack
+from functools import partial
+
+import mlx.core as mx
+import pytest
+
+from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
+from exo_cli.engine.inference.mlx.disk_cache.codec import decode_tree, encode_tree, to_device
+from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
+from exo_cli.engine.runner.protocol import LimitCache, Memory
+from exo_cli.engine.store.inventory import card_from_folder
+from tests.engine.inference.mlx.test_checkpoints import FIRST, SECOND_TURN, Server, chat, write_model
+from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.runner.child_harness import RunnerProcess
+from tests.support.tiers import sample
+from tests.support.tiny_architectures import CONFIGS, VARIANTS
+
+
+@pytest.fixture
+def small_blocks(monkeypatch):
+    for module in (keys, coordinator):
+        monkeypatch.setattr(module, "BLOCK_TOKENS", 16)
+
+
+def save(files, *names, size=1000):
+    for name, used_at_ns in zip(names, files.touch(names), strict=True):
+        files.write(name, [memoryview(bytes(size))], used_at_ns)
+    files.flush(10)
+
+
+def test_arrays_keep_their_bits_shapes_and_types():
+    strided = mx.arange(24).reshape(2, 3, 4).astype(mx.bfloat16)[:, 1:, ::2]
+    arrays = [strided, mx.array(7), mx.zeros((1, 0, 2), mx.float16), mx.array([True]), mx.array([1 << 31], mx.uint32)]
+    restored, scalars = to_device(decode_tree(memoryview(b"".join(encode_tree([arrays, (None, 3)])))))
+    assert [(a.dtype, a.shape, a.tolist()) for a in restored] == [(a.dtype, a.shape, a.tolist()) for a in arrays]
+    assert scalars == [None, 3]
+
+
+def test_files_are_private(tmp_path):
+    save(CacheFiles(tmp_path / "p" / "model", 1 << 20), "a")
+    assert [path.stat().st_mode & 0o777 for path in sorted(tmp_path.rglob("*"))] == [0o700, 0o700, 0o600]
+
+
+def test_limit_covers_all_models_and_keeps_the_start_of_a_prefix(tmp_path):
+    old, new = (CacheFiles(tmp_path / name, 3100) for name in ("old", "new"))
+    save(old, "a", "b", "c")
+    save(new, "huge", size=4000)
+    save(new, "d")
+    assert (sorted(old.list_names()), new.list_names()) == (["a", "b"], ["d"])
+    save(new, "e", "f", "g", "h")
+    assert (old.list_names(), sorted(new.list_names())) == ([], ["e", "f", "g"])
+
+
+def test_directory_is_keyed_by_weights_and_precision(tmp_path):
+    (weights := tmp_path / "model.safetensors").write_bytes(b"weights")
+    key = keys.fingerprint_model(tmp_path, "stored")
+    assert keys.fingerprint_model(tmp_path, "stored") == key != keys.fingerprint_model(tmp_path, "float32")
+    os.utime(weights, (1, 1))
+    assert keys.fingerprint_model(tmp_path, "stored") != key
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss", rest=pytest.mark.accept))
+def test_new_process_continues_a_conversation(tmp_path, name):
+    start = partial(Server, write_model(tmp_path / "m", name), disk=tmp_path / "p")
+    first = start().run(FIRST)
+    server = start()
+    request = server.run(SECOND_TURN)
+    assert request.cached_tokens >= len(first.prompt) - 8
+    server.assert_matches_cold_run(request, SECOND_TURN)
+
+
+DAMAGE = {
+    "truncated": lambda data, _: data[: len(data) // 2],
+    "empty": lambda *_: b"",
+    "one bit": lambda data, _: data[:-9] + bytes([data[-9] ^ 1]) + data[-8:],
+    "swapped": lambda _, other: other,
+}
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.parametrize("damage", sample(DAMAGE, "one bit", rest=pytest.mark.accept))
+def test_damaged_files_cost_one_prefill(tmp_path, damage):
+    start = partial(Server, write_model(tmp_path / "m", "llama"), disk=tmp_path / "p")
+    first = start().run(FIRST)
+    [other] = tmp_path.glob("p/*/block-16-*")
+    for file in (*tmp_path.glob("p/*/block-32-*"), *tmp_path.glob("p/*/block-48-*")):
+        file.write_bytes(DAMAGE[damage](file.read_bytes(), other.read_bytes()))
+    for cached_tokens in (16, len(first.prompt) - 1):
+        request = start().run(FIRST)
+        assert (request.cached_tokens, request.output_tokens) == (cached_tokens, first.output_tokens)
+
+
+@pytest.mark.parametrize("fault", ["full", "not a directory"])
+def test_unusable_disk_is_reported_once_and_skipped(tmp_path, monkeypatch, capsys, fault):
+    if fault == "full":
+        usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    else:
+        (tmp_path / "p").touch()
+    save(files := CacheFiles(tmp_path / "p" / "model", 1 << 20), "a", "b")
+    assert (files.list_names(), files.read("a"), files.wait_for_room(0)) == ([], None, False)
+    assert capsys.readouterr().err.count("cannot save the prefix cache") == 1
+
+
+class Cluster:
+    """Starts runner processes whose prefix directories outlive them, and checks them against cold runs."""
+
+    def __init__(self, tmp_path, name, kv_bits=None):
+        self._root, self._folder = tmp_path, write_model(tmp_path / "m", name)
+        self._reference, self._count = Server(self._folder, kv_bits=kv_bits), 0
+        self._fields = {"model_card": card_from_folder(self._folder, "m", "folder"), "kv_bits": kv_bits}
+
+    def start(self, stack, disks, **instance):
+        flags = iter([("--prefixes", str(self._root / disk), str(1 << 30)) if disk != "-" else () for disk in disks])
+        options = {"child": lambda: RunnerProcess(*next(flags)), "precisions": ["stored"] * len(disks)}
+        return RunnerGroup(stack, self._folder, len(disks), **options, **self._fields, **instance)
+
+    def count_cached(self, group, params):
+        self._reference.scheduler._cache_manager.clear()
+        cold, self._count = self._reference.run(params), self._count + 1
+        group.submit_params(task_id := f"t-{self._count}", params)
+        usage = group.done(task_id)[0].usage
+        assert group.text(task_id) == self._reference.texts[cold.task_id]
+        return usage.cached_tokens
+
+    def run_once(self, disks, params, **instance):
+        with ExitStack() as stack:
+            cached_tokens = self.count_cached(group := self.start(stack, disks, **instance), params)
+            group.stop()
+        return cached_tokens
+
+
+LONG, LONG_NEXT = chat("a cat " * 50), chat("a cat " * 50, "A pet.", "Why?")
+
+
+def check_split_restore(tmp_path, name, kv_bits=None, **instance):
+    cluster = Cluster(tmp_path, name, kv_bits)
+    assert cluster.run_once("ab", LONG, **instance) == 0
+    assert cluster.run_once("ab", LONG_NEXT, **instance) >= 256
+    return cluster
+
+
+@pytest.mark.long
+def test_pipeline_restores_what_all_ranks_hold(tmp_path):
+    cluster = check_split_restore(tmp_path, "qwen3_5", borders=(0, 1, 6))
+    for file in tmp_path.glob("b/*/block-256-*"):
+        file.write_bytes(file.read_bytes()[:-1])
+    assert 0 < cluster.run_once("ab", LONG_NEXT, borders=(0, 1, 6)) < 256
+
+
+@pytest.mark.accept
+def test_new_split_restores_layers_from_any_files_that_cover_them(tmp_path):
+    cluster = Cluster(tmp_path, "gpt_oss")
+    cluster.run_once("aa", LONG)
+    assert cluster.run_once("a", LONG_NEXT) > 300
+    assert cluster.run_once("aaa", LONG_NEXT) > 300
+    assert cluster.run_once("ab", LONG_NEXT) == 0
+    assert cluster.run_once("a-", LONG_NEXT) == 0
+
+
+@pytest.mark.long
+def test_idle_rank_gives_memory_back_and_the_group_catches_up(tmp_path):
+    cluster, conversations = Cluster(tmp_path, "llama"), [chat(letter * 400) for letter in "abc"]
+    with ExitStack() as stack:
+        group = cluster.start(stack, "--", context=512)
+        leader, follower = group.children
+        leader.send(LimitCache(spare_bytes=(1 << 30, 1 << 30)))
+        assert [cluster.count_cached(group, params) > 400 for params in conversations * 2] == [False] * 3 + [True] * 3
+        before = follower.until(lambda report: isinstance(report, Memory)).cache_bytes
+        follower.send(LimitCache(spare_bytes=(1 << 30, 0)))
+        assert follower.until(lambda report: isinstance(report, Memory)).cache_bytes < before / 2
+        assert [cluster.count_cached(group, conversations[index]) > 400 for index in (2, 0)] == [True, False]
+        group.stop()
