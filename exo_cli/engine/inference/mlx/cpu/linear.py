@@ -13,14 +13,9 @@ import mlx.nn
 import numpy as np
 
 from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.grouped_matmul import gather_matmul
 from exo_cli.engine.inference.mlx.cpu.jit import Array
-from exo_cli.engine.inference.mlx.cpu.matmul import (
-    WeightMatrix,
-    gather_matmul,
-    matmul,
-    precompile_kernels,
-    supports_module,
-)
+from exo_cli.engine.inference.mlx.cpu.matmul import WeightMatrix, matmul, precompile_kernels, supports_module
 from exo_cli.engine.inference.mlx.cpu.thread_pool import pool
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
@@ -30,7 +25,8 @@ nn: Any = mlx.nn  # mlx.nn has no type annotations.
 def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precompile: bool = True) -> bool:
     """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched.
 
-    `int8` quantizes the activations of large 4-bit matrices.
+    `int8` rounds the inputs of large matrices: to int8 for quantized weights, and to bfloat16 for bfloat16 weights
+    if the CPU can multiply those.
     """
     # Deduplicate, because some models reference a module twice.
     modules = {id(module): module for _, module in model.named_modules()}.values()
@@ -41,7 +37,7 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     users = Counter(matrix.bases[0] for matrix in matrices)
     for module, matrix in zip(supported, matrices, strict=True):
         if int8 and users[matrix.bases[0]] == 1:
-            matrix.enable_int8(module)
+            matrix.interleave(module)
         module.cpu_matmul = _ModuleMatmul(matrix, fuser)
         module_type: Any = type(module)
         patches.replace_class(module, _create_kernel_subclass(module_type))
@@ -93,8 +89,11 @@ class _ModuleMatmul:
 
     def gather_matmul(self, x: mx.array, indices: mx.array) -> mx.array:
         """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [..., 1, O]."""
-        inputs = np.broadcast_to(np.asarray(x.astype(mx.float32)), (*indices.shape, 1, self.matrix.columns))
-        out = gather_matmul(self.matrix, inputs.reshape(-1, self.matrix.columns), np.asarray(indices).reshape(-1))
+        top_k = indices.shape[-1] if x.shape[-3] == 1 else 1  # The experts of a position share its input.
+        inputs = mx.broadcast_to(x.astype(mx.float32), (*indices.shape[:-1], *x.shape[-3:]))
+        out = gather_matmul(
+            self.matrix, np.asarray(inputs).reshape(-1, self.matrix.columns), np.asarray(indices).reshape(-1, top_k)
+        )
         return mx.array(out.reshape(*indices.shape, 1, -1))
 
     def gather_rows(self, indices: mx.array) -> mx.array:
@@ -118,10 +117,21 @@ def _experts_forward(self: Any, x: mx.array, indices: mx.array, sorted_indices: 
     return out + mx.expand_dims(self.bias[indices], -2) if "bias" in self else out
 
 
+def _heads_forward(self: Any, x: mx.array, transpose: bool = True) -> mx.array:
+    """Apply latent attention's matrix per head to x [B, H or 1, L, I], treating each head as an expert."""
+    if not transpose:
+        out: mx.array = self.reference_forward(x, transpose)
+        return out
+    (batch_size, _, length, _), n_heads = x.shape, self.cpu_matmul.matrix.experts
+    heads = mx.broadcast_to(mx.arange(n_heads, dtype=mx.uint32), (batch_size, length, n_heads))
+    out = self.cpu_matmul.gather_matmul(mx.expand_dims(x.swapaxes(1, 2), -2), heads)
+    return out.squeeze(-2).swapaxes(1, 2)
+
+
 @cache
 def _method_overrides() -> dict[type, dict[str, Any]]:
     """Return the replacement methods for each supported module class."""
-    switch_layers = import_model_module("switch_layers")
+    switch_layers, mla = import_model_module("switch_layers"), import_model_module("mla")
     embedding_methods = {
         "__call__": lambda self, indices: self.cpu_matmul.gather_rows(indices),
         "as_linear": lambda self, x: self.cpu_matmul(x),
@@ -133,6 +143,10 @@ def _method_overrides() -> dict[type, dict[str, Any]]:
             (linear, {"__call__": _linear_forward}),
             ((nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear), {"__call__": _row_parallel_forward}),
             ((switch_layers.SwitchLinear, switch_layers.QuantizedSwitchLinear), {"__call__": _experts_forward}),
+            *(
+                ((heads,), {"__call__": _heads_forward, "reference_forward": heads.__call__})
+                for heads in (mla.MultiLinear, mla.QuantizedMultiLinear)
+            ),
             ((nn.Embedding, nn.QuantizedEmbedding), embedding_methods),
         )
         for module_type in module_types

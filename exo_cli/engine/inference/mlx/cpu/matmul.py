@@ -1,19 +1,19 @@
 """Weight matrices, and the thread pool tasks that multiply them.
 
-Shapes: P = positions, I = input features, O = output features, E = experts. Interleaved 4-bit matrices use the int8
-kernels. Others use the float kernels for small batches, and dequantize blocks of rows for OpenBLAS in large ones.
+Shapes: P = positions, I = input features, O = output features, E = experts. Interleaved matrices use the panel
+kernel. Others use the row kernels for small batches, and dequantize blocks of rows for OpenBLAS in large ones.
 """
 
 import itertools
+import math
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu import int8_matmul
-from exo_cli.engine.inference.mlx.cpu.int8_matmul import BLOCK_COLUMNS, BLOCK_WORDS, PANEL_ROWS
+from exo_cli.engine.inference.mlx.cpu import dot_products
 from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, WeightFormat, aligned_zeros, buffer_address
 from exo_cli.engine.inference.mlx.cpu.kernels import (
     BLOCK_ROWS,
@@ -23,14 +23,26 @@ from exo_cli.engine.inference.mlx.cpu.kernels import (
     compile_matmul,
     select_tile_size,
 )
+from exo_cli.engine.inference.mlx.cpu.panel_format import (
+    PANEL_ROWS,
+    RUN_COLUMNS,
+    InputFormat,
+    Interleaving,
+    compile_convert,
+    compile_interleave,
+    select_input_format,
+    select_interleaving,
+)
+from exo_cli.engine.inference.mlx.cpu.panel_matmul import compile_panel_matmul
 from exo_cli.engine.inference.mlx.cpu.thread_pool import SCRATCH_FLOATS, build_tasks, pool
 
-_MAX_JIT_POSITIONS = 16
-"""Up to this many positions, the float kernels are faster than OpenBLAS."""
-_MIN_TASK_MULTIPLIES = 1 << 15
-_MIN_INT8_SIZE = 512
-"""Matrices with fewer rows or columns gain little from int8, and include MoE routers, which are sensitive to it."""
-_WEIGHT_SLOTS, _INPUT_SLOT, _OUTPUT_SLOT, _QUANTIZE_SLOTS = slice(1, 4), 4, 5, slice(1, 3)
+MAX_JIT_POSITIONS = 16
+"""Up to this many positions, the row kernels are faster than OpenBLAS."""
+_MIN_TASK_MULTIPLIES, _CONVERSION_TASK_VALUES, _INTERLEAVE_TASK_ROWS = 1 << 15, 1 << 15, 8 * PANEL_ROWS
+_MIN_PANEL_SIZE = 512
+"""Matrices with fewer rows or columns gain little from rounded inputs, and include MoE routers, which are sensitive."""
+_MIN_EXPERT_PANEL_SIZE = 128
+_INPUT_SLOT, _OUTPUT_SLOT = 4, 5
 """Columns of a task row that hold addresses."""
 _TENSOR_NAMES = ("weight", "scales", "biases")
 
@@ -43,42 +55,55 @@ class WeightMatrix:
         tensors = {name: mx.contiguous(module[name]) for name in _TENSOR_NAMES if name in module}
         mx.eval(tensors)
         module.update(tensors)
-        self._arrays = [_numpy_view(array) for array in tensors.values()]
-        bases_and_strides = [(array.ctypes.data, array.strides[-2]) for array in self._arrays]
+        self._arrays = [_numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
+        bases_and_strides = [(array.ctypes.data, array.shape[-1] * array.itemsize) for array in self._arrays]
         self.bases, self.strides = np.transpose([*bases_and_strides, (0, 0), (0, 0)][:3])
         self.rows, self.columns, self._format = module.weight.shape[-2], _input_dims(module), _weight_format(module)
-        self.is_interleaved = False
+        self.experts, self.input_format = math.prod(module.weight.shape[:-2]), InputFormat()
+        self.descriptors: dict[bool, Array] = {}  # Constants that the tasks of `grouped_matmul` point to.
+        self._layouts: list[Interleaving] = []
 
-    def enable_int8(self, module: Any) -> None:
-        """Interleave the weights in place, if they suit the int8 kernels. No other module may share their memory."""
-        is_large = min(self.rows, self.columns) >= _MIN_INT8_SIZE
-        if not (is_large and self.rows % PANEL_ROWS == 0 and int8_matmul.supports_format(self._format)):
+    @property
+    def is_interleaved(self) -> bool:
+        return bool(self._layouts)
+
+    def interleave(self, module: Any) -> None:
+        """Interleave the weights in place, if they suit the panel kernel. No other module may share their memory."""
+        isa = dot_products.host_instruction_set()
+        is_large = min(self.rows, self.columns) >= (_MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE)
+        if isa is None or not is_large or self.rows % PANEL_ROWS or self.columns % RUN_COLUMNS:
             return
-        for name, array in zip(_TENSOR_NAMES, self._arrays, strict=True):
-            int8_matmul.interleave_rows(array)
-            # The inverse is lazy, so it takes memory only in a model that reads the weights directly.
-            module[name] = module[name].reshape(-1, array.shape[-1], PANEL_ROWS).swapaxes(1, 2).reshape(array.shape)
-        self.is_interleaved = True
+        if (input_format := select_input_format(self._format, isa)) is None:
+            return
+        weights, *scaling = self._arrays
+        self._layouts = [select_interleaving(self._format, input_format, weights.itemsize)]
+        self._layouts += [Interleaving(1, 1, array.itemsize) for array in scaling]
+        self.input_format = input_format
+        self._compile_panel_kernel = partial(compile_panel_matmul, self._format, input_format, isa)
+        first_rows = np.arange(0, len(weights), _INTERLEAVE_TASK_ROWS)
+        counts = np.minimum(_INTERLEAVE_TASK_ROWS, len(weights) - first_rows)
+        for name, layout, base, stride in zip(_TENSOR_NAMES, self._layouts, self.bases, self.strides, strict=False):
+            pool.run(build_tasks(compile_interleave(layout), base + stride * first_rows, counts, stride))
+            module[name] = layout.restore(module[name])  # Takes memory only in a model that reads the weights directly.
 
     def select_kernel(self, positions: int) -> CompiledKernel:
         """Return the matmul kernel for this number of input positions, compiling it on first use."""
-        tile_size = select_tile_size(positions)
         if self.is_interleaved:
-            return int8_matmul.compile_matmul(self._format, tile_size, int8_matmul.dot_product_feature())
-        return (
-            compile_matmul(self._format, tile_size)
-            if positions <= _MAX_JIT_POSITIONS
-            else compile_blas_matmul(self._format)
-        )
+            return self._compile_panel_kernel()
+        if positions > MAX_JIT_POSITIONS:
+            return compile_blas_matmul(self._format)
+        return compile_matmul(self._format, select_tile_size(positions))
+
+    def row_multiple(self, positions: int) -> int:
+        """Return the alignment of a task's rows. With unaligned BLAS blocks, rounding would depend on the split."""
+        return PANEL_ROWS if self.is_interleaved or positions <= MAX_JIT_POSITIONS else BLOCK_ROWS
 
     def dequantize_rows(self, indices: Array) -> Array:
         """Return the rows at `indices` [N] as float32, [N, I]."""
-        panel_rows = PANEL_ROWS if self.is_interleaved else 1
-        panel, lane = np.divmod(indices, panel_rows)
-        rows = [
-            np.ascontiguousarray(array.reshape(-1, array.shape[-1], panel_rows)[panel, :, lane])
-            for array in self._arrays
-        ]
+        if self.is_interleaved:
+            rows = [layout.take_rows(array, indices) for layout, array in zip(self._layouts, self._arrays, strict=True)]
+        else:
+            rows = [array[indices] for array in self._arrays]
         out = np.empty((len(indices), self.columns), np.float32)
         addresses = [*map(buffer_address, rows), 0, 0][:3]
         compile_matmul(self._format, 0)(*addresses, None, buffer_address(out), len(indices), self.columns, 0, 0)
@@ -86,70 +111,61 @@ class WeightMatrix:
 
 
 def padded_positions(positions: int) -> int:
-    """Round up to whole tiles, which matmul inputs and outputs must have room for."""
+    """Round up to whole tiles of the row kernels, which matmul inputs and outputs must have room for."""
     return positions + -positions % select_tile_size(positions)
 
 
+def scratch_floats(positions: int, columns: int) -> int:
+    """Return the room that `plan_conversion` needs for x in every input format at once."""
+    return positions * columns * 5 // 4
+
+
 def input_floats(positions: int, columns: int) -> int:
-    """Return the size of a matmul input buffer: x [P, I], then room for its quantized copy."""
-    return padded_positions(positions) * (columns + columns // BLOCK_COLUMNS * BLOCK_WORDS)
+    """Return the size of a matmul input buffer: x [P, I], then room for its rounded copies."""
+    return padded_positions(positions) * columns + scratch_floats(padded_positions(positions), columns)
+
+
+def plan_conversion(
+    matrices: Sequence[WeightMatrix], positions: int, x_address: int, scratch_address: int
+) -> tuple[list[Array], list[int]]:
+    """Return the round, if any, that converts x [P, I] to the matrices' input formats, and each matrix's input."""
+    size, addresses, tasks = positions * matrices[0].columns, {InputFormat(): x_address}, []
+    for input_format in (matrix.input_format for matrix in matrices):
+        if input_format not in addresses:
+            addresses[input_format], starts = scratch_address, np.arange(0, size, _CONVERSION_TASK_VALUES)
+            targets = scratch_address + np.arange(len(starts)) * input_format.size_bytes(_CONVERSION_TASK_VALUES)
+            counts = np.minimum(_CONVERSION_TASK_VALUES, size - starts)
+            tasks.append(build_tasks(compile_convert(input_format), x_address + 4 * starts, targets, counts))
+            scratch_address += input_format.size_bytes(size)
+    return [np.concatenate(tasks)] if tasks else [], [addresses[matrix.input_format] for matrix in matrices]
 
 
 def plan_matmul(matrices: Sequence[WeightMatrix], positions: int, x_address: int, out_address: int) -> list[Array]:
     """Return the rounds of tasks that multiply an input buffer by each matrix, concatenated as [P, sum of O]."""
-    rounds = [tasks.copy() for tasks in _plan_rounds(tuple(matrices), padded_positions(positions), pool.thread_count)]
-    if len(rounds) > 1:  # The first round quantizes x.
-        rounds[0][:, _QUANTIZE_SLOTS] += x_address
+    rounds = [tasks.copy() for tasks in _plan_rounds(tuple(matrices), positions, pool.thread_count)]
+    if len(rounds) > 1:  # The first round converts x.
+        rounds[0][:, 1:3] += x_address
     rounds[-1][:, _INPUT_SLOT : _OUTPUT_SLOT + 1] += (x_address, out_address)
     return rounds
 
 
-def matmul(matrices: Sequence[WeightMatrix], x: Array, expert: int = 0) -> list[Array]:
-    """Compute `x @ W.T` for each matrix, [P, I] to [P, O]. `expert` selects one matrix of an [E, O, I] stack."""
+def matmul(matrices: Sequence[WeightMatrix], x: Array) -> list[Array]:
+    """Compute `x @ W.T` for each matrix, [P, I] to [P, O]."""
     buffer = aligned_zeros(input_floats(*x.shape))
     buffer[: x.size] = x.reshape(-1)
     bounds = list(itertools.accumulate((matrix.rows for matrix in matrices), initial=0))
     out = np.empty((padded_positions(len(x)), bounds[-1]), np.float32)
-    rounds = plan_matmul(matrices, len(x), buffer_address(buffer), buffer_address(out))
-    if expert:
-        [matrix] = matrices
-        rounds[-1][:, _WEIGHT_SLOTS] += expert * matrix.rows * matrix.strides
-    pool.run(*rounds)
+    pool.run(*plan_matmul(matrices, len(x), buffer_address(buffer), buffer_address(out)))
     return [out[: len(x), start:end] for start, end in itertools.pairwise(bounds)]
-
-
-def gather_matmul(matrix: WeightMatrix, x: Array, experts: Array) -> Array:
-    """Multiply each position of x [P, I] by the expert that `experts` [P] selects. Return [P, O]."""
-    out = np.empty((len(x), matrix.rows), np.float32)
-    distinct = set(experts.tolist())
-    if len(x) >= 2 * len(distinct):
-        for expert in distinct:
-            is_routed = experts == expert
-            [out[is_routed]] = matmul((matrix,), x[is_routed], expert)
-        return out
-    # Few positions share an expert, as in decode, so all run separately but in one round.
-    buffer = aligned_zeros(len(x) * input_floats(1, matrix.columns)).reshape(len(x), -1)
-    buffer[:, : matrix.columns] = x
-    rounds = plan_matmul((matrix,), 1, buffer_address(buffer), buffer_address(out))
-    rounds = [np.repeat(tasks[:, None], len(x), axis=1) for tasks in rounds]
-    position = np.arange(len(x))[:, None]
-    if matrix.is_interleaved:
-        rounds[0][..., _QUANTIZE_SLOTS] += position * buffer.strides[0]
-    rounds[-1][..., _INPUT_SLOT : _OUTPUT_SLOT + 1] += position * (buffer.strides[0], out.strides[0])
-    rounds[-1][..., _WEIGHT_SLOTS] += experts[:, None] * (matrix.rows * matrix.strides)
-    pool.run(*(tasks.reshape(-1, tasks.shape[-1]) for tasks in rounds))
-    return out
 
 
 @lru_cache(maxsize=2048)
 def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: int) -> list[Array]:
     """Plan a matmul with its input and output at address 0."""
     columns, total_rows = matrices[0].columns, sum(matrix.rows for matrix in matrices)
-    quantized_address = 4 * positions * columns
+    conversion, inputs = plan_conversion(matrices, positions, 0, 4 * padded_positions(positions) * columns)
     tasks, offset = [], 0
-    for matrix in matrices:
-        # Align tasks to BLAS blocks; otherwise rounding would depend on the split.
-        step = PANEL_ROWS if matrix.is_interleaved or positions <= _MAX_JIT_POSITIONS else BLOCK_ROWS
+    for matrix, x in zip(matrices, inputs, strict=True):
         bounds = [0]
         while bounds[-1] < matrix.rows:
             # Guided scheduling: long tasks stream memory well, and short ones at the end balance the threads.
@@ -158,33 +174,29 @@ def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: in
                 _MIN_TASK_MULTIPLIES // (positions * columns),
                 1,
             )
-            bounds.append(min(matrix.rows, bounds[-1] + size + -size % step))
+            bounds.append(min(matrix.rows, bounds[-1] + size + -size % matrix.row_multiple(positions)))
         first_rows = np.array(bounds[:-1])
         weights = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
-        x, out = quantized_address if matrix.is_interleaved else 0, 4 * (offset + first_rows)
-        kernel = matrix.select_kernel(positions)
-        tasks.append(build_tasks(kernel, *weights, x, out, np.diff(bounds), columns, positions, total_rows))
+        sizes = np.diff(bounds), columns, positions, total_rows
+        tasks.append(build_tasks(matrix.select_kernel(positions), *weights, x, 4 * (offset + first_rows), *sizes))
         offset += matrix.rows
-    multiply = np.concatenate(tasks)[::-1].copy()  # The pool starts with the last task.
-    if not any(matrix.is_interleaved for matrix in matrices):
-        return [multiply]
-    tile_size = select_tile_size(positions)
-    sources = 4 * columns * np.arange(0, positions, tile_size)
-    targets = quantized_address + sources // BLOCK_COLUMNS * BLOCK_WORDS
-    return [build_tasks(int8_matmul.compile_quantize(), sources, targets, columns, tile_size), multiply]
+    return [*conversion, np.concatenate(tasks)[::-1].copy()]  # The pool starts with the last task.
 
 
 def precompile_kernels(matrices: Sequence[WeightMatrix]) -> None:
     """Compile every kernel that the matrices can need, so that requests do not wait for the JIT."""
-    for matrix, positions in itertools.product(matrices, (*TILE_SIZES, _MAX_JIT_POSITIONS + 1)):
+    for matrix, positions in itertools.product(matrices, (*TILE_SIZES, MAX_JIT_POSITIONS + 1)):
         matrix.select_kernel(positions)
 
 
 def supports_module(module: Any) -> bool:
-    """Return whether the CPU kernels support the module's weight shape and quantization."""
+    """Return whether the CPU kernels support the module's weight shape and quantization.
+
+    A thread's scratch buffer must hold a block of rows, and for experts also a batch of inputs and outputs.
+    """
     return (
         _input_dims(module) % COLUMN_MULTIPLE == 0
-        and _input_dims(module) <= SCRATCH_FLOATS // BLOCK_ROWS
+        and _input_dims(module) <= SCRATCH_FLOATS // BLOCK_ROWS // (1 if module.weight.ndim == 2 else 3)
         and getattr(module, "global_scale", None) is None
     )
 

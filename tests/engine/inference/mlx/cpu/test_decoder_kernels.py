@@ -9,7 +9,7 @@ from exo_cli.engine.inference.mlx.cpu.decoder_kernels import AttentionShape, com
 from exo_cli.engine.inference.mlx.cpu.kernels import compile_rms_norm, compile_swiglu
 from exo_cli.engine.inference.mlx.cpu.prefill_attention import compile_prefill_attention
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks, pool
-from tests.engine.inference.mlx.cpu.test_int8_matmul import normal
+from tests.engine.inference.mlx.cpu.test_panel_matmul import normal
 
 HEAD_DIM = 48
 
