@@ -34,6 +34,21 @@ PATCHES = {
         ".inference.mlx.cpu.ops",
         "Replaces sigmoid, RMSNorm, RoPE, attention and SwiGLU, which are several times slower in MLX on a CPU.",
     ),
+    "cpu_recurrence": Patch(
+        "mlx mlx-lm",
+        ".inference.mlx.cpu.recurrence",
+        "Replaces the gated delta rule, the Mamba-2 scan and depthwise convolution, which have kernels only for Metal.",
+    ),
+    "attention_modules": Patch(
+        "mlx-lm",
+        ".inference.mlx.latent_attention .inference.mlx.cpu.attention_layers",
+        "Replaces attention that expands the whole latent cache, or stores all scores to apply a soft cap.",
+    ),
+    "kv_buffers": Patch(
+        "mlx mlx-lm",
+        ".inference.mlx.cpu.kv_buffers",
+        "Wraps `make_cache` and `update_and_fetch` to store float16, and advances caches through their private fields.",
+    ),
     "encoder_attention": Patch(
         "mlx mlx-vlm",
         ".inference.mlx.cpu.encoder_ops .inference.mlx.vision.encoder",

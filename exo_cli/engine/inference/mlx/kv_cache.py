@@ -249,7 +249,8 @@ def _merge_caches(caches: Sequence[PromptCache], left_padding: tuple[int, ...]) 
     if len(caches) == 1:
         return caches[0]
     merged = [layer_caches[0].merge(layer_caches) for layer_caches in zip(*caches, strict=True)]
-    for layer_cache in merged:
+    for layer_cache, source in zip(merged, caches[0], strict=True):
+        layer_cache.is_float16 = getattr(source, "is_float16", False)
         layer_cache.left_padding += mx.array(left_padding)
         layer_cache.offset -= mx.array(left_padding)
     return merged

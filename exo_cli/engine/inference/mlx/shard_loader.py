@@ -20,6 +20,7 @@ from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
 from exo_cli.engine.inference.mlx.disk_cache.legacy import FAST_KERNELS_MODE, read_legacy_prefixes
 from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, quantize_kv_cache
+from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.lora.adapter import Adapter
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, ModelRunner, Stage, StageSpec
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
@@ -192,13 +193,20 @@ class ShardLoader:
         precision = self.precision
         compute_mode = "float32" if precision.float32 else "stored"
         if not precision.float32_activations or not device.has_cpu_kernels():
+            absorb_latent_attention(model, has_kernels=False)
             if adapter is not None:
                 adapter.attach(model)
             return False, compute_mode
+        from exo_cli.engine.inference.mlx.cpu.attention_layers import install_capped_attention
         from exo_cli.engine.inference.mlx.cpu.fused_decoder import fuse_layers
+        from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
         from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
         device.set_blas_threads(1)
+        absorb_latent_attention(model, has_kernels=True)
+        install_capped_attention(model)
+        if precision.fast_kernels:
+            use_float16_caches(model)
         eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
         if adapter is not None:
             adapter.attach(model)

@@ -1,128 +1,161 @@
-"""JIT-compiled CPU attention for decode steps (one query position per request).
+"""Scaled dot-product attention on the CPU kernels, with masks, sinks, soft caps and latent keys.
 
-Keys are processed in blocks with an online softmax, so only the output is written to memory (Milakov and
-Gimelshein, "Online normalizer calculation for softmax", 2018).
+Shapes: B = batch size, H = query heads, L = query positions, S = keys.
 """
 
-import math
-import operator
-from functools import cache, lru_cache
+import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable, jit
-from exo_cli.engine.inference.mlx.cpu.jit import INT, LANES, Array, CompiledKernel, host_features
-from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks, pool
+from exo_cli.engine.inference.mlx.cpu.attention_operands import AttentionKind
+from exo_cli.engine.inference.mlx.cpu.decode_attention import (
+    PARTIAL_HEADER,
+    compile_decode_attention,
+    compile_merge_parts,
+)
+from exo_cli.engine.inference.mlx.cpu.jit import Array
+from exo_cli.engine.inference.mlx.cpu.operation import ArraySpec, CaptureError, Operation, Step, apply, capture
+from exo_cli.engine.inference.mlx.cpu.prefill_attention import MAX_TASK_QUERIES, compile_prefill_attention
+from exo_cli.engine.inference.mlx.cpu.strided import ArrayTable, index_grid
+from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
 
-MASKED_SCORE = -1e30
-_MIN_EXPONENT = -60.0
-_PREFETCH_POSITIONS = 16
+MAX_DECODE_POSITIONS = 8
+"""Up to this L, each position uses the decode kernel, so that verifying a draft gives the same logits as decoding."""
+_MIN_TASKS = 16
+"""Per batch row. The work is not divided by the number of threads, because rounding would then depend on it."""
+_QUERY_MULTIPLE = 64
+_NO_SINKS = np.full(1, -np.inf, np.float32)
+
+KeyRanges = tuple[Array, Array | None]
+"""Bounds, int32 [B, L, 3], and perhaps a bias for the scores, float32 [B, H, L, S]. Axes of length 1 broadcast.
+
+A query's bounds are its first key, the end of its keys, and the index at which keys wrap around to 0.
+"""
 
 
-def supports_decode_attention(queries: mx.array, keys: mx.array, values: mx.array, mask: Any) -> bool:
-    """Return whether the kernel applies: one query position, equal lane-aligned K and V widths, no additive mask."""
-    is_supported_mask = mask is None or (isinstance(mask, mx.array) and mask.dtype == mx.bool_)
-    head_dim = keys.shape[-1]
-    return queries.shape[2] == 1 and head_dim % LANES == 0 and values.shape[-1] == head_dim and is_supported_mask
+class AttentionOperation(Operation):
+    """Attends from queries [B, H, L, Dk]. Its first outputs are those of `output_specs`."""
+
+    accepts_strides = True
+
+    def __init__(self, kind: AttentionKind, n_kv_heads: int) -> None:
+        self.kind, self.n_kv_heads = kind, n_kv_heads
+        self._n_parts = -(-_MIN_TASKS // n_kv_heads)
+
+    def output_specs(self, queries: mx.array) -> list[ArraySpec]:
+        """Return the result [B, L, H, Dv], which is the output projection's layout, and the decode kernel's scratch."""
+        batch_size, n_heads, length, _ = queries.shape
+        partials = batch_size, length, self._n_parts, n_heads * (PARTIAL_HEADER + self.kind.value_width)
+        return [
+            ((batch_size, length, n_heads, self.kind.value_width), mx.float32),
+            (partials if length <= MAX_DECODE_POSITIONS else (1,), mx.float32),
+        ]
+
+    def plan_attention(
+        self, queries: Array, sinks: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
+    ) -> list[Step]:
+        """Plan the rounds. `kv` are the keys, the values and the RoPE keys, and the last rows of `self.table`."""
+        (batch_size, n_heads, length, _), (out, partials, *_) = queries.shape, outputs
+        sinks = (_NO_SINKS if sinks is None else sinks)[:, None]
+        self.table = ArrayTable(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
+        kind, pointers, rows, kv_heads = self.kind, self.table.pointers, range(batch_size), range(self.n_kv_heads)
+        if length <= MAX_DECODE_POSITIONS:
+            parts = index_grid(rows, range(length), kv_heads, range(self._n_parts))
+            positions = index_grid(rows, range(length))
+            return [
+                build_tasks(compile_decode_attention(kind), *pointers, *parts, self._n_parts),
+                build_tasks(compile_merge_parts(kind), *pointers, *positions, n_heads, self._n_parts),
+            ]
+        n_queries = length * kind.group_size
+        step = min(-(-n_heads * length // (_MIN_TASKS * _QUERY_MULTIPLE)) * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
+        first, row, kv_head = index_grid(range(0, n_queries, step), rows, kv_heads)
+        count = np.minimum(step, n_queries - first)
+        return [build_tasks(compile_prefill_attention(kind), *pointers, row, kv_head, first, count)]
 
 
-def decode_attention(
-    queries: mx.array, keys: mx.array, values: mx.array, scale: float, mask: mx.array | None
+class _MaskedAttention(AttentionOperation):
+    """Takes queries, keys, values, RoPE keys if its kind has them, and perhaps sinks."""
+
+    def __init__(self, kind: AttentionKind, n_kv_heads: int, visible: KeyRanges) -> None:
+        super().__init__(kind, n_kv_heads)
+        self._visible = visible
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        queries, keys, values, *rest = inputs
+        rope_keys = rest.pop(0) if self.kind.rope_width else None
+        return self.plan_attention(queries, rest[0] if rest else None, outputs, self._visible, keys, values, rope_keys)
+
+
+def attention(
+    queries: mx.array,
+    keys: mx.array,
+    values: mx.array,
+    *,
+    scale: float,
+    mask: Any = None,
+    sinks: mx.array | None = None,
+    softcap: float = 0.0,
+    rope_keys: mx.array | None = None,
 ) -> mx.array:
-    """Compute grouped-query attention for one decode step.
+    """Compute `mx.fast.scaled_dot_product_attention` in float32.
 
-    Shapes: queries and result [B, n_heads, 1, D], keys and values [B, n_kv_heads, S, D], boolean mask [B, 1, 1, S].
+    `sinks` [H] are scores that join the softmax without a value. A `softcap` limits the scores to
+    `softcap * tanh(scores / softcap)`. `rope_keys` are the last features of the keys.
     """
-    (batch_size, n_heads, _, head_dim), (_, n_kv_heads, kv_len, _) = queries.shape, keys.shape
-    keys, values = keys.astype(mx.float32), values.astype(mx.float32)
-    mx.eval(queries, keys, values)
-    scaled_queries = np.multiply(np.asarray(queries), np.float32(scale / math.log(2)), order="C")
-    kv = [np.asarray(array) for array in (keys, values)]
-    kv = [array if array.strides[-2:] == (4 * head_dim, 4) else np.ascontiguousarray(array) for array in kv]
-    masks = [] if mask is None else [_broadcast_mask(mask, batch_size, n_kv_heads, kv_len)]
-    out = np.empty((batch_size, n_kv_heads, n_heads // n_kv_heads, head_dim), np.float32)
-    # One task per request and KV head, covering all query heads that share it.
-    row, head = np.divmod(np.arange(batch_size * n_kv_heads), n_kv_heads)
-    addresses = (
-        array.ctypes.data + row * array.strides[0] + head * array.strides[1]
-        for array in (scaled_queries.reshape(out.shape), *kv, out, *masks)
-    )
-    kernel = compile_attention(head_dim, "float32", has_mask=mask is not None)
-    pool.run(build_tasks(kernel, *addresses, n_heads // n_kv_heads, kv_len))
-    return mx.array(out.reshape(queries.shape))
+    (batch_size, n_heads, length, width), (_, n_kv_heads, kv_len, key_width) = queries.shape, keys.shape
+    kv = [keys, values] if rope_keys is None else [keys, values, rope_keys]
+    if n_heads % n_kv_heads or width != key_width + sum(array.shape[-1] for array in kv[2:]):
+        raise ValueError(f"queries of shape {queries.shape} do not match keys of shape {keys.shape}")
+    dtype = "float16" if all(array.dtype == mx.float16 for array in kv) else "float32"
+    visible = key_ranges(mask, (batch_size, n_heads, length, kv_len))
+    widths = key_width, width - key_width, values.shape[-1]
+    kind = AttentionKind(n_heads // n_kv_heads, *widths, dtype, scale, softcap, has_bias=visible[1] is not None)
+    operation = _MaskedAttention(kind, n_kv_heads, visible)
+    inputs = [queries.astype(mx.float32), *(array.astype(getattr(mx, dtype)) for array in kv)]
+    inputs += [] if sinks is None else [sinks.astype(mx.float32)]
+    return apply(operation, inputs, operation.output_specs(queries))[0].swapaxes(1, 2)
 
 
-@lru_cache(maxsize=1)
-def _broadcast_mask(mask: mx.array, batch_size: int, n_kv_heads: int, kv_len: int) -> Array:
-    """Broadcast a boolean mask to [B, n_kv_heads, 1, S]. Cached because all layers of a step share the mask."""
-    mask_bytes = np.ascontiguousarray(np.broadcast_to(np.asarray(mask), (batch_size, 1, 1, kv_len)))
-    return np.broadcast_to(mask_bytes, (batch_size, n_kv_heads, 1, kv_len))
+_ranges_by_mask: dict[tuple[int, int], KeyRanges] = {}
+"""By the mask's ID and S, while the mask exists. The layers of a forward pass share their masks."""
 
 
-@cache
-def compile_attention(head_dim: int, kv_dtype: str, *, has_mask: bool) -> CompiledKernel:
-    """Compile a kernel that takes (queries, keys, values, out, [mask], number of query heads, kv_len).
-
-    The query heads share one KV head and are scaled for a base-2 softmax.
-    """
-    lanes = 2 * LANES if head_dim % (2 * LANES) == 0 and "avx512bw" in host_features() else LANES
-    columns = range(0, head_dim, lanes)
-
-    @jit(4 + has_mask, 2)
-    def kernel(emitter: Emitter) -> None:
-        (queries, keys, values, out, *masks), (n_heads, kv_len) = emitter.pointers, emitter.integers
-        buffer = emitter.scratch
-
-        def load_row(source: Pointer, position: Value) -> list[Value]:
-            row = source.cast(kv_dtype) + position * head_dim
-            for column in range(0, head_dim, 64 // np.dtype(kv_dtype).itemsize):
-                (row + _PREFETCH_POSITIONS * head_dim + column).prefetch()
-            return [(row + column).load(lanes) for column in columns]
-
-        with emitter.loop(n_heads * head_dim, head_dim) as offset:
-            query = [(queries + offset + column).load(lanes) for column in columns]
-            weight_sum, *sums = (emitter.accumulator(lanes) for _ in range(1 + len(columns)))
-            max_score = Variable(emitter.constant([MASKED_SCORE] * lanes))
-            with emitter.loop(kv_len, lanes) as start:
-                with emitter.loop(lanes) as lane:
-                    position = (start + lane).at_most(kv_len - 1)
-                    products = emitter.constant([0.0] * lanes)
-                    for key_part, query_part in zip(load_row(keys, position), query, strict=True):
-                        products = key_part.multiply_add(query_part, products)
-                    for mask in masks:
-                        products = products.replace((mask.cast("int8") + position).load().less_than(1), MASKED_SCORE)
-                    (buffer + lane * lanes).store(products)
-                scores = _sum_each([(buffer + index * lanes).load(lanes) for index in range(lanes)])
-                count = (kv_len - start).at_most(lanes)
-                is_valid = emitter.constant(range(lanes), INT).less_than(count.convert("trunc", INT))
-                scores = scores.like(lanes * MASKED_SCORE).replace(is_valid, scores)
-                new_max = max_score.value.at_least(scores.reduce(Value.at_least))
-                correction, weights = (softmax_weight(each - new_max) for each in (max_score.value, scores))
-                max_score.value, weight_sum.value = new_max, weight_sum.value.multiply_add(correction, weights)
-                buffer.store(weights)
-                for total in sums:
-                    total.value *= correction
-                with emitter.loop(count) as lane:
-                    for total, value in zip(sums, load_row(values, start + lane), strict=True):
-                        total.value = value.multiply_add((buffer + lane).load(), total.value)
-            denominator = weight_sum.value.reduce(operator.add).at_least(1.0)  # A fully masked row gives zeros.
-            for column, total in zip(columns, sums, strict=True):
-                (out + offset + column).store(total.value / denominator)
-
-    return kernel
+def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
+    """Convert None, "causal", or a boolean or additive mask that broadcasts to `shape`, which is [B, H, L, S]."""
+    length, kv_len = shape[2:]
+    if mask is None:
+        return _stack_bounds(0, [[kv_len]], kv_len), None
+    if isinstance(mask, str):
+        return _stack_bounds(0, [np.arange(kv_len - length, kv_len) + 1], kv_len), None
+    if capture.record is not None:
+        raise CaptureError("attention with an explicit mask")
+    if np.broadcast_shapes(mask.shape, shape) != shape:
+        raise ValueError(f"a mask of shape {mask.shape} does not broadcast to {shape}")
+    if (key := (id(mask), kv_len)) not in _ranges_by_mask:
+        _ranges_by_mask[key] = _convert_mask(mask, kv_len)
+        weakref.finalize(mask, _ranges_by_mask.pop, key)
+    return _ranges_by_mask[key]
 
 
-def softmax_weight(exponent: Value) -> Value:
-    """Emit 2**x, rounding tiny results to zero because products in the subnormal range are very slow."""
-    return exponent.at_least(_MIN_EXPONENT).exp2().replace(exponent.less_than(_MIN_EXPONENT), 0.0)
+def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
+    """Describe a mask by bounds alone if it allows consecutive keys, as padding and sliding windows do."""
+    mask = mx.broadcast_to(mask, (*[1] * (4 - mask.ndim), *mask.shape[:-1], kv_len))
+    mx.eval(mask)
+    if mask.dtype != mx.bool_:
+        return _stack_bounds(0, [[kv_len]], kv_len), np.ascontiguousarray(mask.astype(mx.float32))
+    dense = np.ascontiguousarray(mask)
+    is_visible = dense.any(axis=1) if dense.shape[1] > 1 else dense[:, 0]
+    counts = np.array([[np.count_nonzero(keys) for keys in row] for row in is_visible])
+    first = is_visible.argmax(axis=-1)
+    end = np.where(counts, kv_len - is_visible[..., ::-1].argmax(axis=-1), 0)
+    is_consecutive = dense.shape[1] == 1 and np.array_equal(end - first, counts)
+    return _stack_bounds(first, end, kv_len), None if is_consecutive else np.where(dense, *np.float32([0, -np.inf]))
 
 
-def _sum_each(vectors: list[Value]) -> Value:
-    """Return a vector whose lane i is the sum of `vectors[i]`."""
-    even, odd = (range(first, 2 * len(vectors), 2) for first in (0, 1))
-    while len(vectors) > 1:
-        pairs = zip(vectors[::2], vectors[1::2], strict=True)
-        vectors = [left.shuffle(even, right) + left.shuffle(odd, right) for left, right in pairs]
-    return vectors[0]
+def _stack_bounds(first: Any, end: Any, kv_len: int) -> Array:
+    bounds = np.empty((*np.shape(end), 3), np.int32)
+    bounds[..., 0], bounds[..., 1], bounds[..., 2] = first, end, kv_len
+    return bounds

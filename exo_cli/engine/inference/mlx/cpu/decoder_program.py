@@ -16,12 +16,15 @@ import mlx.nn
 import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
-from exo_cli.engine.inference.mlx.cpu.attention import compile_attention
+from exo_cli.engine.inference.mlx.cpu.decoder_attention import (
+    compile_attention,
+    compile_prefill_attention,
+    query_tile_size,
+)
 from exo_cli.engine.inference.mlx.cpu.decoder_kernels import AttentionShape, compile_add, compile_rope_and_store
 from exo_cli.engine.inference.mlx.cpu.jit import Array, aligned_zeros, buffer_address
 from exo_cli.engine.inference.mlx.cpu.kernels import compile_rms_norm, compile_swiglu
 from exo_cli.engine.inference.mlx.cpu.matmul import WeightMatrix, input_floats, padded_positions, plan_matmul
-from exo_cli.engine.inference.mlx.cpu.prefill_attention import compile_prefill_attention, query_tile_size
 from exo_cli.engine.inference.mlx.cpu.thread_pool import Program, build_tasks, pool
 from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer

@@ -15,7 +15,7 @@ import numpy as np
 
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu import ops
-from exo_cli.engine.inference.mlx.cpu.attention import MASKED_SCORE, softmax_weight
+from exo_cli.engine.inference.mlx.cpu.attention_operands import MASKED_SCORE, softmax_weight
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable, jit
 from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, Array, CompiledKernel, call_external, ir
 from exo_cli.engine.inference.mlx.cpu.kernels import CBLAS_NO_TRANS, CBLAS_ROW_MAJOR, CBLAS_TRANS

@@ -39,6 +39,10 @@ def install_cpu_ops() -> None:
     patches.replace_function(mx.fast, "rope", rope)
     patches.replace_function(mx.fast, "scaled_dot_product_attention", attention)
     patches.replace_function(import_model_module("activations"), "swiglu", swiglu)
+    if has_cpu_kernels():
+        from exo_cli.engine.inference.mlx.cpu.recurrence import install_recurrence_kernels
+
+        install_recurrence_kernels()
     # Warm up the OpenBLAS buffer. Prefetching from its untouched pages is slow, so small matmuls take up to twice as
     # long until the first large one.
     if openblas_preloaded():
@@ -131,13 +135,12 @@ def attention(
 
     Shapes: queries [B, n_heads, L, D], keys and values [B, n_kv_heads, S, D].
     """
+    if queries.dtype == mx.float32 and has_cpu_kernels():
+        from exo_cli.engine.inference.mlx.cpu import attention as kernels
+
+        return kernels.attention(queries, keys, values, scale=scale, mask=mask, sinks=options.get("sinks"))
     if queries.dtype != mx.float32 or options.get("sinks") is not None:
         return _mlx_attention(queries, keys, values, scale=scale, mask=mask, **options)
-    if has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu import attention as cpu_attention
-
-        if cpu_attention.supports_decode_attention(queries, keys, values, mask):
-            return cpu_attention.decode_attention(queries, keys, values, scale, mask)
     (batch_size, n_heads, length, head_dim), (n_kv_heads, kv_len) = queries.shape, keys.shape[1:3]
     scores = (queries * scale).reshape(batch_size, n_kv_heads, -1, head_dim) @ keys.swapaxes(-1, -2)
     if mask is not None:

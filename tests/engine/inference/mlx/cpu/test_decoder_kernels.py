@@ -4,10 +4,9 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.attention import compile_attention
+from exo_cli.engine.inference.mlx.cpu.decoder_attention import compile_attention, compile_prefill_attention
 from exo_cli.engine.inference.mlx.cpu.decoder_kernels import AttentionShape, compile_add, compile_rope_and_store
 from exo_cli.engine.inference.mlx.cpu.kernels import compile_rms_norm, compile_swiglu
-from exo_cli.engine.inference.mlx.cpu.prefill_attention import compile_prefill_attention
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks, pool
 from tests.engine.inference.mlx.cpu.test_panel_matmul import normal
 

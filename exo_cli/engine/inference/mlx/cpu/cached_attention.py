@@ -1,0 +1,109 @@
+"""Causal attention that appends to a float16 KV cache itself, so that a captured program can replay it."""
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.attention import AttentionOperation
+from exo_cli.engine.inference.mlx.cpu.attention_operands import AttentionKind
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.jit import INT, LONG, Array, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.kv_buffers import Buffers, reserve_positions
+from exo_cli.engine.inference.mlx.cpu.operation import Step, apply
+from exo_cli.engine.inference.mlx.cpu.strided import ArrayTable, StridedArray, index_grid, vector_lanes
+from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
+
+_NO_WINDOW = 1 << 30
+_TASK_POSITIONS = 16
+
+
+def cached_attention(
+    queries: mx.array,
+    keys: mx.array,
+    values: mx.array,
+    layer_cache: Any,
+    *,
+    scale: float,
+    window: int | None = None,
+    sinks: mx.array | None = None,
+    softcap: float = 0.0,
+    is_latent: bool = False,
+    is_shared: bool = False,
+) -> mx.array:
+    """Append keys and values [B, n_kv_heads, L, D] to a cache, and attend to it from queries [B, H, L, Dk].
+
+    A query sees the last `window` positions up to its own, except for left padding. If `is_latent`, the keys are also
+    the values, and `values` are the RoPE keys. If `is_shared`, an earlier layer has just appended these positions.
+    """
+    n_kv_heads, key_width, width = keys.shape[1], keys.shape[3], values.shape[3]
+    widths = (key_width, width, key_width) if is_latent else (key_width, 0, width)
+    kind = AttentionKind(queries.shape[1] // n_kv_heads, *widths, "float16", scale, softcap, has_bias=False)
+    operation = _CachedAttention(kind, n_kv_heads, window or _NO_WINDOW, is_shared)
+    inputs = [array.astype(mx.float32) for array in (queries, keys, values, sinks) if array is not None]
+    outputs = [*operation.output_specs(queries), ((queries.shape[0], queries.shape[2], 3), mx.int32)]
+    return apply(operation, inputs, outputs, layer_cache)[0].swapaxes(1, 2)
+
+
+class _CachedAttention(AttentionOperation):
+    """Its first round stores the new positions and computes their bounds, which are its last output."""
+
+    def __init__(self, kind: AttentionKind, n_kv_heads: int, window: int, is_shared: bool) -> None:
+        super().__init__(kind, n_kv_heads)
+        self._window, self._is_shared = window, is_shared
+        self._buffers: Buffers | None = None
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        (queries, keys, values, *sinks), bounds = inputs, outputs[2]
+        self._key_shape, self._value_width, self._buffers = keys.shape, values.shape[3], None
+        batch_size, n_kv_heads, length, key_width = keys.shape
+        self._cursor = np.zeros(4 + batch_size, np.int32)  # The first new index, the oldest, capacity, window, padding.
+        self._append_table = ArrayTable(keys, values, bounds, self._cursor, None, None)
+        row, first = index_grid(range(batch_size), range(0, length, _TASK_POSITIONS))
+        count, kernel = np.minimum(_TASK_POSITIONS, length - first), _compile_append(key_width, self._value_width)
+        return [
+            build_tasks(kernel, *self._append_table.pointers, row, first, count, n_kv_heads),
+            *self.plan_attention(queries, sinks[0] if sinks else None, outputs, (bounds, None), None, None, None),
+        ]
+
+    def bind(self, cache: Any) -> None:
+        buffers = cache.buffers if self._is_shared else reserve_positions(cache, self._key_shape, self._value_width)
+        if buffers is not self._buffers:
+            self._buffers, self._append_table.rows[-2:] = buffers, buffers.rows
+            self.table.rows[-3:] = buffers.rows[[0, 0, 1] if self.kind.rope_width else [0, 1, 1]]
+            self._cursor[2:] = 0
+            self._cursor[2:4] = buffers.capacity, min(self._window, getattr(cache, "max_size", _NO_WINDOW))
+        self._cursor[0], self._cursor[1] = buffers.start, buffers.oldest
+        if hasattr(cache, "left_padding"):
+            self._cursor[4:] = np.asarray(cache.left_padding)
+
+
+@cache
+def _compile_append(key_width: int, value_width: int) -> CompiledKernel:
+    """Compile a kernel that takes the arrays, a batch row, a first position, their number and that of KV heads."""
+
+    @jit(7, 4)
+    def kernel(emitter: Emitter) -> None:
+        row, first, count, n_kv_heads = emitter.integers
+        dtypes = "float32", "float32", "int32", "int32", "float16", "float16"
+        keys, values, bounds, cursor, key_cache, value_cache = (
+            StridedArray(emitter, *each) for each in enumerate(dtypes)
+        )
+        start, oldest, capacity, window, padding = (
+            (cursor.at() + field).load().convert("sext", LONG) for field in (0, 1, 2, 3, row + 4)
+        )
+        with emitter.loop(count) as offset:
+            position = first + offset
+            index = start + position
+            first_key = (oldest + padding.at_least(0)).at_least(index + 1 - window)
+            for field, value in enumerate((first_key, index + 1, capacity)):
+                (bounds.at(row, position) + field).store(value.convert("trunc", INT))
+            slot = (index - capacity).replace(index.less_than(capacity), index)
+            for source, target, width in ((keys, key_cache, key_width), (values, value_cache, value_width)):
+                lanes = vector_lanes(width)
+                with emitter.loop(n_kv_heads) as head, emitter.loop(width, lanes) as column:
+                    (target.at(row, head, slot) + column).store((source.at(row, head, position) + column).load(lanes))
+
+    return kernel

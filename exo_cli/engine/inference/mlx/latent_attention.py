@@ -1,0 +1,93 @@
+"""Multi-head latent attention (DeepSeek-V2, arXiv:2405.04434) without expanding the cache.
+
+For more than one position, mlx-lm expands the whole latent cache into keys and values for every head. The absorbed form
+instead maps the queries into the latent space and the results out of it, so its cost follows the new positions.
+"""
+
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.inference import patches
+
+_MEMBERS = {"kv_a_proj_with_mqa", "kv_a_layernorm", "embed_q", "unembed_out", "o_proj"}
+_OPTIONAL_MEMBERS = {"q_proj", "q_a_proj", "q_a_layernorm", "q_b_proj", "rope", "indexer"}
+
+
+def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
+    """Use the absorbed form in every latent attention module: always with the CPU kernels, else where it is cheaper."""
+    for module in model.modules():
+        # A variant with other members, such as an output gate, keeps its own code.
+        if _MEMBERS <= set(module) <= _MEMBERS | _OPTIONAL_MEMBERS and hasattr(module, "q_head_dim"):
+            patches.replace_class(module, _create_subclass(module.__class__, has_kernels))
+
+
+@cache
+def _create_subclass(module_type: Any, has_kernels: bool) -> type:
+    code = module_type.__call__.__code__
+    names = code.co_varnames[2 : code.co_argcount]
+
+    def forward(self: Any, x: mx.array, *args: Any, **kwargs: Any) -> Any:
+        arguments = {**dict(zip(names, args, strict=False)), **kwargs}
+        # For one position, mlx-lm's sparse attention reads only the selected keys.
+        uses_kernels = has_kernels and (x.shape[1] > 1 or not hasattr(self, "indexer"))
+        if uses_kernels or _is_absorbed_cheaper(self, x.shape[1], arguments.get("cache")):
+            return _forward(self, x, has_kernels, **arguments)
+        return module_type.__call__(self, x, **arguments)
+
+    return type(module_type.__name__, (module_type,), {"__call__": forward})
+
+
+def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
+    """Compare the multiplications per head. mlx-lm itself absorbs for one position."""
+    kv_len = length + (0 if layer_cache is None else layer_cache.size())
+    rank, expanded = module.kv_lora_rank, module.qk_nope_head_dim + module.v_head_dim
+    return length > 1 and length * rank * (expanded + 2 * kv_len) < kv_len * expanded * (rank + length)
+
+
+def _forward(
+    module: Any, x: mx.array, has_kernels: bool, mask: Any = None, cache: Any = None, attn_scale: Any = None
+) -> Any:
+    batch_size, length, _ = x.shape
+    compressed_queries = module.q_a_layernorm(module.q_a_proj(x)) if "q_a_proj" in module else None
+    queries = module.q_proj(x) if compressed_queries is None else module.q_b_proj(compressed_queries)
+    queries = queries.reshape(batch_size, length, -1, module.q_head_dim).swapaxes(1, 2)
+    if attn_scale is not None:
+        queries = queries * attn_scale
+    queries, rope_queries = mx.split(queries, [module.qk_nope_head_dim], axis=-1)
+    latents, rope_keys = mx.split(module.kv_a_proj_with_mqa(x)[:, None], [module.kv_lora_rank], axis=-1)
+    if (indexer := getattr(module, "indexer", None)) is not None:
+        cache, index_cache = (None, None) if cache is None else (cache[0], cache[1])
+        selected = indexer(x, compressed_queries, _to_array_mask(mask, length, cache), cache=index_cache)
+        if selected is not None:
+            mask = _select_keys(selected, _to_array_mask(mask, length, cache), length + (cache.size() if cache else 0))
+    if "rope" in module:
+        offset = 0 if cache is None else cache.offset
+        rope_queries, rope_keys = module.rope(rope_queries, offset), module.rope(rope_keys, offset)
+    queries, latents = module.embed_q(queries), module.kv_a_layernorm(latents)
+    if has_kernels:
+        from exo_cli.engine.inference.mlx.cpu.attention_layers import attend
+
+        queries = mx.concatenate([queries, rope_queries], axis=-1)
+        out = attend(queries, latents, rope_keys, cache, mask, scale=module.scale, is_latent=True)
+    else:
+        mask = _to_array_mask(mask, length, cache)
+        latents, rope_keys = cache.update_and_fetch(latents, rope_keys)
+        scores = (rope_queries * module.scale) @ rope_keys.swapaxes(-1, -2)
+        scores = mx.where(mask, scores, mx.array(mx.finfo(scores.dtype).min, scores.dtype))
+        # As positions of a single head, all queries share one pass over the cache.
+        queries, scores = (array.reshape(batch_size, 1, -1, array.shape[-1]) for array in (queries, scores))
+        out = mx.fast.scaled_dot_product_attention(queries, latents, latents, scale=module.scale, mask=scores)
+        out = out.reshape(batch_size, -1, length, out.shape[-1])
+    return module.o_proj(module.unembed_out(out).swapaxes(1, 2).reshape(batch_size, length, -1))
+
+
+def _to_array_mask(mask: Any, length: int, layer_cache: Any) -> Any:
+    return layer_cache.make_mask(length, return_array=True, window_size=None) if isinstance(mask, str) else mask
+
+
+def _select_keys(selected: mx.array, mask: mx.array | None, kv_len: int) -> mx.array:
+    """Restrict a mask to the keys [B, 1, L, K] that a sparse attention indexer selected."""
+    is_selected = mx.put_along_axis(mx.zeros((*selected.shape[:-1], kv_len), mx.bool_), selected, mx.array(True), -1)
+    return is_selected if mask is None else is_selected & mask

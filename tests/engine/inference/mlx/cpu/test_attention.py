@@ -1,0 +1,125 @@
+"""The attention kernels, compared with NumPy."""
+
+import mlx.core as mx
+import numpy as np
+import pytest
+
+pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
+from exo_cli.engine.inference.mlx.cpu import prefill_attention, strided
+from exo_cli.engine.inference.mlx.cpu.attention import MAX_DECODE_POSITIONS, attention, key_ranges
+from exo_cli.engine.inference.mlx.cpu.decode_attention import compile_decode_attention, compile_merge_parts
+from exo_cli.engine.inference.mlx.cpu.jit import host_features
+from tests.support.tiers import sample
+
+SCALE = 0.2
+FLOAT_TOLERANCE = 2e-5
+INT16_TOLERANCE = 2**-10
+"""Relative to the largest value: the spacing of the float16 cache that the int16 kernel reads."""
+
+
+def normal(*shape, seed=0):
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+def attend(queries, keys, values, mask, sinks=None, softcap=0.0):
+    keys, values = (np.repeat(x.astype(np.float64), queries.shape[1] // x.shape[1], axis=1) for x in (keys, values))
+    scores = SCALE * queries @ keys.swapaxes(-1, -2)
+    if softcap:
+        scores = softcap * np.tanh(scores / softcap)
+    weights = np.exp(scores) * (mask if mask.dtype == bool else np.exp(mask))
+    total = weights.sum(-1, keepdims=True) + (0 if sinks is None else np.exp(sinks)[:, None, None])
+    return weights @ values / np.maximum(total, 1e-300)
+
+
+def make_mask(name, n_heads, length, kv_len):
+    distance = np.arange(kv_len - length, kv_len)[:, None] - np.arange(kv_len)
+    padding = np.array([0, kv_len - length // 2 - 1])[:, None, None, None]
+    return {
+        "none": np.ones((length, kv_len), bool),
+        "causal": distance >= 0,
+        "window": (distance >= 0) & (distance < 37),
+        "padded": (distance >= 0) & (np.arange(kv_len) >= padding),
+        "sparse": normal(2, 1, length, kv_len) > 1,
+        "additive": normal(1, n_heads, length, kv_len),
+    }[name]
+
+
+def check(mask_name, length, kv_len, dtype, heads=(6, 2), widths=(48, 0, 32), has_sinks=False, softcap=0.0):
+    (n_heads, n_kv_heads), (key_width, rope_width, value_width) = heads, widths
+    queries = normal(2, length, n_heads, key_width + rope_width).swapaxes(1, 2) * (48 / key_width) ** 0.5
+    keys = normal(2, n_kv_heads, kv_len + 1, key_width + rope_width, seed=1).astype(dtype)
+    values = normal(2, n_kv_heads, kv_len + 1, value_width, seed=2).astype(dtype)
+    keys[:, :, -1] = values[:, :, -1] = np.nan
+    mask, sinks = make_mask(mask_name, n_heads, length, kv_len), 3 * normal(n_heads) if has_sinks else None
+    cached_keys, cached_values = (mx.array(array)[:, :, :-1] for array in (keys, values))
+    actual = attention(
+        mx.array(queries),
+        cached_keys[..., :key_width],
+        cached_values,
+        scale=SCALE,
+        mask={"none": None, "causal": "causal"}.get(mask_name, mx.array(mask)),
+        sinks=mx.array(sinks) if has_sinks else None,
+        softcap=softcap,
+        rope_keys=cached_keys[..., key_width:] if rope_width else None,
+    )
+    is_int16 = dtype == "float16" and length > MAX_DECODE_POSITIONS
+    tolerance = INT16_TOLERANCE * np.nanmax(np.abs(values)) if is_int16 else FLOAT_TOLERANCE
+    expected = attend(queries, keys[:, :, :-1], values[:, :, :-1], mask, sinks, softcap)
+    np.testing.assert_allclose(actual, expected, atol=tolerance, rtol=0)
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32"])
+@pytest.mark.parametrize(("length", "kv_len"), [(1, 1), (1, 1100), (3, 17), (9, 9), (75, 300)])
+@pytest.mark.parametrize("mask", ["none", "causal", "window", "padded", "sparse", "additive"])
+def test_masks(mask, length, kv_len, dtype):
+    check(mask, length, kv_len, dtype)
+
+
+@pytest.mark.parametrize("length", [2, 40])
+def test_sinks(length):
+    check("padded", length, 150, "float16", has_sinks=True)
+
+
+@pytest.mark.parametrize("length", [2, 40])
+def test_latent_keys_and_soft_cap(length):
+    check("causal", length, 150, "float16", heads=(7, 1), widths=(64, 16, 64), softcap=2.0)
+
+
+@pytest.mark.parametrize("length", [1, 40])
+@pytest.mark.parametrize(
+    "shape",
+    sample([((2, 2), (6, 0, 6)), ((3, 1), (5, 0, 3)), ((4, 4), (80, 0, 80)), ((20, 1), (512, 64, 512))]),
+)
+def test_head_shapes(shape, length):
+    check("window", length, 100, "float16", *shape)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("missing", [{"avx512bw"}, {"avx512bw", "avx2"}])
+def test_narrower_instruction_sets(missing, monkeypatch):
+    compilers = prefill_attention.compile_prefill_attention, compile_decode_attention, compile_merge_parts
+    for module in (strided, prefill_attention):
+        monkeypatch.setattr(module, "host_features", lambda: host_features() - missing)
+    for length in (2, 40):
+        check("padded", length, 150, "float16", heads=(5, 1), widths=(16 * len(missing), 8, 24), has_sinks=True)
+    for compiler in compilers:
+        compiler.cache_clear()
+
+
+def test_int16_sums_do_not_overflow():
+    ones = mx.full((1, 2, 300, 48), 60000, mx.float16)
+    out = attention(mx.ones((1, 6, 20, 48)), ones, -ones[..., :32], scale=SCALE)
+    np.testing.assert_allclose(out, -60000, rtol=INT16_TOLERANCE)
+
+
+def test_verifying_a_draft_equals_decoding():
+    queries, keys, values = (mx.array(normal(1, *shape)) for shape in ((6, 4, 48), (2, 700, 48), (2, 700, 32)))
+    together = attention(queries, keys, values, scale=SCALE, mask="causal")
+    for index, end in enumerate(range(697, 701)):
+        alone = attention(queries[:, :, index : index + 1], keys[:, :, :end], values[:, :, :end], scale=SCALE)
+        np.testing.assert_array_equal(alone[:, :, 0], together[:, :, index])
+
+
+@pytest.mark.parametrize("name", ["window", "padded"])
+def test_windows_and_padding_need_no_bias(name):
+    assert key_ranges(mx.array(make_mask(name, 1, 20, 90)), (2, 1, 20, 90))[1] is None
