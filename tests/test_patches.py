@@ -142,6 +142,34 @@ def test_fused_decoder(cache_type, arguments):
     assert np.asarray(cache.offset).item() == 3
 
 
+def test_cpu_recurrence():
+    """mlx-lm calls the functions that are replaced, with the arguments that the replacements take."""
+    gated_delta, ssm = import_model_module("gated_delta"), import_model_module("ssm")
+    assert "gated_delta_ops(q, k, v, g, beta, state, mask)" in inspect.getsource(gated_delta.gated_delta_update)
+    assert "return ssm_attn(" in inspect.getsource(ssm.ssm_update)
+    names = " ".join(inspect.signature(patches.get_original(ssm, "ssm_attn")).parameters)
+    assert names == "x A_log B C D dt dt_bias state time_step_limit mask lengths step"
+    assert "mx.conv1d(" in inspect.getsource(nn.Conv1d)
+
+
+def test_attention_modules():
+    """The modules that are matched by their members are those whose code the replacements were compared with."""
+    sources = {path.stem: path.read_text() for path in Path(import_model_module("base").__file__).parent.glob("*.py")}
+    latent = {name for name, text in sources.items() if "self.embed_q =" in text and "self.q_head_dim =" in text}
+    assert latent == {"deepseek_v3", "deepseek_v32", "glm4_moe_lite", "kimi_k3", "kimi_linear", "mistral4"}
+    assert {name for name, text in sources.items() if "self.attn_logit_softcapping =" in text} == {"gear", "gemma2"}
+
+
+def test_kv_buffers():
+    """These are all the fields that describe a cache. test_cached_attention.py checks their meaning."""
+    caches, common = import_model_module("cache"), {"keys", "values", "offset"}
+    assert vars(caches.KVCache()).keys() == common
+    assert vars(caches.RotatingKVCache(4)).keys() - common == {"keep", "max_size", "_idx"}
+    assert vars(caches.BatchKVCache([0])).keys() - common == {"left_padding", "_idx", "_right_padding"}
+    rotating = vars(caches.BatchRotatingKVCache(4, [0])).keys() - common
+    assert rotating == {"left_padding", "max_size", "_idx", "_offset", "rotated", "_lengths"}
+
+
 def test_model_fixes():
     """YaRN reads the two attributes that are replaced. tests/oracle checks each corrected model."""
     rope, x = import_model_module("rope_utils").YarnRoPE(4), mx.ones((1, 1, 3, 4))

@@ -26,8 +26,7 @@ def use_float16_caches(model: Any) -> None:
     """Make the caches that `model` creates store float32 keys and values as float16."""
     _wrap_updates()
     caches = import_model_module("cache")
-    n_layers = len(model.layers)
-    make_cache = getattr(model, "make_cache", lambda: [caches.KVCache() for _ in range(n_layers)])
+    make_cache = getattr(model, "make_cache", lambda: [caches.KVCache() for _ in model.layers])
 
     def make_float16_cache() -> Any:
         layer_caches = make_cache()
