@@ -147,12 +147,13 @@ def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
     if mask.dtype != mx.bool_:
         return _stack_bounds(0, [[kv_len]], kv_len), np.ascontiguousarray(mask.astype(mx.float32))
     dense = np.ascontiguousarray(mask)
-    is_visible = dense.any(axis=1) if dense.shape[1] > 1 else dense[:, 0]
+    is_visible: Any = dense.any(axis=1) if dense.shape[1] > 1 else dense[:, 0]
     counts = np.array([[np.count_nonzero(keys) for keys in row] for row in is_visible])
     first = is_visible.argmax(axis=-1)
     end = np.where(counts, kv_len - is_visible[..., ::-1].argmax(axis=-1), 0)
     is_consecutive = dense.shape[1] == 1 and np.array_equal(end - first, counts)
-    return _stack_bounds(first, end, kv_len), None if is_consecutive else np.where(dense, *np.float32([0, -np.inf]))
+    bias = None if is_consecutive else np.where(dense, np.float32(0), np.float32(-np.inf))
+    return _stack_bounds(first, end, kv_len), bias
 
 
 def _stack_bounds(first: Any, end: Any, kv_len: int) -> Array:

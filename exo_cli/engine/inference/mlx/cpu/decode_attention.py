@@ -63,7 +63,7 @@ class _DecodeEmitter:
         with emitter.loop(self._kind.group_size * self._partial_width, self._partial_width) as offset:
             (self._partials + offset).store(zero.like(MASKED_SCORE))
             (self._partials + offset + _SUM_OFFSET).store(zero)
-        with emitter.builder.if_then(self._first.less_than(self._end).ir):
+        with emitter.when(self._first.less_than(self._end)):
             with (
                 emitter.loop(self._kind.group_size * self._partial_width, self._partial_width) as offset,
                 emitter.loop(self._kind.value_width, self._lanes) as column,
@@ -186,7 +186,7 @@ def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
                 (out + column).store(zero)
             with emitter.loop(n_parts) as part:
                 partial = operands.partials.at(row, position, part) + offset
-                with emitter.builder.if_then(partial.load().like(MASKED_SCORE).less_than(partial.load()).ir):
+                with emitter.when(partial.load().like(MASKED_SCORE).less_than(partial.load())):
                     weight = softmax_weight(partial.load(lanes) - highest.value)
                     total.value = (partial + _SUM_OFFSET).load(lanes).multiply_add(weight, total.value)
                     with emitter.loop(width, lanes) as column:

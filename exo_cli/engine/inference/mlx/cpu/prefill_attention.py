@@ -75,7 +75,7 @@ class _PrefillEmitter:
     def emit(self) -> None:
         emitter, lanes = self._emitter, self._lanes
         first, end = self._load_queries()
-        with emitter.builder.if_then(first.less_than(end).ir), emitter.loop(end - first, _KEY_BLOCK) as offset:
+        with emitter.when(first.less_than(end)), emitter.loop(end - first, _KEY_BLOCK) as offset:
             start = first + offset
             self._load_block(start, end)
             with emitter.loop(self._count, lanes) as tile:
@@ -83,7 +83,7 @@ class _PrefillEmitter:
                 tile_end = (self._ends + tile).load(lanes).reduce(Value.at_least).convert("sext", LONG)
                 low = (tile_first - start).at_least(0) & -self._key_tile
                 count = ((tile_end - start).at_most(_KEY_BLOCK) - low + (self._key_tile - 1)) & -self._key_tile
-                with emitter.builder.if_then(count.like(0).less_than(count).ir):
+                with emitter.when(count.like(0).less_than(count)):
                     if self._kind.has_bias:
                         self._load_bias(tile, start + low, count, end)
                     highest = self._compute_scores(tile, start, low, count)
@@ -193,8 +193,8 @@ class _PrefillEmitter:
             score = self._kind.cap(score)
             if self._kind.has_bias:
                 score += (self._bias + key * lanes).load(lanes) * LOG2_E
-            index, masked = firsts.like((start + low + key).convert("trunc", INT)), score.like(2 * MASKED_SCORE)
-            score = masked.replace(index.less_than(ends), score).replace(index.less_than(firsts), masked)
+            position, masked = firsts.like((start + low + key).convert("trunc", INT)), score.like(2 * MASKED_SCORE)
+            score = masked.replace(position.less_than(ends), score).replace(position.less_than(firsts), masked)
             (self._scores + key * lanes).store(score)
             highest.value = highest.value.at_least(score)
         return highest.value

@@ -116,10 +116,10 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
         # The rows of a state are independent. Those that one vector of v updates stay in the L1 cache for all steps.
         block, updates = emitter.scratch, emitter.scratch + lanes * key_width
         with emitter.loop(value_width, lanes) as first:
-            with emitter.loop(lanes) as index, emitter.loop(key_width, lanes) as column:
-                source = state.at(row, head, first + index) + column
+            with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
+                source = state.at(row, head, first + feature) + column
                 (source + lanes * key_width).prefetch()
-                (block + index * key_width + column).store(source.load(lanes))
+                (block + feature * key_width + column).store(source.load(lanes))
             with emitter.loop(length) as step:
                 query, key, gate = q.at(row, step, key_head), k.at(row, step, key_head), decay.at(row, step, head)
                 update = (v.at(row, step, head) + first).load(lanes)
@@ -147,9 +147,9 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
                         target.store(new)
                         total.value = new.multiply_add(query_part, total.value)
                 (out.at(row, step, head) + first).store(sum_each([total.value for total in totals]))
-            with emitter.loop(lanes) as index, emitter.loop(key_width, lanes) as column:
-                target = new_state.at(row, head, first + index) + column
-                target.store((block + index * key_width + column).load(lanes))
+            with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
+                target = new_state.at(row, head, first + feature) + column
+                target.store((block + feature * key_width + column).load(lanes))
 
     return kernel
 

@@ -10,7 +10,7 @@ from functools import lru_cache
 import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value
-from exo_cli.engine.inference.mlx.cpu.jit import LONG, Array, buffer_address, host_features
+from exo_cli.engine.inference.mlx.cpu.jit import Array, buffer_address, host_features
 
 _AXES = 3
 
@@ -36,7 +36,8 @@ class StridedArray:
 
     def __init__(self, emitter: Emitter, index: int, dtype: str = "float32") -> None:
         table, *addresses = emitter.pointers
-        offset, *self._strides = (_load_int64(table, (1 + _AXES) * index + field) for field in range(1 + _AXES))
+        row = table.cast("int64") + (1 + _AXES) * index
+        offset, *self._strides = ((row + field).load() for field in range(1 + _AXES))
         self._bytes, self._dtype = addresses[index].cast("int8") + offset, dtype
 
     def at(self, *indices: Value | int) -> Pointer:
@@ -45,10 +46,6 @@ class StridedArray:
         for stride, index in zip(self._strides, indices, strict=False):
             pointer += stride * index
         return pointer.cast(self._dtype)
-
-
-def _load_int64(pointer: Pointer, index: int) -> Value:
-    return Value(pointer.builder, pointer.builder.load((pointer.cast("int8") + 8 * index).ir, typ=LONG))
 
 
 @lru_cache(maxsize=256)
