@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,10 +36,16 @@ class Completion:
     start: float
     first_token: float
     end: float
+    text: str
+    cached_tokens: int
 
     @property
     def decode_rate(self) -> float:
         return (self.completion_tokens - 1) / (self.end - self.first_token)
+
+
+def count_cached_tokens(usage: dict) -> int:
+    return (usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
 
 
 @dataclass(frozen=True)
@@ -47,6 +53,7 @@ class Server:
     url: str
     model: str
     processes: list[psutil.Process]
+    nodes: Sequence[Node] = ()
 
     def complete(self, prompt: str, tokens: int, temperature: float = 0.8) -> Completion:
         """Stream exactly `tokens` tokens, by suppressing SmolLM2's end-of-sequence tokens."""
@@ -55,13 +62,15 @@ class Server:
         request = urllib.request.Request(
             f"{self.url}/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
         )
-        start, first_token, usage = time.perf_counter(), 0.0, {}
+        start, first_token, usage, text = time.perf_counter(), 0.0, {}, ""
         with urllib.request.urlopen(request, timeout=900) as response:
             for chunk in (json.loads(line[6:]) for line in response if line.startswith(b"data: {")):
-                if not first_token and any(choice["text"] for choice in chunk["choices"]):
+                text += "".join(choice["text"] for choice in chunk["choices"])
+                if not first_token and text:
                     first_token = time.perf_counter()
                 usage = chunk.get("usage") or usage
-        return Completion(usage["prompt_tokens"], usage["completion_tokens"], start, first_token, time.perf_counter())
+        counts, cached_tokens = (usage["prompt_tokens"], usage["completion_tokens"]), count_cached_tokens(usage)
+        return Completion(*counts, start, first_token, time.perf_counter(), text, cached_tokens)
 
     def peak_memory_bytes(self) -> int:
         """Return the summed peak RSS of all the server's processes."""
@@ -69,7 +78,13 @@ class Server:
 
 
 @contextmanager
-def exo_server(model: Path, *options: object, pinned_nodes: int = 0, context: int = CONTEXT_TOKENS) -> Iterator[Server]:
+def exo_server(
+    model: Path,
+    *options: object,
+    pinned_nodes: int = 0,
+    context: int = CONTEXT_TOKENS,
+    node_options: Sequence[str] = (),
+) -> Iterator[Server]:
     """Place a model with `options` on one node with all cores, or on `pinned_nodes` nodes with one core each."""
     with ExitStack() as stack:
         nodes: list[Node] = []
@@ -78,14 +93,14 @@ def exo_server(model: Path, *options: object, pinned_nodes: int = 0, context: in
             home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             write_secret(home / "exo" / "data" / "secret", secret)
             with pin_to_core(core) if pinned_nodes else nullcontext():
-                nodes.append(stack.enter_context(Node(EXO, home, {}, *nodes[:1])))
+                nodes.append(stack.enter_context(Node(EXO, home, {}, *nodes[:1], options=node_options)))
             nodes[0].exo("wait", f"node/{nodes[-1].name}")
         nodes[0].exo("place", model, "--engine", "mlx", "--context", context, "--min-nodes", len(nodes), *options)
         others = set(psutil.Process().children())
         url = stack.enter_context(nodes[0].serve())
         with urllib.request.urlopen(f"{url}/v1/models", timeout=60) as response:
             name = json.load(response)["data"][0]["id"]
-        yield Server(url, name, [*(node.process for node in nodes), *set(psutil.Process().children()) - others])
+        yield Server(url, name, [*(node.process for node in nodes), *set(psutil.Process().children()) - others], nodes)
 
 
 @contextmanager

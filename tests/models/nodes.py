@@ -20,16 +20,17 @@ _USER_SETTINGS = ("EXO_", "XDG_", "HF_HOME", "HF_HUB_CACHE", "PYTHONPATH")
 class Node:
     """A node with its own home directory, which runs for the duration of a `with` block."""
 
-    def __init__(self, program, home, env, peer=None):
+    def __init__(self, program, home, env, peer=None, options=()):
         self.name = home.name
         self.address = f"127.0.0.1:{free_port()}"
-        self._program, self._home, self._peer = program, home, peer
+        self._program, self._home, self._peer, self._options = program, home, peer, options
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(_USER_SETTINGS)}
         self._env = inherited | shared_kernel_cache() | {"HOME": str(home), "EXO_HOME": str(home / "exo")} | env
 
     def __enter__(self):
         join = ["--peer", self._peer.address] if self._peer else []
-        item = self.exo("node", "start", "-d", "--no-beacon", "--listen", self.address, "--name", self.name, *join)
+        options = ["--no-beacon", "--listen", self.address, "--name", self.name, *join, *self._options]
+        item = self.exo("node", "start", "-d", *options)
         self.id, self.process = item["node_id"], psutil.Process(item["pid"])
         return self
 
@@ -38,6 +39,18 @@ class Node:
             self.process.terminate()
             for process in psutil.wait_procs([self.process], timeout=30)[1]:
                 process.kill()
+
+    @property
+    def cache_dir(self):
+        return self._home / "exo" / "cache"
+
+    def kill(self):
+        """SIGKILL the node and its runners, as a crash would. `__enter__` starts it again."""
+        processes = [self.process, *self.process.children(recursive=True)]
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        psutil.wait_procs(processes, timeout=10)
 
     def exo(self, *args):
         """Run a command that must succeed and return the item or items of its JSON output."""
