@@ -39,6 +39,7 @@ def test_chat_writes_only_the_response_to_stdout(exo, node):
         "stop": ["a", "b"],
         "timeout_seconds": None,
         "client": PRODUCT,
+        "report_progress": None,
     }
 
 
