@@ -57,6 +57,7 @@ def test_sharded_model_serves_chats_from_either_node(pair):
     assert instance["status"] == "ready"
     runners = [home.exo("runners", "-o", "json").ok().items for home in pair]
     assert runners[0][0]["since"] == runners[1][0]["since"]
+    assert [item["memory"]["cache_bytes"] for item in first.call("runners", remote_memory=True)["items"]] == [0, 0]
     ranks = {item["rank"]: (item["node_id"], item["layers"], item["world_size"]) for item in runners[1]}
     assert {node for node, _, _ in ranks.values()} == set(get_node_ids(pair))
     assert [layers for _, layers, _ in (ranks[0], ranks[1])] == [[0, 2], [2, 4]]

@@ -44,7 +44,7 @@ def sanitize_item(item_type: Any, item: object) -> Any:
     for key, adapter in _field_adapters(item_type).items():
         for value in (given.get(key), None):
             with suppress(ValidationError):
-                fields[key] = adapter.validate_python(value, strict=True)
+                fields[key] = adapter.dump_python(adapter.validate_python(value, strict=True), exclude_unset=True)
                 break
     return fields if all(key in fields for key in item_type.__required_keys__) else None
 
