@@ -12,12 +12,12 @@ from exo_serve.apis.chat_types import (
     Arguments,
     SchemaText,
     build_message,
+    build_schema_params,
     build_template_params,
     build_tool,
     build_tool_call,
     build_tool_params,
     build_tool_result,
-    to_json_schema,
 )
 from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, convert_content, flatten_content
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
@@ -195,7 +195,7 @@ class MessagesRequest(GenerationRequest):
             stop=normalize_stops(self.stop_sequences),
             think=None if self.thinking is None else self.thinking.type != "disabled",
             reasoning_effort=str(output.effort) if output.effort else None,
-            json_schema=to_json_schema(output.format or self.output_format),
+            **build_schema_params(output.format or self.output_format),
             count_only=self.max_tokens == 0 or None,
             report_prompt=self.stream or None,
         )

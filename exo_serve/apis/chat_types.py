@@ -45,7 +45,7 @@ ANY_OBJECT_SCHEMA = '{"type": "object"}'
 
 
 class NamedSchema(RequestModel):
-    """A named JSON schema. It is always enforced, regardless of `strict`."""
+    """A named JSON schema. Without `strict`, constraints that cannot be enforced are dropped instead of rejected."""
 
     name: str = ""
     schema_: dict[str, Any] | None = Field(default=None, alias="schema")
@@ -98,6 +98,13 @@ def to_json_schema(response_format: TextFormat | ObjectFormat | SchemaFormat | N
             return None
 
 
+def build_schema_params(response_format: TextFormat | ObjectFormat | SchemaFormat | NamedSchema | None) -> JsonObject:
+    """Build the node's `json_schema` and `relax_schema` for a response format."""
+    named = response_format.json_schema if isinstance(response_format, SchemaFormat) else response_format
+    schema, is_strict = to_json_schema(named), isinstance(named, NamedSchema) and named.strict
+    return chat_params(json_schema=schema, relax_schema=None if schema is None or is_strict else True)
+
+
 TokenId = Annotated[str, Field(pattern=r"^[0-9]{1,9}$")]
 LogitBias = Annotated[float, Field(ge=-100, le=100)]
 
@@ -143,7 +150,7 @@ class SamplingRequest(GenerationRequest):
             max_tokens=max_tokens or None,
         )
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()] or None
-        constraints = chat_params(logit_bias=biases, json_schema=to_json_schema(self.response_format))
+        constraints = chat_params(logit_bias=biases) | build_schema_params(self.response_format)
         chat = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
         seeds = [None if self.seed is None else (self.seed + choice) % SEED_LIMIT for choice in range(self.n)]
         return NodeRequest(rpc.chat, [chat | chat_params(sampling=sampling | drop_none(seed=seed)) for seed in seeds])

@@ -9,10 +9,11 @@ from pydantic import Field, ValidationInfo, field_validator
 
 from exo_cli.api import ExoError, JsonObject, rpc
 from exo_serve.apis.chat_types import (
-    ANY_OBJECT_SCHEMA,
     AnyTool,
     Message,
+    ObjectFormat,
     ToolChoice,
+    build_schema_params,
     build_template_params,
     collect_tool_calls,
     convert_messages,
@@ -107,11 +108,13 @@ class _BaseRequest(GenerationRequest):
             seed=options.seed,
             max_tokens=limit if limit is not None and limit > 0 else None,
         )
-        schema = json.dumps(self.format, ensure_ascii=False) if isinstance(self.format, dict) else None
-        schema = ANY_OBJECT_SCHEMA if self.format == "json" else schema
+        schema = self.format if isinstance(self.format, dict) else None
+        response_format = ObjectFormat(type="json_object", schema=schema) if self.format not in (None, "") else None
         system = [{"role": "system", "content": self.system}] if self.system else []
         stops = normalize_stops(options.stop) + normalize_stops(self.stop)
-        chat = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops, json_schema=schema)
+        chat = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops) | build_schema_params(
+            response_format
+        )
         reasoning = build_template_params(self.think, self.chat_template_kwargs)
         return NodeRequest(rpc.chat, [chat | reasoning | chat_params(**extra_params)])
 

@@ -19,12 +19,12 @@ from exo_serve.apis.chat_types import (
     TextFormat,
     ToolChoiceMode,
     build_message,
+    build_schema_params,
     build_template_params,
     build_tool_call,
     build_tool_params,
     build_tool_result,
     extract_custom_input,
-    to_json_schema,
 )
 from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_content
 from exo_serve.apis.openai import format_openai_error
@@ -249,7 +249,7 @@ class ResponseRequest(GenerationRequest):
             sampling=sampling,
             stop=normalize_stops(self.stop),
             several_calls=self.parallel_tool_calls,
-            json_schema=to_json_schema(self.text.format if self.text else None),
+            **build_schema_params(self.text.format if self.text else None),
         )
         params |= self._build_tool_params()
         params |= build_template_params(self.reasoning, variables | (self.chat_template_kwargs or {}))

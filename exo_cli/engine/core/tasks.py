@@ -223,6 +223,7 @@ class ChatParams(ToolParams):
         think: Enable or disable reasoning if the model supports that. None uses the model's default.
         logit_bias: Kept out of `sampling`, which is logged, because token IDs can reveal content.
         json_schema: Constrain the output to this schema, or to a tool call. Disables reasoning.
+        relax_schema: Drop the constraints of `json_schema` that cannot be enforced, instead of failing.
         top_logprobs: Return each token's logprob and this many alternatives.
         raw: Continue the text of the messages without applying the chat template.
         reasoning_effort: Passed to the chat template, unless the template rejects the value.
@@ -248,6 +249,7 @@ class ChatParams(ToolParams):
     # Omitted when unset, because 0.1.0 nodes reject unknown fields.
     reasoning_effort: str | None = Field(default=None, min_length=1, max_length=32, exclude_if=_is_none)
     template_kwargs: dict[str, object] | None = Field(default=None, max_length=64, exclude_if=_is_none)
+    relax_schema: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     suffix: str | None = Field(default=None, exclude_if=_is_none)
     prompt_token_ids: tuple[Annotated[int, Field(ge=0, lt=2**31)], ...] | None = Field(
         default=None, min_length=1, exclude_if=_is_none

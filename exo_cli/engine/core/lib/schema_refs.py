@@ -10,7 +10,7 @@ def max_ref_depth(schema: object) -> int:
         deepest_use[base, ref] = max(depth, deepest_use.get((base, ref), 0))
     # If any target is unknown, assume that all references form one chain.
     total = sum(deepest_use.values())
-    targets = {ref: _resolve(schema, ref) for _, ref in deepest_use} | {"#": schema}
+    targets = {ref: resolve_ref(schema, ref) for _, ref in deepest_use} | {"#": schema}
     if None in targets.values() or any(base != id(schema) for base, _ in deepest_use):
         return total
     edges: dict[str, list[str]] = {ref: [] for ref in targets}
@@ -38,7 +38,7 @@ def _iter_refs(schema: object, refs_by_id: Mapping[int, str]) -> Iterator[tuple[
             stack.extend((child, depth + 1, base, enclosing) for child in value.values())
 
 
-def _resolve(schema: object, ref: str) -> object:
+def resolve_ref(schema: object, ref: str) -> object:
     """Return the target of a local pointer made of unescaped object keys, or None for any other reference."""
     uri, *keys = ref.split("/")
     if uri != "#" or "%" in ref or "~" in ref:

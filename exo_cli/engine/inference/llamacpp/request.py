@@ -31,6 +31,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
+from exo_cli.engine.inference.text.json_schema import build_response_schema
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.partial_response import attach_tokens, is_visible, merge_replayed, resolve_seed
@@ -212,8 +213,8 @@ class Request:
         """Start the first segment, or a new one if the constraint has changed."""
         if not self._segment_prompt:
             validate_strict_tools(self._params.enabled_tools)
-            if self._params.json_schema is not None:
-                to_llamacpp_grammar(self._params.json_schema, {})
+            if (schema := build_response_schema(self._params)) is not None:
+                to_llamacpp_grammar(schema, {})
             self._segment_prompt = self._prompt
         elif self._parser.constraint is self._constraint:
             return

@@ -10,6 +10,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import ControlTokens
 from exo_cli.engine.inference.text.infill import InfillFormat
+from exo_cli.engine.inference.text.json_schema import build_response_schema
 from exo_cli.engine.inference.text.output_parser import (
     MAX_MARKER_CHARACTERS,
     OutputParser,
@@ -67,7 +68,7 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         return _prepare_raw_prompt(params, formats.infill_format)
     if params.suffix or params.prompt_token_ids:
         raise EngineError("a suffix or token IDs require a raw prompt", "bad_request")
-    params = params.model_copy(update={"think": _resolve_think(params)})
+    params = params.model_copy(update={"think": _resolve_think(params), "json_schema": build_response_schema(params)})
     if len(params.messages) > 1 and params.messages[-1] == ChatMessage(role="assistant", content=""):
         params = params.model_copy(update={"messages": params.messages[:-1]})
     prefill = _get_prefill(params)

@@ -340,13 +340,18 @@ def _get_byte_compiler() -> GrammarCompiler:
 @lru_cache(_VALIDATION_CACHE_SIZE)
 def validate_schema(schema: str) -> None:
     """Raise EngineError unless a schema is within the limits and can be enforced."""
+    check_schema_limits(schema)
+    _get_byte_compiler().compile(schema)
+
+
+def check_schema_limits(schema: str) -> None:
+    """Raise EngineError if a schema is too large or complex to compile safely."""
     if len(schema) > MAX_SCHEMA_CHARS:
         raise _schema_error(f"longer than {MAX_SCHEMA_CHARS} characters")
     try:
         check_schema(schema)
     except UsageError as error:
         raise EngineError(str(error), "bad_request") from error
-    _get_byte_compiler().compile(schema)
 
 
 def to_llamacpp_grammar(constraint: Constraint, special_token_ids: Mapping[str, int]) -> str:

@@ -22,6 +22,7 @@ from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_d
 from exo_cli.engine.inference.text.control_tokens import ControlTokens, encode_escaped
 from exo_cli.engine.inference.text.deepseek_template import DEEPSEEK_V32, create_deepseek_template
 from exo_cli.engine.inference.text.infill import InfillFormat, detect_infill_format
+from exo_cli.engine.inference.text.json_schema import build_response_schema
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, detect_reasoning_markers
 from exo_cli.engine.inference.text.structured_output import (
     Constraint,
@@ -98,8 +99,8 @@ class ModelTokenizer:
 
     def precompile_grammar(self, params: ChatParams) -> None:
         """Compile the request's schemas ahead of time, from any thread. Raises like `create_grammar`."""
-        if params.json_schema is not None:
-            self._require_compiler().compile(params.json_schema)
+        if (schema := build_response_schema(params)) is not None:
+            self._require_compiler().compile(schema)
         validate_strict_tools(params.enabled_tools)
         if (
             params.enabled_tools

@@ -5,14 +5,11 @@ Only the chosen tool's schema is compiled, so large tool sets are cheap and one 
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import Any
 
-from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.text.structured_output import Choice, sum_array_bounds, validate_schema
+from exo_cli.engine.inference.text.json_schema import build_argument_schema
+from exo_cli.engine.inference.text.structured_output import Choice
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, ToolCallParser
 
 _HEADER_PADDING = " \n["
@@ -20,7 +17,6 @@ _BEFORE_HEADER = r"[ \n\[]"
 _AFTER_ARGUMENTS = r"[}\]\n ,<\/]{1,5}"
 """Tokens such as `"}}` span the end of the arguments. Masking them would push the model to continue the value."""
 _MAX_SEPARATOR_CHARACTERS = 128
-_COMBINATORS = frozenset({"$ref", "allOf", "anyOf", "oneOf"})
 
 
 def needs_tool_grammar(params: ChatParams, tool_format: ToolCallFormat) -> bool:
@@ -38,55 +34,6 @@ def validate_strict_tools(tools: Sequence[Tool]) -> None:
     for tool in tools:
         if tool.strict:
             build_argument_schema(tool)
-
-
-def build_argument_schema(tool: Tool) -> str:
-    """Return the JSON schema to enforce on a tool's arguments, relaxed as far as needed unless the tool is strict.
-
-    Raises:
-        EngineError: The tool is strict and its schema is invalid or unsupported.
-    """
-    schema: dict[str, Any] = {**(tool.parameters or {"properties": {}}), "type": "object"}
-    # Small models invent arguments endlessly if they may.
-    is_closed = "properties" in schema and not schema.keys() & _COMBINATORS
-    candidates = [{"additionalProperties": False, **schema}, schema] if is_closed else [schema]
-    if not tool.strict:
-        candidates += [*map(_relax_schema, candidates), {"type": "object"}]
-        candidates = [item for item in candidates if sum_array_bounds(item) <= MAX_LLAMACPP_ARRAY_ITEMS]
-    *preferred, last = (json.dumps(candidate, ensure_ascii=False) for candidate in candidates)
-    for candidate in preferred:
-        with suppress(EngineError):
-            validate_schema(candidate)
-            return candidate
-    try:
-        validate_schema(last)
-    except EngineError as error:
-        raise EngineError(f"strict tool {tool.name!a}: {error}", "bad_request") from error
-    return last
-
-
-def _relax_schema(schema: Any) -> Any:
-    """Keep only the keywords that describe the structure of a value."""
-    if not isinstance(schema, dict):
-        return schema if isinstance(schema, bool) else {}
-    relaxed: dict[str, Any] = {}
-    for keyword, value in schema.items():
-        match keyword, value:
-            case "properties" | "$defs" | "definitions", dict():
-                relaxed[keyword] = {name: _relax_schema(item) for name, item in value.items()}
-            case "anyOf" | "oneOf" | "allOf", list():
-                relaxed["allOf" if keyword == "allOf" else "anyOf"] = [_relax_schema(item) for item in value]
-            case "items" | "additionalProperties", _ if not schema.keys() & {"prefixItems", "patternProperties"}:
-                relaxed[keyword] = _relax_schema(value)
-            case "type", "array" | "boolean" | "integer" | "null" | "number" | "object" | "string" | list():
-                relaxed[keyword] = value
-            case ("required" | "enum", list()) | ("const", _):
-                relaxed[keyword] = value
-            case "$ref", str() if value.startswith("#"):
-                relaxed[keyword] = value
-            case _:
-                pass
-    return relaxed
 
 
 class ConstrainedCalls:

@@ -10,10 +10,10 @@ from tokenizers import Tokenizer
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
+from exo_cli.engine.inference.text.json_schema import build_argument_schema
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, create_output_parser
 from exo_cli.engine.inference.text.structured_output import GrammarCompiler, create_byte_grammar, export_vocabulary
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
-from exo_cli.engine.inference.text.tool_grammar import build_argument_schema
 from tests.engine.inference.tiny_models import write_tokenizer
 
 ECHO = Tool(name="echo", parameters={"properties": {"text": {"type": "string"}}, "required": ["text"]})
@@ -87,7 +87,7 @@ def test_invalid_output_is_forbidden(text, params):
         {"type": "string", "pattern": "^(?!-)"},
         {"type": "string", "format": "uri-template"},
         {"type": "array", "uniqueItems": True},
-        {"type": "object", "propertyNames": {"minLength": 1}},
+        {"type": "object", "propertyNames": {"format": "email"}},
         {"oneOf": [{"type": "object"}, {"type": "object", "required": ["a"]}]},
         {"type": "any", "required": True},
         {"not": {}},

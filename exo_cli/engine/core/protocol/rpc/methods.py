@@ -307,6 +307,7 @@ class ChatRequest(RoutingParams, total=False):
     think: bool | None
     logit_bias: Any
     json_schema: str | None
+    relax_schema: bool | None
     top_logprobs: int | None
     raw: bool | None
     reasoning_effort: str | None

@@ -1,0 +1,237 @@
+"""Rewrite a client's JSON schema into one that llguidance can enforce.
+
+Narrowing keeps every output valid: it restates unsupported keywords, and limits objects to their declared keys because
+models invent keys endlessly if they may. Relaxing drops constraints, so it never applies to a strict schema.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from exo_cli.engine.core.lib.schema_refs import resolve_ref
+from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.tools import Tool
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.structured_output import check_schema_limits, sum_array_bounds, validate_schema
+
+Schema = dict[str, Any]
+_CACHE_SIZE = 512
+_MAP_KEYWORDS = ("$defs", "definitions", "patternProperties", "properties")
+_COMBINATORS = ("allOf", "anyOf", "oneOf")
+_CHILD_KEYWORDS = ("additionalItems", "additionalProperties", "items", "prefixItems", *_COMBINATORS)
+_UNSUPPORTED_KEYWORDS = (
+    "contains", "dependencies", "dependentRequired", "dependentSchemas", "else", "if", "maxContains", "minContains",
+    "not", "propertyNames", "then", "unevaluatedItems", "unevaluatedProperties", "uniqueItems",
+)  # fmt: skip
+_PATTERNS_BY_LOOKAHEAD = {
+    r"^(?!\.)(?!.*\.\.)": r"^[^.]+(\.[^.]+)*$",  # zod's email
+    r"^(?!^[-+.]*$)": "[0-9]",  # pydantic's Decimal
+}
+_UUID4 = "^[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$"
+_BASE64 = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$"
+_PATTERNS_BY_FORMAT = {"uuid4": _UUID4, "base64": _BASE64}
+_LEADING_LOOKAHEAD = re.compile(r"\^\(\?=([^()|]*)\)")
+_ZOD_DURATION = r"^P(?:(\d+W)|(?!.*W)(?=\d|T\d)(\d+Y)?(\d+M)?(\d+D)?(T(?=\d)(\d+H)?(\d+M)?(\d+([.,]\d+)?S)?)?)$"
+
+
+def build_response_schema(params: ChatParams) -> str | None:
+    """Return the schema to enforce on a response. Raises EngineError if it is invalid, or strict and unsupported."""
+    if params.json_schema is None:
+        return None
+    return _select_schema(params.json_schema, (_narrow, _relax) if params.relax_schema else (_narrow,))
+
+
+def build_argument_schema(tool: Tool) -> str:
+    """Return the schema to enforce on a tool's arguments, relaxed as far as needed unless the tool is strict.
+
+    Raises:
+        EngineError: The tool is strict and its schema is invalid or unsupported.
+    """
+    schema = {**(tool.parameters or {"properties": {}}), "type": "object"}
+    rewrites = (_narrow,) if tool.strict else (_narrow, _relax, _keep_structure)
+    try:
+        return _select_schema(json.dumps(schema, ensure_ascii=False), rewrites, bounds_arrays=not tool.strict)
+    except EngineError as error:
+        if tool.strict:
+            raise EngineError(f"strict tool {tool.name!a}: {error}", "bad_request") from error
+        return '{"type": "object"}'
+
+
+@lru_cache(_CACHE_SIZE)
+def _select_schema(text: str, rewrites: tuple[Callable[[Schema], None], ...], *, bounds_arrays: bool = False) -> str:
+    """Apply `rewrites` to every subschema, one after another, until the result compiles. Then close its objects."""
+    try:
+        root = json.loads(text)
+        if not bounds_arrays:  # A tool's schema may still shrink to fit the limits.
+            check_schema_limits(text)
+    except (ValueError, RecursionError):
+        validate_schema(text)  # Reports the error.
+        return text
+    for schema in _walk(root):
+        if isinstance(names := schema.get("propertyNames"), dict) and names.keys() == {"$ref"}:
+            schema["propertyNames"] = resolve_ref(root, str(names["$ref"])) or names
+    for rewrite in rewrites:
+        for schema in _walk(root):
+            rewrite(schema)
+        if _is_enforceable(root) and not (bounds_arrays and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS):
+            break
+    # Check before closing, which could make the branches of a oneOf look disjoint.
+    validate_schema(unclosed := json.dumps(root, ensure_ascii=False))
+    with suppress(TypeError, AttributeError):  # llguidance does not check the definitions that nothing refers to.
+        _close_objects(root)
+    return json.dumps(root, ensure_ascii=False) if _is_enforceable(root) else unclosed
+
+
+def _is_enforceable(schema: object) -> bool:
+    try:
+        validate_schema(json.dumps(schema, ensure_ascii=False))
+    except EngineError:
+        return False
+    return True
+
+
+def _walk(schema: object) -> Iterator[Schema]:
+    """Yield a schema and its subschemas, each before its children are read, so that the caller may change it."""
+    if isinstance(schema, list):
+        for item in schema:
+            yield from _walk(item)
+    elif isinstance(schema, dict):
+        yield schema
+        for keyword in _MAP_KEYWORDS:
+            if isinstance(children := schema.get(keyword), dict):
+                yield from _walk(list(children.values()))
+        yield from _walk([schema.get(keyword) for keyword in _CHILD_KEYWORDS])
+
+
+def _narrow(schema: Schema) -> None:
+    """Restate unsupported keywords without allowing any new value."""
+    if schema.get("uniqueItems") is False:
+        del schema["uniqueItems"]
+    if isinstance(branches := schema.get("anyOf"), list):  # zod 3 writes `undefined` this way.
+        schema["anyOf"] = [branch for branch in branches if branch != {"not": {}}]
+    patterns = _split_lookahead(schema["pattern"]) if isinstance(schema.get("pattern"), str) else []
+    if implied := _PATTERNS_BY_FORMAT.get(str(schema.get("contentEncoding") or schema.get("format"))):
+        patterns.append(implied)
+    if patterns and isinstance(all_of := schema.get("allOf", []), list):
+        schema["pattern"], *others = patterns
+        schema |= {"allOf": [*all_of, *({"pattern": each} for each in others)]} if others else {}
+    if isinstance(schema.get("propertyNames"), dict) and not schema.keys() & {"properties", "patternProperties"}:
+        _narrow_property_names(schema)
+
+
+def _split_lookahead(pattern: str) -> list[str]:
+    """Return patterns without common lookaheads that together imply `pattern`."""
+    if pattern == _ZOD_DURATION:
+        return [re.sub(r"\(\?[!=][^)]*\)", "", pattern), "[YMWDHS]$"]
+    for lookahead, implying in _PATTERNS_BY_LOOKAHEAD.items():
+        if pattern.startswith(lookahead):
+            return [f"^{pattern.removeprefix(lookahead)}", implying]
+    if match := _LEADING_LOOKAHEAD.match(pattern):
+        return [f"^{pattern[match.end() :]}", f"^{match[1]}"]
+    return [pattern]
+
+
+def _narrow_property_names(schema: Schema) -> None:
+    """Restate the key type of a record or dict with `properties` or `patternProperties`."""
+    names = {key: value for key, value in schema["propertyNames"].items() if key not in {"title", "description"}}
+    if names.pop("type", "string") != "string":
+        return
+    if "pattern" in names:
+        names.pop("format", None)  # zod adds the pattern that defines the format.
+    values = schema.get("additionalProperties", True)
+    match names:
+        case {"enum": list(keys), **rest} if not rest:
+            schema["properties"] = {key: values for key in keys if isinstance(key, str)}
+        case {"pattern": str(pattern), **rest} if not rest:
+            schema["patternProperties"] = {pattern: values}
+        case {"format": "uuid" | "uuid4", **rest} if not rest:
+            schema["patternProperties"] = {_UUID4: values}
+        case _ if names and names.keys() <= {"minLength", "maxLength"}:
+            schema["patternProperties"] = {f"^.{{{names.get('minLength', 0)},{names.get('maxLength', '')}}}$": values}
+        case _ if names:
+            return
+        case _:
+            pass
+    del schema["propertyNames"]
+    if names:
+        schema["additionalProperties"] = False
+
+
+def _relax(schema: Schema) -> None:
+    """Drop only the constraints that cannot be enforced."""
+    for keyword in _UNSUPPORTED_KEYWORDS:
+        schema.pop(keyword, None)
+    for keyword in ("pattern", "format"):
+        if keyword in schema and not _is_enforceable({"type": "string", keyword: schema[keyword]}):
+            del schema[keyword]
+    patterns = schema.get("patternProperties")
+    if isinstance(patterns, dict) and not _is_enforceable({"patternProperties": dict.fromkeys(patterns, True)}):
+        schema["additionalProperties"] = {"anyOf": list(schema.pop("patternProperties").values())}
+    if "oneOf" in schema:
+        schema.setdefault("anyOf", schema.pop("oneOf"))
+
+
+def _keep_structure(schema: Schema) -> None:
+    """Keep only valid keywords that describe the structure of a value."""
+    has_positions = bool(schema.keys() & {"prefixItems", "patternProperties"})
+    for keyword, value in list(schema.items()):
+        match keyword, value:
+            case "properties" | "$defs" | "definitions", dict():
+                schema[keyword] = {name: _as_schema(item) for name, item in value.items()}
+            case "anyOf" | "allOf", list():
+                schema[keyword] = list(map(_as_schema, value))
+            case "items" | "additionalProperties", _ if not has_positions:
+                schema[keyword] = _as_schema(value)
+            case "type", "array" | "boolean" | "integer" | "null" | "number" | "object" | "string" | list():
+                pass
+            case ("required" | "enum", list()) | ("const", _):
+                pass
+            case "$ref", str() if value.startswith("#"):
+                pass
+            case _:
+                del schema[keyword]
+
+
+def _as_schema(value: object) -> object:
+    return value if isinstance(value, dict | bool) else {}
+
+
+def _close_objects(root: object) -> None:
+    """Forbid undeclared keys in each object that declares some, unless it asks for more.
+
+    Schemas that must all hold for one value, such as the members of an allOf, are closed together.
+    """
+    groups = [_collect_group(schema, root) for schema in _walk(root) if "properties" in schema or _joins(schema)]
+    members = {id(member) for _, *others in groups for member in others}
+    for group in groups:
+        schema, declared = group[0], [key for member in group for key in member.get("properties", ())]
+        is_open = any(member.keys() & {"additionalProperties", "patternProperties"} for member in group)
+        needs_more = any(member.get("minProperties", 0) > len(declared) for member in group)
+        is_empty = not declared and not (schema is root and "properties" in schema)
+        if id(schema) in members or is_open or needs_more or is_empty:
+            continue
+        properties = schema.setdefault("properties", {})
+        for key in (*declared, *(key for member in group for key in member.get("required", ()))):
+            properties.setdefault(key, True)
+        schema["additionalProperties"] = False
+
+
+def _joins(schema: Schema) -> bool:
+    """Whether a schema combines several schemas for the same value."""
+    return len(schema.get("allOf", ())) + len(schema.keys() & {"$ref", "anyOf", "oneOf"}) > 1
+
+
+def _collect_group(schema: Schema, root: object) -> list[Schema]:
+    """Return a schema, followed by those that apply to the same value through combinators and references."""
+    group, seen = [schema], {id(schema)}
+    for member in group:
+        target = resolve_ref(root, member.get("$ref", ""))
+        for other in (target, *(item for keyword in _COMBINATORS for item in member.get(keyword, ()))):
+            if isinstance(other, dict) and id(other) not in seen:
+                seen.add(id(other))
+                group.append(other)
+    return group
