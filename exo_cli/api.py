@@ -212,13 +212,11 @@ class Host(OutputPrinter):
             elapsed = format_elapsed(time.monotonic() - started_at)
             self.console.success(self.console.names.substitute(f"{model} is ready on {nodes} ({elapsed})"))
         else:
-            self.console.info(views.format_instance_progress(cast("rpc.ProgressItem", ready)))
+            self.console.info(views.format_instance_progress(_shorten_model(cast("rpc.ProgressItem", ready))))
         return item
 
     def with_names(self, item: rpc.Instance) -> rpc.Instance:
-        """Return an instance for a message on stderr: on a terminal, with its short model name and host names."""
-        if not self.console.can_redraw:
-            return item
+        """Return an instance for a message on stderr, with its short model name and host names."""
         nodes = ", ".join(map(self.console.names.substitute, item.get("nodes") or ()))
         return {**item, "model": shorten_model_name(str(item.get("model"))), "nodes": cast("Any", nodes)}
 
@@ -244,7 +242,7 @@ class Host(OutputPrinter):
         else:
             if self.console.err.isatty() and (label := views.PROGRESS_LABELS.get(str(item.get("status")))):
                 item = {**item, "status": label}
-            self.console.progress(views.format_instance_progress(item))
+            self.console.progress(views.format_instance_progress(_shorten_model(item)))
 
     def fail_all(self, errors: Sequence[ExoError]) -> NoReturn:
         """Print every error, then exit with the code that ranks first in `PRECEDENCE`."""
@@ -252,6 +250,11 @@ class Host(OutputPrinter):
             self.console.error(error, as_json=self.json_output)
         codes = {int(error.exit_code) for error in errors}
         raise typer.Exit(next((code for code in PRECEDENCE if code in codes), 1))
+
+
+def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:
+    model = item.get("instance_id") and item.get("model")
+    return {**item, "model": shorten_model_name(model)} if model else item
 
 
 # Shared options, accepted both before and after the command name.

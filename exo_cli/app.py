@@ -47,7 +47,7 @@ def install_fast_conversion(command: Any) -> Any:
 
     typer converts every option through pydantic, even omitted ones, and importing it would double the startup time of
     short commands. Strings, numbers and choices are converted here; other types and invalid values fall back to typer.
-    TIME options accept durations such as `90s` or `10m` as well as seconds.
+    TIME options accept durations such as `90s` or `10m` as well as seconds, and TOKENS options `32k`.
     """
     for parameter in command.params:
         _install_fast_converter(parameter)
@@ -89,10 +89,12 @@ def _is_variadic(parameter: Any) -> bool:
 def _parse_number(value_type: type[int] | type[float], raw: Any, parameter: Any) -> Any:
     if parameter.metavar == "TIME":
         return _parse_seconds(str(raw))
+    if parameter.metavar == "TOKENS" and (match := re.fullmatch(r"([0-9]{1,9})[kK]", str(raw))):
+        raw = int(match[1]) * 1024
     try:
         number = value_type(raw)
     except (TypeError, ValueError):
-        return DEFER_TO_TYPER
+        raise typer.BadParameter(f"{raw!a:.60} is not {'an integer' if value_type is int else 'a number'}") from None
     if value_type is float and not math.isfinite(number):
         raise typer.BadParameter("must be a finite number")
     if parameter.min is not None and not number >= parameter.min:

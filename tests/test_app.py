@@ -90,7 +90,7 @@ def test_version_matches_in_process_and_in_subprocess(exo, program):
         ([], "missing command", "exo --help"),
         (["node"], "missing command", "exo node --help"),
         (["delete"], "missing argument 'INSTANCE'", "exo delete --help"),
-        (["place", "x", "--min-nodes", "q"], "should be a valid integer", "exo place --help"),
+        (["place", "x", "--min-nodes", "q"], "'q' is not an integer", "exo place --help"),
         (["chat", "x", "--temperature", "inf"], "must be a finite number", "exo chat --help"),
         (["place", "x", "--timeout", "-1"], "'-1' is not a duration (e.g. 90s, 5m or 1h)", "exo place --help"),
         (["place", "x", "--timeout", "nan"], "'nan' is not a duration (e.g. 90s, 5m or 1h)", "exo place --help"),

@@ -38,6 +38,7 @@ def apply(
     ctx: typer.Context,
     file: FileOption,
     prune: PruneOption = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without applying them.")] = False,
     wait: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait for completion; --no-wait deletes old instances at once.")
     ] = True,
@@ -52,9 +53,9 @@ def apply(
     host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
         changes = plan_changes(client, specs, prune=prune)
-        applier = ChangeApplier(host, client, changes, timeout, wait=wait)
-        applier.run()
-    if host.format in MACHINE_FORMATS:
+        if not dry_run:
+            ChangeApplier(host, client, changes, timeout, wait=wait).run()
+    if dry_run or host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": [change.item for change in changes]})
 
 

@@ -309,8 +309,8 @@ def fit(
     """List the catalog models that fit the cluster now, largest first.
 
     Without a running node, checks this machine only. Memory is estimated as in exo place. With keywords, also lists the
-    models that do not fit, and why. TOKENS/S is an estimate: memory bandwidth divided by the size of the weights read
-    per token.
+    models that do not fit, and why. TOKENS/S is an estimate. Until a node's speed is measured, it is the memory
+    bandwidth divided by the size of the weights read per token.
     """
     host = Host.of(ctx)
     host.show_list(views.MODEL_FIT, call_model_rpc(host, rpc.fit_models(words=" ".join(words or ()))), "no models fit")

@@ -67,8 +67,8 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
         )
     if dropped := item.get("dropped"):
         yield "dropped", ", ".join(f"{count} {views.format_cell(reason)}" for reason, count in dropped.items())
-    for line in _format_problems(item):
-        yield "fault", line
+    for problem, line in zip(item.get("faults") or (), _format_problems(item), strict=True):
+        yield "starting" if problem.get("starting") else "fault", line
     for link in item.get("broken_links") or ():
         if link.get("fallback"):
             yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"

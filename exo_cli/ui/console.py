@@ -31,6 +31,7 @@ _UNSAFE_CHARS = re.compile(
     "\ufff9-\ufffb\ud800-\udfff\U000e0000-\U000e0fff]"
 )
 SLOW_STDIN_SECONDS = 2.0
+PIPED_PROGRESS_SECONDS = 10.0
 CANCELED_LINE = "\x03"
 """Sentinel for an input line that was canceled with Ctrl-C."""
 PROSE_CONTROLS = "\n\t\u200c\u200d"
@@ -114,6 +115,7 @@ class Console:
         self.json_output = False
         self.names = DisplayNames()
         self._progress = ""
+        self._printed_phases: dict[str, tuple[str, float]] = {}
         self._progress_display: ProgressDisplay | None = None
 
     @property
@@ -243,20 +245,29 @@ class Console:
         print(self._colorize(mark, 32), sanitize(line), file=self.err, flush=True)
 
     def progress(self, line: str, *, completed: float = 0, total: float | None = None, unit: str = "") -> None:
-        """Show progress on stderr: updated in place on a terminal, otherwise one line per change of `line`.
+        """Show progress on stderr: updated in place on a terminal, otherwise one line per phase and interval.
 
         With `total`, a terminal also gets a bar and an ETA, and for the unit `bytes` a rate.
         """
         if self.shows_bars:
             self.progress_rows([ProgressRow(self.names.substitute(line), "", completed, total, unit)])
             return
-        line = sanitize(line)
-        if line == self._progress:
+        line = sanitize(self.names.substitute(line))
+        if line == self._progress or not (self.can_redraw or self._claim_progress_line(line)):
             return
         self._clear_progress()
         self.err.write(truncate(line, self._terminal_width() - 1) if self.can_redraw else f"{line}\n")
         self.err.flush()
         self._progress = line
+
+    def _claim_progress_line(self, line: str) -> bool:
+        """Decide whether to print a line that cannot be redrawn. Its phase is the text before its first figure."""
+        phase, now = re.split(r" \d", line, maxsplit=1)[0], time.monotonic()
+        last_line, printed_at = self._printed_phases.get(phase, ("", now))
+        if line == last_line or (last_line and now - printed_at < PIPED_PROGRESS_SECONDS):
+            return False
+        self._printed_phases[phase] = line, now
+        return True
 
     def progress_rows(self, rows: Sequence[ProgressRow]) -> None:
         """Show several progress bars until the next output. Requires `shows_bars`."""
@@ -278,6 +289,7 @@ class Console:
         """Erase the progress line and reset the progress state."""
         self._clear_progress()
         self._progress = ""
+        self._printed_phases.clear()
 
     def error(self, error: ExoError, *, as_json: bool = False) -> None:
         """Print an error and its hints to stderr, as one line of JSON if `as_json` is set."""
@@ -288,10 +300,11 @@ class Console:
             print(format_json({"error": payload}), file=self.err, flush=True)
             return
         summary, *details = error.message.split("\n")
+        lines = [f"error: {sanitize(summary)}", *(f"  {sanitize(line.removeprefix('  '))}" for line in details)]
         lines = [
-            f"{self._colorize('error:', 31)} {sanitize(summary)}",
-            *(f"  {sanitize(line.removeprefix('  '))}" for line in details),
+            part for line in lines for part in wrap_prose(line, self._terminal_width() if self.can_redraw else 0)
         ]
+        lines[0] = self._colorize("error:", 31) + lines[0].removeprefix("error:")
         lines += [f"{self._colorize('caused by:', 31)} {sanitize(cause)}" for cause in causes]
         lines += [f"{self._colorize('hint:', 36)} {sanitize(hint)}" for hint in error.hints[:2]]
         print("\n".join(lines), file=self.err, flush=True)

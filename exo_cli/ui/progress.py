@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.display_names import DisplayNames, shorten_model_name
-from exo_cli.ui.views import PROGRESS_LABELS, format_cell
+from exo_cli.ui.views import PROGRESS_LABELS, format_cell, format_phase
 
 
 class ProgressRow(NamedTuple):
@@ -32,8 +32,7 @@ def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[P
     status = PROGRESS_LABELS.get(status, status)
     if event.get("total"):
         return [_build_row(subject, status, event)]
-    if (detail := str(item.get("progress") or "")) and status != "ready":
-        status = detail if detail.startswith(status) else f"{status}, {detail}"
+    status = format_phase(status, item.get("progress"))
     return [ProgressRow(names.substitute(f"{subject}: {status}"), is_done=status == "ready")]
 
 

@@ -3,6 +3,7 @@
 All functions are pure. Items come from nodes, so any field may be missing; `console` sanitizes the output.
 """
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -331,9 +332,19 @@ def item_document(kind: str, revision: object, item: Item) -> JsonObject:
 
 def format_instance_progress(item: rpc.ProgressItem) -> str:
     """Format an instance's progress: `smollm2: loading, 12 of 30 layers`."""
-    status, progress = format_cell(item.get("status")), item.get("progress")
-    parts = [status, *([str(progress)] if progress and status != "ready" else [])]
-    return f"{format_cell(item.get('model') or item.get('instance_id') or item.get('target'))}: {', '.join(parts)}"
+    subject = format_cell(item.get("model") or item.get("instance_id") or item.get("target"))
+    return f"{subject}: {format_phase(format_cell(item.get('status')), item.get('progress'))}"
+
+
+def format_phase(status: str, progress: str | None) -> str:
+    """Join a status and its detail without repetition. The routine steps of single ranks are summarized."""
+    if not progress or status == "ready":
+        return status
+    if re.fullmatch(r"waiting for runners|(rank \d+ (has started|has loaded|is (connect\w+|ready))(, )?)+", progress):
+        return "starting"
+    if re.fullmatch(r"rank \d.* is warming up.*", progress) and "failed" not in progress:
+        return "warming up"
+    return progress if progress.startswith(status) else f"{status}, {progress}"
 
 
 def format_placement(item: rpc.Instance) -> str:

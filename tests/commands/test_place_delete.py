@@ -381,3 +381,11 @@ def test_dry_run_all_adds_predictions_only_on_a_terminal(exo, node, monkeypatch)
     ]
     monkeypatch.setattr(Console, "on_terminal", True)
     assert "7 (auto)" in exo(*argv).out
+
+
+def test_context_accepts_a_k_suffix(exo, node):
+    requests = node(place=reply_with({"revision": 1, "item": {"instance_id": "i-abc", "status": "ready"}})).requests
+    assert exo("place", "m", "--context", "32k").code == 0
+    assert requests[0]["params"]["context_tokens"] == 32768
+    assert exo("place", "m", "--context", "0k").code == 2
+    assert "'4x' is not an integer" in exo("place", "m", "--context", "4x").err

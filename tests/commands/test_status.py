@@ -19,7 +19,7 @@ HEALTHY = {
     "downloads": [],
     "chats": 1,
 }
-LOADING = {"id": "i-x", "what": "(tiny) is loading: loading layer 1/4", "fatal": False}
+LOADING = {"id": "i-x", "what": "(tiny) is loading layer 1/4", "fatal": False, "starting": True}
 FAILED = {"id": "i-y", "what": "(ti\x1bny) is failed: out of memory", "fatal": True}
 
 
@@ -29,7 +29,7 @@ def test_status_prints_cluster_summary(exo, node):
         "instances": 3,
         "instance_states": {"ready": 2, "loading": 1},
         "downloads": [download],
-        "faults": [LOADING],
+        "faults": [LOADING, FAILED | {"what": "is failed"}],
     }
     node(status=reply_with({"revision": 7, "item": HEALTHY | overrides}))
     outcome = exo("status")
@@ -43,7 +43,8 @@ def test_status_prints_cluster_summary(exo, node):
         ["chats", "1"],
         ["downloads", "1"],
         ["download", "tiny on n-a: 1.0 MiB of 4.0 MiB"],
-        ["fault", "i-x (tiny) is loading: loading layer 1/4"],
+        ["starting", "i-x (tiny) is loading layer 1/4"],
+        ["fault", "i-y is failed"],
     ]
 
 

@@ -22,7 +22,7 @@ def test_wait_prints_progress_and_final_status(exo, node):
     start_frame = {"type": "begun", "after": 7, "term": 1}
     requests = node(wait=reply_with_events(start_frame, progress, outcome={"item": READY, "items": [READY]})).requests
     outcome = exo("wait", "i-a", "node/desk", "i-a", "--for", "running", "--any", "--timeout", "2m")
-    assert (outcome.code, outcome.err) == (0, "i-abc: loading, loading layer 1/4\n")
+    assert (outcome.code, outcome.err) == (0, "i-abc: loading layer 1/4\n")
     assert [line.split() for line in outcome.out.splitlines()] == [
         ["TARGET", "STATUS", "PROGRESS"],
         ["instance/i-abc", "ready", "1/1", "runners", "ready"],

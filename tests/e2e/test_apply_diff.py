@@ -19,6 +19,7 @@ def parse_actions(result):
 @pytest.mark.long
 def test_apply_converges_to_manifest_and_is_idempotent(home):
     unmanaged_id = home.exo("place", "other").ok().out.strip()
+    assert len(home.exo("apply", "--dry-run", "-f", "-", "-o", "json", stdin=MANIFEST).ok().items) == 3
     changes = home.exo("diff", "-f", "-", "-o", "json", stdin=MANIFEST).failed(10).items
     assert [(item["action"], item["model"]) for item in changes] == [
         ("created", "one"), ("created", "org/two"), ("created", "org/two")

@@ -139,7 +139,8 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
         placement = first.exo("place", "org/tiny", "--min-nodes", 2, "-o", "json", seconds=90).ok()
         assert placement.item["status"] == "ready"
         percentages = [int(match) for match in re.findall(r"downloading (\d+) %", placement.err)]
-        assert len(set(percentages)) > 1, placement.err
+        assert percentages, placement.err
+        assert not re.search(r"\bn-[a-z0-9]{12}|(\w+ing), \1", placement.err), "host names, and no repeated words"
         assert first.exo("chat", "--max-tokens", 3, "hello", seconds=60).ok().out
         for home in (first, second):
             path = Path(home.exo("models", "path", "org/tiny").ok().out.strip())

@@ -2,9 +2,12 @@
 
 import io
 import json
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from exo_cli.engine.core.errors import UsageError
 from exo_cli.ui.console import PROSE_CONTROLS, Console, format_json, sanitize, should_use_color, wrap_prose
 from exo_cli.ui.table import Table
 
@@ -105,6 +108,26 @@ def test_piped_progress_prints_one_plain_line_per_change() -> None:
         console.progress(line)
     console.end_progress()
     assert console.err.getvalue() == "loading\nwarming up\n"
+
+
+def test_piped_progress_repeats_a_phase_only_after_an_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    console = Console()
+    console.err = io.StringIO()
+    for second in range(25):
+        monkeypatch.setattr("exo_cli.ui.console.time", SimpleNamespace(monotonic=partial(float, second)))
+        console.progress(f"m: downloading {second} % on {'ab'[second % 2]}")
+        console.progress("m: starting")
+    assert console.err.getvalue().splitlines() == [
+        "m: downloading 0 % on a", "m: starting", "m: downloading 10 % on a", "m: downloading 20 % on a",
+    ]  # fmt: skip
+
+
+def test_errors_wrap_between_words_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    console = Console()
+    console.err, console.color = _FakeTerminal(), "never"
+    console.error(UsageError(" ".join(["conversation"] * 9)))
+    assert [line.count("conversation") for line in console.err.getvalue().splitlines()] == [5, 4]
 
 
 def test_progress_beside_json_is_one_line_that_is_erased(monkeypatch: pytest.MonkeyPatch) -> None:

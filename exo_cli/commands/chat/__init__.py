@@ -191,7 +191,8 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 def chat(
     ctx: typer.Context,
     prompt: Annotated[
-        str | None, typer.Argument(metavar="PROMPT", help="Prompt text, or - for stdin. Piped stdin is appended.")
+        list[str] | None,
+        typer.Argument(metavar="PROMPT", help="Prompt words, or - for stdin. Piped stdin is appended."),
     ] = None,
     model: Model = None,
     file: File = None,
@@ -249,14 +250,15 @@ def chat(
         messages=[{"role": "system", "content": replace_invalid_utf8(system)}] if system else [],
         request_options=build_request_options(ctx.params, host.console.info),
     )
-    if prompt and model is None and is_model_name(prompt, load_last_model(host)):
-        host.console.info(f"warning: sending {prompt!a} as the prompt; to chat with that model: exo chat -m {prompt}")
-    read_stdin = read_stdin or prompt == "-"
+    if prompt and model is None and is_model_name(name := prompt[0], load_last_model(host)):
+        host.console.info(f"warning: sending {name!a} as the prompt; to chat with that model: exo chat -m {name}")
+    text = " ".join(prompt) if prompt else None
+    read_stdin = read_stdin or text == "-"
     full_prompt = _build_prompt(
         host,
-        prompt,
+        text,
         file or [],
-        read_stdin and _is_stdin_unclaimed([prompt, tools, json_schema, *(file or []), *(image or [])]),
+        read_stdin and _is_stdin_unclaimed([text, tools, json_schema, *(file or []), *(image or [])]),
     )
     conversation.pending_images = [read_image(name, "--image") for name in image or ()]
     if full_prompt is None:

@@ -134,6 +134,9 @@ def _run_turn(host: Host, client: Client, conversation: Conversation) -> bool:
             client.reconnect()
     except ExoError as error:
         conversation.unanswered_prompt = conversation.messages.pop()
+        is_full = error.code == "context_overflow" or error.details.get("limit") == "context"
+        if is_full and any(message["role"] != "system" for message in conversation.messages):
+            error.hints = ("/clear  # start a new conversation", *error.hints)
         host.console.error(error, as_json=host.json_output)
     else:
         conversation.messages.append({"role": "assistant", "content": text})

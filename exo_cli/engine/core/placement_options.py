@@ -117,7 +117,7 @@ class PresetOptions(EngineOptions):
         int | None,
         Option(
             "--context",
-            "Context length in tokens.",
+            "Context length in tokens, e.g. 8192 or 32k.",
             metavar="TOKENS",
             default_help="the model's, as memory allows",
             minimum=1,

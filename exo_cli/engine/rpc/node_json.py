@@ -191,8 +191,11 @@ def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]
 def _instance_problems(instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
     for instance in instances:
         if instance["status"] != "ready":
-            message = f"({instance['model']}) is {instance['status']}: {instance['progress']}"
-            yield _problem_item(instance["instance_id"], message, fatal=instance["status"] == "failed")
+            status, progress = instance["status"], instance["progress"] or ""
+            message = f"({instance['model']}) is {progress if progress.startswith(status) else f'{status}: {progress}'}"
+            item = _problem_item(instance["instance_id"], message, fatal=instance["status"] == "failed")
+            has_trouble = item["fatal"] or instance["error"] or instance["pending_reason"]
+            yield item if has_trouble else {**item, "starting": True}
 
 
 def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:

@@ -221,9 +221,13 @@ def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
     return result
 
 
+_PROBE_VERSION = "probe=2"
+"""Changes with the method of a measurement."""
+
+
 def install_fingerprint() -> str:
     """Return the probe cache key: platform, package versions, engine plugins, NVIDIA driver and GPU memory limit."""
-    parts = [platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
+    parts = [_PROBE_VERSION, platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
     if (limit := wired_limit_mb()) is not None:
         parts.append(f"iogpu.wired_limit_mb={limit}")
     if os_version := platform.mac_ver()[0]:

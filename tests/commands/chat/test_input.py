@@ -179,6 +179,13 @@ def test_dash_reads_the_prompt_from_stdin(exo, node, options):
     assert get_prompts(requests) == ["one\ntwo"]
 
 
+def test_several_words_form_one_prompt(exo, node):
+    requests = node(chat=reply_with_chat("x")).requests
+    assert exo("chat", "hello", "there", "--seed", "1", "again").code == 0
+    assert "exo chat -m smollm2" in exo("chat", "smollm2", "hi").err
+    assert get_prompts(requests) == ["hello there again", "smollm2 hi"]
+
+
 def test_oversized_utf16_prompt_is_not_truncated(exo):
     assert "exceeds the size limit" in exo("chat", stdin=("x" * (3 << 20)).encode("utf-16")).err
 

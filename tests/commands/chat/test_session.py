@@ -12,7 +12,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from exo_cli.engine.core.errors import BadStateError
+from exo_cli.engine.core.errors import BadStateError, UsageError
 from tests.e2e.cluster import wait_until
 from tests.support import fork_server
 from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with_chat, reply_with_events
@@ -100,6 +100,15 @@ def test_session_keeps_history_until_clear_and_exits_on_eof(start_session, node)
         ["system", "user", "assistant", "user"],
         ["system", "user"],
     ]
+
+
+def test_full_context_suggests_clear(start_session, node):
+    fake, chat = node(chat=reply_with_chat("Hello.")), start_session()
+    chat.type("hi\n")
+    chat.expect("Hello.")
+    fake.methods["chat"] = reply_with_events(outcome=UsageError("too long", "exo place", code="context_overflow"))
+    chat.type("more\n")
+    chat.expect("hint: /clear")
 
 
 def test_image_is_attached_to_the_next_prompt_only(start_session, node, tmp_path):

@@ -161,9 +161,10 @@ def _estimate_from_layout(
 def weight_bytes_per_token(card: ModelCard, precision: Precision | None, *, on_cpu: bool) -> tuple[float, float]:
     """Return the bytes read per token for the output head and for one layer.
 
-    On a CPU, a quantized weight takes as long to process as reading a 16-bit one.
+    A CPU unpacks all widths but 4 bits as it does 8 bits.
     """
-    element_bytes = 4 if precision == "float32" else max(bits_per_weight(card) / 8, 2 * on_cpu)
+    bits = max(bits_per_weight(card), 8.5 * (on_cpu and card.bits != 4))
+    element_bytes = 4 if precision == "float32" else bits / 8
     n_weights = (card.weight_bytes - card.embedding_bytes) * 8 / bits_per_weight(card)
     return element_bytes * card.vocab_size * card.hidden_size, element_bytes * n_weights / card.n_layers
 

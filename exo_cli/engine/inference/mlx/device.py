@@ -4,6 +4,8 @@ import ctypes
 import platform
 import sys
 import time
+import timeit
+from collections.abc import Callable
 from functools import cache
 from importlib.util import find_spec
 
@@ -13,6 +15,8 @@ from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _BANDWIDTH_ELEMENTS = 5, 1 << 23
+_CPU_BANDWIDTH_BYTES = 128 << 20
+"""Larger than last-level caches."""
 
 
 def detect_backends() -> list[str]:
@@ -35,16 +39,17 @@ def measure_memory_bandwidth() -> int:
     """Measure the default device's read bandwidth in bytes per second, which determines decode speed."""
     import mlx.core as mx
 
-    # On CPU, use process time so that other processes do not skew the result.
-    clock = time.perf_counter if on_gpu() else time.process_time
+    if not on_gpu():
+        # MLX's CPU reductions are limited by compute, but memchr is not. Process time excludes other processes.
+        data = b"\1" * _CPU_BANDWIDTH_BYTES
+        return _measure_read_rate(lambda: data.find(0), len(data), time.process_time)
     x = mx.ones(_BANDWIDTH_ELEMENTS)
     mx.eval(x)
-    durations: list[float] = []
-    for _ in range(_BANDWIDTH_TRIALS):
-        start = clock()
-        mx.eval(mx.sum(x))
-        durations.append(clock() - start)
-    return int(x.nbytes / max(min(durations), 1e-6))
+    return _measure_read_rate(lambda: mx.eval(mx.sum(x)), x.nbytes, time.perf_counter)
+
+
+def _measure_read_rate(read: Callable[[], object], size_bytes: int, clock: Callable[[], float]) -> int:
+    return int(size_bytes / max(min(timeit.repeat(read, timer=clock, repeat=_BANDWIDTH_TRIALS, number=1)), 1e-6))
 
 
 def has_jaccl() -> bool:

@@ -30,11 +30,11 @@ def test_pipeline_stages_are_estimated_sequentially():
     assert estimate_tokens_per_second(make_plan(1040 * MIB, None)) is None
 
 
-def test_quantization_gives_no_estimated_cpu_speedup():
-    card = CARD.model_copy(update={"bits": 4})
-    quantized, quantized_on_cpu, on_cpu = (
+@pytest.mark.parametrize(("bits", "cpu_bits"), [(3, 8.5), (4, 4.5), (6, 8.5), (8, 8.5), (None, 16)])
+def test_cpu_estimate_follows_the_width_that_it_unpacks(bits, cpu_bits):
+    card = CARD.model_copy(update={"bits": bits})
+    on_gpu, on_cpu = (
         estimate_tokens_per_second(make_plan(1040 * MIB, backend=backend, card=card))
-        for backend, card in (("mlx_metal", card), ("mlx_cpu", card), ("mlx_cpu", CARD))
+        for backend in ("mlx_metal", "mlx_cpu")
     )
-    assert on_cpu == pytest.approx(10)
-    assert quantized_on_cpu == pytest.approx(quantized * 4.5 / 16)
+    assert on_cpu == pytest.approx(on_gpu * (bits + 0.5 if bits else 16) / cpu_bits)

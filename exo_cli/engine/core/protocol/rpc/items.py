@@ -113,11 +113,15 @@ class Link(TypedDict):
 
 
 class Fault(TypedDict):
-    """A cluster health problem, described by `what`. A fatal problem does not resolve on its own."""
+    """A cluster health problem, described by `what`. A fatal problem does not resolve on its own.
+
+    `starting` marks an instance that is not ready yet but has had no error.
+    """
 
     id: str
     what: str
     fatal: bool
+    starting: NotRequired[bool]
 
 
 class BrokenLink(TypedDict):
