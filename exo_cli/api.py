@@ -57,8 +57,8 @@ __all__ = [
     "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "Column", "ConflictError",
     "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
     "HeadersOption", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError", "OutputOption",
-    "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "decode_vector",
-    "install_command", "rpc", "split_inputs",
+    "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "catalog_name",
+    "decode_vector", "install_command", "rpc", "split_inputs",
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 30.0
@@ -275,6 +275,13 @@ def normalize_model_name(given: str) -> str:
     from exo_cli.engine.store.relative_paths import is_model_path  # slow, and rarely needed
 
     return os.path.abspath(given) if is_model_path(given) else name  # noqa: PTH100
+
+
+def catalog_name(model: str) -> str:
+    """Return a model's short name in the catalog, or else `model`."""
+    from exo_cli.engine.store import catalogue
+
+    return catalogue.shorten_model_name(model)
 
 
 def parse_keep_alive(given: str | None) -> int | None:

@@ -29,14 +29,16 @@ def serve(
     alias: Annotated[
         list[str] | None, typer.Option(metavar="NAME=MODEL", help="Define an alias for a placed model; repeatable.")
     ] = None,
-    auto_place: Annotated[bool, typer.Option("--auto-place", help="Place a model on its first request.")] = False,
+    auto_place: Annotated[
+        bool, typer.Option("--auto-place", help="Let clients load, unload, pull and delete models.")
+    ] = False,
     endpoint: EndpointOption = None,
 ) -> None:
     """Serve the OpenAI, Anthropic and Ollama APIs over HTTP.
 
-    Clients can use any placed model. With --auto-place, other models are placed on first request, as with exo chat.
-    Listening on a non-loopback address requires API keys. Ctrl-C stops the server and ends running requests with an
-    error.
+    Clients can use any placed model. With --auto-place, stored models are listed too and placed on first request, and
+    Ollama clients can pull, stop and delete models. Listening on a non-loopback address requires API keys. Ctrl-C stops
+    the server and ends running requests with an error.
     """
     host = Host.of(ctx)
     host.interrupt_message = "stopped"

@@ -33,18 +33,19 @@ class ServerContext:
     access_policy: AccessPolicy = field(default_factory=AccessPolicy)
     aliases: Mapping[str, str] = field(default_factory=dict[str, str])
     auto_place: bool = False
-    """Whether to place an unplaced model on its first request."""
+    """Whether clients may change what is placed and stored."""
     running: dict[str, Generation] = field(default_factory=dict[str, Generation])
     metrics: Metrics = field(default_factory=Metrics)
     is_stopping: bool = False
 
-    def build_node_request(self, body: "GenerationBody") -> NodeRequest:
-        """Translate an HTTP body into an RPC request, applying aliases and auto-placement.
+    def may_place(self, model: str) -> bool:
+        """Whether clients may load, unload and download a model. Paths would let them probe the local file system."""
+        return self.auto_place and not model.startswith(("/", "."))
 
-        Paths are never auto-placed, because that would let clients probe the local file system.
-        """
+    def build_node_request(self, body: "GenerationBody") -> NodeRequest:
+        """Translate an HTTP body into an RPC request, applying aliases and auto-placement."""
         request = body.to_node_request(self.aliases.get(body.model, body.model))
-        if not self.auto_place or body.model.startswith(("/", ".")):
+        if not self.may_place(body.model):
             return request
         return NodeRequest(request.method, [{**choice, **rpc.RoutingParams(place=True)} for choice in request.choices])
 

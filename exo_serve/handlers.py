@@ -1,85 +1,25 @@
-"""Read-only handlers: model listings, health, metrics, cluster state and the event stream.
+"""Read-only handlers: health, metrics, cluster state and the event stream.
 
 The state and events are passed through from the node. They contain no prompts or completions, which are never logged.
 """
 
-import shlex
 from contextlib import suppress
 from typing import Annotated, cast
 
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ExoError, NotFoundError, UnavailableError, UsageError, rpc
+from exo_cli.api import ExoError, rpc
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import ChoiceDelta, NodeRequest
 from exo_serve.http import Exchange
 from exo_serve.metrics import METRICS_CONTENT_TYPE
 from exo_serve.streaming import StreamSerializer, encode_sse, stream_generation
-from exo_serve.validation import RequestModel, parse_body, parse_query
+from exo_serve.validation import RequestModel, parse_query
 
 # Well below Prometheus's default scrape timeout of 10 seconds.
 STATUS_TIMEOUT_SECONDS = 2.0
-
-
-async def list_models(context: ServerContext, exchange: Exchange) -> None:
-    """List placed models, presets and aliases in OpenAI format."""
-    data = [openai.format_model_entry(*entry) for entry in (await _fetch_instances_by_name(context)).items()]
-    await exchange.reply(200, {"object": "list", "data": data, "has_more": False})
-
-
-async def list_tags(context: ServerContext, exchange: Exchange) -> None:
-    """List placed models, presets and aliases in Ollama format."""
-    models = [
-        ollama.format_tag(name, await _fetch_model_info(context, instance))
-        for name, instance in (await _fetch_instances_by_name(context)).items()
-    ]
-    await exchange.reply(200, {"models": models})
-
-
-async def list_running(context: ServerContext, exchange: Exchange) -> None:
-    """List ready models in the format of Ollama's `/api/ps`."""
-    models = [
-        ollama.format_running_model(name, instance, await _fetch_model_info(context, instance))
-        for name, instance in (await _fetch_instances_by_name(context)).items()
-        if instance["status"] == "ready"
-    ]
-    await exchange.reply(200, {"models": models})
-
-
-async def _fetch_model_info(context: ServerContext, instance: rpc.Instance) -> rpc.ModelInfo:
-    """Return a model's size and capabilities, or nothing if it was just deleted or the node predates the method."""
-    try:
-        return (await context.node.call(rpc.model_info(model=instance["model"])))["item"]
-    except ExoError:
-        return {}
-
-
-async def show_tag(context: ServerContext, exchange: Exchange) -> None:
-    """Describe a placed model in Ollama format."""
-    model = parse_body(await exchange.read_body(), ollama.ShowRequest).requested_model
-    instance = await find_instance(context, model)
-    await exchange.reply(200, ollama.format_model_details(instance, await _fetch_model_info(context, instance)))
-
-
-async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
-    """Handle an Ollama pull request: succeed if the model is placed, without downloading anything."""
-    await find_instance(context, parse_body(await exchange.read_body(), ollama.ShowRequest).requested_model)
-    await exchange.reply(200, {"status": "success"})
-
-
-async def handle_ollama_load(
-    context: ServerContext, exchange: Exchange, body: ollama.ChatRequest | ollama.GenerateRequest
-) -> None:
-    """Handle Ollama's empty-prompt request: confirm a load if the model is placed, and reject an unload."""
-    instance = await find_instance(context, context.aliases.get(body.model, body.model))
-    if str(body.keep_alive).rstrip("smh") in {"0", "0.0"}:
-        raise UsageError(f"cannot unload {body.model}: it stays loaded until deleted", f"exo delete {body.model}")
-    if instance.get("pending_reason"):
-        message = f"{instance['model']} is pending: {instance['progress']}"
-        raise UnavailableError(message, "exo status", code="placement_pending")
-    await exchange.reply(200, ollama.build_document(body, [], done=True, done_reason="load"))
 
 
 async def show_banner(_context: ServerContext, exchange: Exchange) -> None:
@@ -91,33 +31,6 @@ async def show_banner(_context: ServerContext, exchange: Exchange) -> None:
 async def show_version(_context: ServerContext, exchange: Exchange) -> None:
     """Report the emulated Ollama API version and the exo version."""
     await exchange.reply(200, {"version": ollama.API_VERSION, "exo_version": __version__})
-
-
-async def show_model(context: ServerContext, exchange: Exchange) -> None:
-    """Describe a placed model in OpenAI format."""
-    model = exchange.request.path_params["id"]
-    await exchange.reply(200, openai.format_model_entry(model, await find_instance(context, model)))
-
-
-async def find_instance(context: ServerContext, name: str) -> rpc.Instance:
-    """Return the instance that serves a model name, preset or alias. Raises NotFoundError."""
-    instances = await _fetch_instances_by_name(context)
-    if name in instances:
-        return instances[name]
-    reply = await context.node.call(rpc.instances(model=name.removeprefix("model/")))
-    matches = [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
-    if not matches:
-        raise NotFoundError(
-            f"model {name!a} is not placed", f"exo place {shlex.quote(name or 'MODEL')}", code="no_instance"
-        )
-    return matches[0]
-
-
-async def _fetch_instances_by_name(context: ServerContext) -> dict[str, rpc.Instance]:
-    placed = dict[str, rpc.Instance]()
-    for instance in await _fetch_instances(context):
-        placed |= {name: instance for name in (instance["model"], *instance.get("presets", ())) if name not in placed}
-    return placed | {alias: placed[name] for alias, name in context.aliases.items() if name in placed}
 
 
 async def _fetch_instances(context: ServerContext) -> list[rpc.Instance]:

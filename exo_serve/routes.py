@@ -4,7 +4,9 @@ A handler either responds or raises an ExoError. Errors raised before the respon
 route's API.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -16,14 +18,17 @@ from starlette.convertors import PathConvertor, register_url_convertor
 
 from exo_cli import __version__
 from exo_cli.api import BadStateError, ExoError, JsonObject, NotFoundError, UsageError
-from exo_serve import handlers
-from exo_serve.apis import anthropic, embeddings, ollama, openai
+from exo_serve import handlers, models
+from exo_serve.apis import anthropic, embeddings, ollama, ollama_models, openai, tokenize
 from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
 from exo_serve.context import ServerContext
-from exo_serve.generation import report_internal_error
+from exo_serve.generation import Generation, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
+from exo_serve.placement import apply_placement_options
 from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_deltas, send_error, stream_generation
 from exo_serve.validation import RequestModel, parse_body
+
+_LOG = logging.getLogger(__name__)
 
 
 def build_openapi_document() -> JsonObject:
@@ -85,17 +90,27 @@ def _generation_route(
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body = parse_body(await exchange.read_body(), body_type, exchange.request.headers.get("content-type", ""))
         if isinstance(body, ollama.ChatRequest | ollama.GenerateRequest) and body.is_load:
-            await handlers.handle_ollama_load(context, exchange, body)
+            await models.load_or_unload(context, exchange, body)
         else:
             await _generate(context, exchange, body, make_serializer, id_prefix)
 
     return Route("POST", path, summary, handle, body_type)
 
 
+@asynccontextmanager
+async def _open_generation(context: ServerContext, id_prefix: str, body: Any) -> AsyncIterator[Generation]:
+    is_ollama = "keep_alive" in type(body).model_fields
+    async with (
+        apply_placement_options(context, body) if is_ollama else nullcontext(context.build_node_request(body))
+    ) as request:
+        with context.open_generation(id_prefix, request) as generation:
+            yield generation
+
+
 async def _generate(
     context: ServerContext, exchange: Exchange, body: Any, make_serializer: SerializerFactory, id_prefix: str
 ) -> None:
-    with context.open_generation(id_prefix, context.build_node_request(body)) as generation:
+    async with _open_generation(context, id_prefix, body) as generation:
         exchange.headers["x-request-id"] = generation.generation_id
         serializer = make_serializer(generation.generation_id, body)
         if body.stream:
@@ -105,6 +120,11 @@ async def _generate(
             await exchange.reply(200, serializer.build_response(deltas, generation.results))
         if not generation.request.choices[0].get("count_only"):
             context.metrics.record_usage(generation.results)
+        for result in generation.results:
+            if count := result.item.get("dropped_messages"):
+                _LOG.warning(
+                    "warning: %s: dropped the %d oldest messages to fit the context", result.item["model"], count
+                )
 
 
 def _embedding_route(path: str, summary: str, body_type: type[embeddings.EmbeddingBody]) -> Route:
@@ -112,15 +132,24 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
 
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body, started_at = parse_body(await exchange.read_body(), body_type), trio.current_time()
-        with context.open_generation("embd-", context.build_node_request(body)) as generation:
+        async with _open_generation(context, "embd-", body) as generation:
             exchange.headers["x-request-id"] = generation.generation_id
             if not generation.request.choices:
-                await handlers.find_instance(context, context.aliases.get(body.model, body.model))
+                await models.find_model(context, body.model)
             await collect_deltas(exchange, generation)
         context.metrics.record_usage(results := generation.results)
         merged = embeddings.merge_results(generation.generation_id, results, trio.current_time() - started_at)
         truncated = {"truncated": merged.truncated} if merged.truncated else {}
         await exchange.reply(200, body.build_response(merged) | truncated)
+
+    return Route("POST", path, summary, handle, body_type)
+
+
+def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.TokenizerBody]) -> Route:
+    async def handle(context: ServerContext, exchange: Exchange) -> None:
+        body = parse_body(await exchange.read_body(), body_type)
+        async with _open_generation(context, "tokenize-", body) as generation:
+            await exchange.reply(200, body.build_response(await collect_deltas(exchange, generation)))
 
     return Route("POST", path, summary, handle, body_type)
 
@@ -172,18 +201,22 @@ ROUTES: tuple[Route, ...] = (
     _generation_route(
         "/api/generate", "Create a text completion (Ollama)", ollama.GenerateRequest, ollama.OllamaSerializer, "ollama-"
     ),
-    Route("GET", "/api/tags", "List placed models (Ollama)", handlers.list_tags),
-    Route("GET", "/api/ps", "List ready models (Ollama)", handlers.list_running),
-    Route("POST", "/api/show", "Show a placed model (Ollama)", handlers.show_tag, ollama.ShowRequest),
-    Route("POST", "/api/pull", "Check that a model is placed (Ollama pull)", handlers.pull_tag, ollama.ShowRequest),
+    Route("GET", "/api/tags", "List models (Ollama)", models.list_tags),
+    Route("GET", "/api/ps", "List ready instances (Ollama)", models.list_running),
+    Route("POST", "/api/show", "Show a model (Ollama)", models.show_tag, ollama_models.ShowRequest),
+    Route("POST", "/api/pull", "Download a model (Ollama)", models.pull_tag, ollama_models.ShowRequest),
+    Route("DELETE", "/api/delete", "Delete a stored model (Ollama)", models.delete_tag, ollama_models.ShowRequest),
+    _tokenizer_route("/tokenize", "Convert text or messages to tokens", tokenize.TokenizeRequest),
+    _tokenizer_route("/detokenize", "Convert tokens to text", tokenize.DetokenizeRequest),
+    _tokenizer_route("/apply-template", "Render messages with the chat template", tokenize.TemplateRequest),
     _embedding_route("/v1/embeddings", "Create embeddings", embeddings.EmbeddingRequest),
     _embedding_route("/v1/rerank", "Rank documents by relevance to a query", embeddings.RerankRequest),
     _embedding_route("/api/embed", "Create embeddings (Ollama)", embeddings.OllamaEmbedRequest),
     _embedding_route("/api/embeddings", "Create one embedding (Ollama)", embeddings.OllamaEmbeddingsRequest),
     Route("GET", "/", "Check that the server is running", handlers.show_banner),
     Route("GET", "/api/version", "Show the version (Ollama)", handlers.show_version),
-    Route("GET", "/v1/models", "List placed models", handlers.list_models),
-    Route("GET", "/v1/models/{id}", "Show a placed model", handlers.show_model),
+    Route("GET", "/v1/models", "List models", models.list_models),
+    Route("GET", "/v1/models/{id}", "Show a model", models.show_model),
     Route("POST", "/v1/cancel/{id}", "Cancel a request by ID", cancel_generation),
     Route("GET", "/state", "Show the cluster state", handlers.show_state),
     Route("GET", "/events", "Stream the cluster event log", handlers.follow_events, query=handlers.EventsQuery),

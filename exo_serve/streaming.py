@@ -89,8 +89,8 @@ def get_http_status(error: ExoError) -> int:
 
 
 def format_error_message(error: ExoError) -> str:
-    """Format an error's message and hints as one string."""
-    return "\n".join([error.message, *(f"try: {hint}" for hint in error.hints)])
+    """Format an error's message and hints as one string. The help of a command does not apply to HTTP."""
+    return "\n".join([error.message, *(f"try: {hint}" for hint in error.hints if not hint.endswith("--help"))])
 
 
 def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = "chunk") -> str:

@@ -301,9 +301,7 @@ class Console:
             return
         summary, *details = error.message.split("\n")
         lines = [f"error: {sanitize(summary)}", *(f"  {sanitize(line.removeprefix('  '))}" for line in details)]
-        lines = [
-            part for line in lines for part in wrap_prose(line, self._terminal_width() if self.can_redraw else 0)
-        ]
+        lines = [part for line in lines for part in wrap_prose(line, self._terminal_width() if self.can_redraw else 0)]
         lines[0] = self._colorize("error:", 31) + lines[0].removeprefix("error:")
         lines += [f"{self._colorize('caused by:', 31)} {sanitize(cause)}" for cause in causes]
         lines += [f"{self._colorize('hint:', 36)} {sanitize(hint)}" for hint in error.hints[:2]]

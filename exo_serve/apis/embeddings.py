@@ -101,6 +101,10 @@ class _OllamaBody(EmbeddingBody):
     keep_alive: str | float | None = None
     options: dict[str, Any] | None = None
 
+    @property
+    def num_ctx(self) -> None:
+        """Ignore `options`: an embedding model is placed with its whole context."""
+
     @field_validator("model")
     @classmethod
     def _remove_default_tag(cls, model: str) -> str:

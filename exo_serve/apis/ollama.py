@@ -1,6 +1,5 @@
-"""The Ollama API (chat, generate and model listings): request models and response serialization."""
+"""The Ollama API (chat and generate): request models and response serialization."""
 
-import hashlib
 import json
 from collections.abc import Sequence
 from typing import Any, Literal, Unpack
@@ -63,10 +62,11 @@ class Options(RequestModel):
     """0 disables the repetition penalty; -1 applies it to the whole context."""
     presence_penalty: Penalty | None = None
     frequency_penalty: Penalty | None = None
+    num_ctx: Integer | None = None
+    """The minimum context length, with `--auto-place`. Values below 1 select the default."""
     # Ignored, as in Ollama.
     mirostat: Any = None
-    # Ignored: placement determines the hardware and the context length.
-    num_ctx: Any = None
+    # Ignored: placement determines the hardware.
     num_batch: Any = None
     num_gpu: Any = None
     num_thread: Any = None
@@ -84,8 +84,12 @@ class _BaseRequest(GenerationRequest):
     max_tokens: Limit = None
     stop: Stops | None = None
     system: str | None = None
-    # Ignored: a model stays loaded for as long as it is placed.
     keep_alive: float | str | None = None
+    """The model's idle timeout, with `--auto-place`."""
+
+    @property
+    def num_ctx(self) -> int | None:
+        return max(0, self.options.num_ctx or 0) or None if self.options else None
 
     @field_validator("model")
     @classmethod
@@ -125,6 +129,8 @@ class ChatRequest(_BaseRequest):
     messages: list[Message] = Field(default_factory=list)
     tools: list[AnyTool] | None = None
     tool_choice: ToolChoice | None = None
+    truncate: bool = True
+    """Drop the oldest turns of a conversation that outgrows the context."""
 
     @property
     def is_load(self) -> bool:
@@ -133,7 +139,9 @@ class ChatRequest(_BaseRequest):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         tool_params = convert_tool_params(self.tools or (), self.tool_choice)
-        return self._build_chat_request(convert_messages(self.messages), model=model, **tool_params)
+        return self._build_chat_request(
+            convert_messages(self.messages), model=model, truncate=self.truncate, **tool_params
+        )
 
 
 class GenerateRequest(_BaseRequest):
@@ -234,73 +242,5 @@ def _format_stats(item: rpc.Generation) -> JsonObject:
         "prompt_eval_duration": prefill_ns,
         "eval_count": usage["tokens"],
         "eval_duration": total_ns - prefill_ns,
-    }
-
-
-_NEVER_EXPIRES = "2318-01-01T00:00:00Z"
-"""Far enough in the future that clients display it as "forever"."""
-
-
-class ShowRequest(RequestModel):
-    """Request body of `POST /api/show` and `/api/pull`. Older clients send `name`; newer ones also send `model`."""
-
-    model: str = ""
-    name: str = ""
-    # Accepted but ignored.
-    stream: bool | None = None
-    insecure: bool | None = None
-    username: str | None = None
-    password: str | None = None
-    verbose: bool | None = None
-    system: str | None = None
-    template: str | None = None
-    options: dict[str, Any] | None = None
-
-    @property
-    def requested_model(self) -> str:
-        """The model name without its `:latest` tag."""
-        return (self.model or self.name).removesuffix(":latest")
-
-
-def format_tag(name: str, info: rpc.ModelInfo) -> JsonObject:
-    """Describe a placed model for `GET /api/tags`. `info` is the node's `model_info`, or empty if unavailable."""
-    digest = hashlib.sha256(name.encode()).hexdigest()  # clients display a prefix of the digest
-    return {
-        "name": name,
-        "model": name,
-        "modified_at": now_rfc3339(),
-        "size": info.get("storage_bytes", 0),
-        "digest": digest,
-        **drop_none(capabilities=info.get("capabilities")),
-        "details": _format_details(info),
-    }
-
-
-def format_running_model(name: str, instance: rpc.Instance, info: rpc.ModelInfo) -> JsonObject:
-    """Describe a ready model for `GET /api/ps`."""
-    return {**format_tag(name, info), "context_length": instance["context_tokens"], "expires_at": _NEVER_EXPIRES}
-
-
-def format_model_details(instance: rpc.Instance, info: rpc.ModelInfo) -> JsonObject:
-    """Describe a placed model for `POST /api/show`. Clients read `<architecture>.context_length`."""
-    model_info = {"general.architecture": "exo", "exo.context_length": instance["context_tokens"]}
-    if info:
-        model_info["general.parameter_count"] = info["parameters"]
-    return {
-        "modified_at": now_rfc3339(),
-        "details": _format_details(info),
-        "model_info": model_info,
-        "capabilities": info.get("capabilities", ["completion", "tools"]),
-    }
-
-
-def _format_details(info: rpc.ModelInfo) -> JsonObject:
-    if not info:
-        return {}
-    count, bits = info["parameters"], info["bits"] or 16
-    return {
-        "family": info["family"],
-        "families": [info["family"]],
-        "parameter_size": f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.0f}M",
-        "quantization_level": f"Q{bits}" if bits < 16 else f"F{bits}",
+        **drop_none(exo_dropped_messages=item.get("dropped_messages")),
     }

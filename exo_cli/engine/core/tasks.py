@@ -214,6 +214,13 @@ class PartialResponse(FrozenModel):
     tokens: tuple[GeneratedToken, ...] = ()
 
 
+class TokenizerQuery(FrozenModel):
+    """A request for the prompt itself: its `text`, its `tokens`, or those and their `pieces`."""
+
+    form: Literal["text", "tokens", "pieces"]
+    add_special_tokens: bool = False
+
+
 class ChatParams(ToolParams):
     """The parameters of a chat request. They are sent point to point, are never logged and never leave rank 0.
 
@@ -231,6 +238,7 @@ class ChatParams(ToolParams):
         suffix: With `raw`, generate the text between the prompt and this suffix (fill-in-the-middle).
         prompt_token_ids: With `raw`, use these tokens as the prompt instead of the messages.
         count_only: Report the prompt's token count without generating, even if it exceeds the context.
+        tokenizer_query: With `count_only`, output a JSON object with the requested keys and `context_tokens`.
         report_prompt: Start the stream with a `PromptChunk`.
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
@@ -256,6 +264,7 @@ class ChatParams(ToolParams):
     )
     report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=_is_none)
     benchmark: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=_is_none)
 

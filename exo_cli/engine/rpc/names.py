@@ -97,7 +97,9 @@ async def expand_alias(node: ModelHost, name: str) -> str:
         if matches := sorted(candidate for candidate in candidates if is_model_alias(name, candidate)):
             _require_unique(name, matches, "model", "exo models")
             return matches[0]
-    return name
+    # Ollama's `qwen3:4b` is the catalog's `qwen3-4b`.
+    dashed = name.removesuffix(":latest").replace(":", "-")
+    return dashed if resolve_short_name(dashed) != dashed and "/" not in name else name
 
 
 def _normalize_path(name: str, placed: list[Path]) -> str:

@@ -125,6 +125,11 @@ async def test_exact_name_of_a_stored_model_is_never_an_alias(node, tmp_path):
     assert await names.expand_alias(node, "tiny") == "tiny"
 
 
+async def test_ollama_tag_names_the_catalog_model(node):
+    assert await names.expand_alias(node, "gemma3:1b") == "gemma3-1b"
+    assert await names.expand_alias(node, "gemma3:99b") == "gemma3:99b"
+
+
 async def test_alias_of_stored_models_must_be_unique(node, tmp_path):
     write_model(tmp_path / "models/ann--Small")
     assert await names.expand_alias(node, "small") == "ann/Small"

@@ -18,9 +18,9 @@ def fake(node):
 async def test_a_model_is_shown_and_listed(api):
     model_info = (await api.request("POST", "/api/show", SHOW_REQUEST)).body["model_info"]
     assert model_info[f"{model_info['general.architecture']}.context_length"] == 4096
-    for path in ("/api/tags", "/api/ps"):
+    for path, names in (("/api/tags", ["org/m", "m"]), ("/api/ps", ["org/m"])):
         models = (await api.request("GET", path)).body["models"]
-        assert [model["name"] for model in models] == ["org/m", "m"]
+        assert [model["name"] for model in models] == names
         assert all(len(model["digest"]) >= 12 for model in models), "the ollama CLI slices 12 characters unchecked"
     assert (await api.request("GET", "/")).data == b"exo is running\n"
 
@@ -35,7 +35,12 @@ async def test_load_and_pull_succeed_for_placed_model(api):
     [
         ("/api/show", {**SHOW_REQUEST, "name": "n"}, 404, "model 'n' is not placed"),
         ("/api/pull", {"name": "n"}, 404, "model 'n' is not placed"),
-        ("/api/generate", {"model": "m", "keep_alive": "0s"}, 400, "cannot unload m: it stays loaded until deleted"),
+        (
+            "/api/generate",
+            {"model": "m", "keep_alive": "0s"},
+            400,
+            "cannot unload m: the server runs without --auto-place",
+        ),
         ("/api/embed", {}, 400, "model: field required"),
         ("/api/copy", {}, 404, "unknown path '/api/copy'"),
     ],

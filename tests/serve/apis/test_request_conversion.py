@@ -37,6 +37,7 @@ def convert(api, **fields):
     body = validation.parse_body(json.dumps({"model": "m", **minimal, **fields}).encode(), body_type)
     [params] = body.to_node_request("m").choices
     del params["model"]
+    params.pop("truncate", None)
     ChatParams.model_validate(params)
     return params
 

@@ -32,6 +32,7 @@ from exo_cli.engine.inference import (
 from exo_cli.engine.inference.llamacpp.request import PENALTIES, Chunk, Request, StepwiseCompletion
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata, has_same_vocabulary
 from exo_cli.engine.inference.model_files import read_gguf_headers
+from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.resources import memory_bytes
 
@@ -150,6 +151,10 @@ class LlamaCppEngine:
         if self._speculates and params.top_logprobs is not None:
             reason = "the llamacpp engine cannot report logprobs with speculative decoding"
             raise EngineError(f"{reason}: place the model without --draft, or with --engine mlx", "unsupported")
+        if params.tokenizer_query is not None:
+            for output in answer_tokenizer_query(params, self._tokenizer_metadata, self._context_tokens):
+                self._outputs.put((task_id, output))
+            return
         request = Request(task_id, params, cancelled, self._context_tokens, self._tokenizer_metadata)
         self._running[task_id], self._poll_seconds = request, _POLL_SECONDS_RANGE[0]
         threading.Thread(target=self._run_request, args=(self._server, task_id, request), daemon=True).start()
@@ -165,7 +170,7 @@ class LlamaCppEngine:
         with suppress(queue.Empty):
             while True:
                 if isinstance(output, GenerationResult | Exception):
-                    del self._running[task_id]
+                    self._running.pop(task_id, None)
                 yield task_id, output
                 task_id, output = self._outputs.get_nowait()
 

@@ -22,6 +22,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
+from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
@@ -50,6 +51,7 @@ class MlxEngine:
         self._spare_bytes: Sequence[int] = ()
         self.max_concurrent_requests = 1
         self._tasks_received = self._tasks_finished = 0
+        self._answers: list[tuple[str, EngineOutput]] = []
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
@@ -128,7 +130,10 @@ class MlxEngine:
             resolved_params = params.model_copy(
                 update={"sampling": params.sampling.with_defaults(self._loaded.default_sampling)}
             )
-            if resolved_params.json_schema is None and not resolved_params.enabled_tools:
+            if params.tokenizer_query is not None:
+                answer = answer_tokenizer_query(params, self._loaded.tokenizer, self._config.instance.context_tokens)
+                self._answers += ((task_id, output) for output in answer)
+            elif resolved_params.json_schema is None and not resolved_params.enabled_tools:
                 self._active_scheduler.add_request(task_id, resolved_params, cancelled)
                 if params.benchmark and (profiler := self._loaded.profiler):
                     profiler.add_request(task_id)
@@ -138,6 +143,8 @@ class MlxEngine:
             self._release_ranks_if_idle()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
+        answers, self._answers = self._answers, []
+        yield from answers
         yield from self._admit_compiled_requests()
         outputs, profiler = self._active_scheduler.step(), self._loaded.profiler
         yield from profiler.annotate(outputs) if profiler and profiler.task_ids else outputs

@@ -2,9 +2,11 @@
 
 import base64
 import itertools
+import math
 import shlex
 from collections.abc import Mapping
 from contextlib import aclosing
+from functools import partial
 from typing import cast
 
 import trio
@@ -18,6 +20,7 @@ from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
+from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
@@ -25,6 +28,7 @@ from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationPar
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
+from exo_cli.engine.rpc.handlers.context_fit import fit_conversation
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
@@ -114,16 +118,53 @@ class _Generation:
     ) -> None:
         self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
         self._model, self._client = params.get("model"), _client_name(params)
-        self._auto_place_client = self._client if params.get("place") else None
         self._reports_progress = bool(params.get("report_progress"))
+        options = (params.get("placement") or {}).items()
+        placement = cast(
+            "rpc.PlaceParams", {key: value for key, value in options if key in options_of(PlacementOptions)}
+        )
+        self._auto_place: rpc.PlaceParams | None = (
+            {**placement, "client": self._client} if params.get("place") else None
+        )
+        self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
         self._deadline = WaitDeadline(params)
-        self._min_context = preset.context_tokens if preset else None
+        self._min_context = placement.get("context_tokens") or (preset.context_tokens if preset else None)
+        if self._min_context is not None and not isinstance(cast("object", self._min_context), int):
+            raise UsageError("placement.context_tokens must be an integer")
         self._migration: Migration | None = None
         self._sequence = itertools.count()
 
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
         """Stream the response and return its result."""
-        route = await self._route()
+        route, request = await self._route(), self._request
+        if not (self._truncates and isinstance(request, ChatParams)):
+            return await self._run_attempts(route)
+        while True:
+            count_tokens = partial(self._count_tokens, route)
+            fitted = await fit_conversation(request, route.instance.context_tokens, count_tokens)
+            n_dropped = len(request.messages) - len(fitted.messages)
+            larger_context = self._router.next_larger_context(route.instance)
+            if not n_dropped or larger_context is None or self._model == route.instance.placement_id:
+                break
+            self._min_context = larger_context
+            route = await self._route()
+        self._request = fitted
+        result = await self._run_attempts(route)
+        if n_dropped:
+            result["item"]["dropped_messages"] = n_dropped
+        return result
+
+    async def _count_tokens(self, route: Route, request: ChatParams) -> float:
+        """Return the length of a prompt: infinite if it is too long to count, and 0 after any other error."""
+        request = request.model_copy(update={"count_only": True, "report_prompt": None})
+        counter = _Generation(self._node, self._router, request, {"client": self._client}, None, _discard_event)
+        try:
+            result = await counter.stream_task(random_id("t"), route, ResponseTracker(request, trio.current_time()))
+        except ExoError as error:  # The request itself reports the error or recovers from it.
+            return math.inf if error.code == "context_overflow" else 0
+        return result["item"]["usage"]["prompt_tokens"]
+
+    async def _run_attempts(self, route: Route) -> rpc.ItemResult[rpc.Generation]:
         policy = MigrationPolicy(self._node.state, route.instance)
         response = ResponseTracker(self._request, trio.current_time())
         while True:
@@ -154,7 +195,7 @@ class _Generation:
                 self._emit,
                 self._preset,
                 context_tokens=self._min_context,
-                auto_place_client=self._auto_place_client,
+                auto_place=self._auto_place,
                 deadline=self._deadline,
             )
         raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
@@ -238,6 +279,10 @@ class _Generation:
             if not is_finished:
                 self._node.abandon_request(task_id, route.address)
         raise AssertionError("a stream ends with its terminal frame")
+
+
+async def _discard_event(_event: rpc.GenerationEvent) -> None:
+    pass
 
 
 def _select_fields(model: type[GenerationParams], params: Mapping[str, object]) -> dict[str, object]:

@@ -301,7 +301,8 @@ class InstanceHandlers:
         state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
         last_deletion = state.latest_tombstone((adapter or card).model_id) if params.get("again") else None
         if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
-            default_keep_alive = last_deletion.keep_alive_seconds
+            was_unloaded = last_deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
+            default_keep_alive = default_keep_alive if was_unloaded else last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
         draft = await self._resolve_draft(params.get("draft"), engine)
         has_secret = self._node.secret is not None

@@ -1,6 +1,7 @@
 """The RPC handler that reports a model's size and capabilities."""
 
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import cast
 
@@ -8,10 +9,15 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError, NotFoundError
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
+from exo_cli.engine.core.placement.eligibility import idle_since
+from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
@@ -38,7 +44,8 @@ class ModelInfoHandlers:
         shard = instance.shards[0] if instance else None
         served = instance_capabilities(self._node.state, instance) if instance else card.capabilities or TEXT_ONLY
         layers = shard.layers if shard else None
-        capabilities = await self._read_capabilities(card, layers) if "completion" in served else []
+        is_brief = params.get("brief")
+        capabilities = await self._read_capabilities(card, layers) if "completion" in served and not is_brief else []
         if capabilities is None and shard and shard.node_id != self._node.node_id and not params.get("local"):
             capabilities = await self._query_peer(shard.node_id, card)
         item: rpc.ModelInfo = {
@@ -47,9 +54,10 @@ class ModelInfoHandlers:
             "family": card.family,
             "context_length": card.context_length,
             "parameters": estimate_parameter_count(card),
-            "capabilities": list(dict.fromkeys([*(capabilities or ()), *served])),
         }
-        return {"item": item}
+        if not is_brief:
+            item["capabilities"] = list(dict.fromkeys([*(capabilities or ()), *served]))
+        return {"item": item | _describe_residency(self._node.state, instance) if instance else item}
 
     async def _resolve_stored_model(self, name: str) -> ModelCard:
         stored = await trio.to_thread.run_sync(self._node.store.models, name) if name else []
@@ -83,6 +91,16 @@ class ModelInfoHandlers:
                 case _:
                     pass
         return None
+
+
+def _describe_residency(state: State, instance: Instance) -> rpc.ModelInfo:
+    on_gpu = {node_id for node_id, node in state.nodes.items() if not runs_on_cpu(instance.engine, node.facts)}
+    since, seconds = idle_since(state, instance), instance.keep_alive_seconds
+    return {
+        "reserved_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards),
+        "gpu_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards if shard.node_id in on_gpu),
+        "expires_at": format_rfc3339(since + timedelta(seconds=min(seconds, 10**9))) if since and seconds else None,
+    }
 
 
 def _last_modified_ns(path: Path) -> int:

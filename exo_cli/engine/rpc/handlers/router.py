@@ -1,5 +1,6 @@
 """Request routing: find, await or place an instance of a model, and balance load across its replicas."""
 
+import shlex
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -132,13 +133,13 @@ class RequestRouter:
         preset: Preset | None = None,
         *,
         context_tokens: int | None = None,
-        auto_place_client: str | None = None,
+        auto_place: rpc.PlaceParams | None = None,
         deadline: WaitDeadline | None = None,
     ) -> Route:
         """Route a request to a ready instance, emitting `waiting` events while one is starting.
 
-        `context_tokens` is the minimum context size and overrides the preset's. If `auto_place_client` is set, a
-        missing model is placed on that client's behalf. The caller enforces `deadline`; progress extends it.
+        `context_tokens` is the minimum context size and overrides the preset's. If `auto_place` is set, a
+        missing model is placed with those parameters. The caller enforces `deadline`; progress extends it.
 
         Raises:
             ExoError: no instance can become ready.
@@ -176,13 +177,14 @@ class RequestRouter:
                     self._no_instance_error(model, instances, request),
                     model,
                     request.capability,
-                    auto_place_client,
+                    auto_place,
                     deadline,
                 )
                 if isinstance(placement, dict):
                     awaited_id = placement["instance_id"]
                     self._require_capability(awaited_id, request.capability)
-                    requirements = requirements if preset else (placement["model"], None)
+                    placed_context = auto_place.get("context_tokens") if auto_place else None
+                    requirements = requirements if preset else (placement["model"], placed_context)
                     continue
                 text = placement
             if text != last_message:
@@ -226,21 +228,21 @@ class RequestRouter:
         routing_error: ExoError,
         model: str | None,
         capability: Capability,
-        client: str | None,
+        options: rpc.PlaceParams | None,
         deadline: WaitDeadline | None,
     ) -> rpc.Instance | str:
         """Place a missing model, evicting idle instances if needed; return the instance or the reason to wait.
 
         Raises `routing_error` if automatic placement is off or would not help.
         """
-        if routing_error.code not in {"no_instance", "no_image_engine"} or model is None or client is None:
+        if routing_error.code not in {"no_instance", "no_image_engine"} or model is None or options is None:
             raise routing_error
         params: rpc.PlaceParams = {
+            **options,
             "model": model,
             "evict": True,
             "again": True,
             "retry_hashing": True,
-            "client": client,
             "capability": capability,
         }
         try:
@@ -283,7 +285,9 @@ class RequestRouter:
                     return missing_capability_error(placed.model_card, placed.engine, served, capability)
             purpose = f" for {CAPABILITY_LABELS[capability]}" if state.instances or capability != "completion" else ""
             message = f"no instance of {model!a}" if model else f"no model is placed{purpose}"
-            return NotFoundError(message, f"exo place {name}", code="no_instance")
+            is_ollama_tag = ":" in name and "/" not in name
+            hint = f"exo models search {shlex.join(name.split(':'))}" if is_ollama_tag else f"exo place {name}"
+            return NotFoundError(message, hint, code="no_instance")
         item = instance_item(self._node.state, instances[0])
         return BadStateError(
             f"no ready instance of {item['model']}: {item['instance_id']} {item['progress']}",

@@ -160,9 +160,9 @@ async def test_missing_model_is_placed_only_when_allowed():
     node = FakeNode()
     assert await route_request(node) == ("no_instance", [])
     assert (await route_request(node, ImageParams(prompt="a cat")))[0] == "no_image_engine"
-    model, [text] = await route_request(node, auto_place_client="me")
+    model, [text] = await route_request(node, auto_place={"client": "me"})
     assert (model, text.startswith("waiting for i-")) == ("org/m", True)
-    assert await route_request(node, auto_place_client="me") == ("org/m", [])
+    assert await route_request(node, auto_place={"client": "me"}) == ("org/m", [])
     assert {*node.clients} == {"me"}
     assert len(node.state.instances) == 1
 
@@ -172,7 +172,7 @@ async def test_missing_model_is_placed_only_when_allowed():
 )
 async def test_model_is_placed_again_unless_user_deleted_instance(reason, expected):
     node = FakeNode(**{"org/m": lambda instance_id: InstanceDeleted(instance_id=instance_id, reason=reason)})
-    assert (await route_request(node, auto_place_client="me"))[0] == expected
+    assert (await route_request(node, auto_place={"client": "me"}))[0] == expected
 
 
 async def test_placement_is_queued_while_busy_instance_holds_memory():
@@ -182,7 +182,7 @@ async def test_placement_is_queued_while_busy_instance_holds_memory():
     node.state.runners |= make_state(runners={"other-0": "Ready"}).runners
     start_tasks(node.state, "other", 1)
     node.events["org/other"] = lambda _: InstanceDeleted(instance_id="other", reason=DeleteReason.IDLE)
-    model, messages = await route_request(node, auto_place_client="me")
+    model, messages = await route_request(node, auto_place={"client": "me"})
     assert model == "org/m"
     assert messages[0] == "m is queued: waiting for other to become idle"
 
@@ -190,7 +190,7 @@ async def test_placement_is_queued_while_busy_instance_holds_memory():
 async def test_oversized_model_is_rejected():
     node = FakeNode()
     node.resolve = node.store.resolve = lambda _name: make_oversized_card()
-    assert (await route_request(node, auto_place_client="me"))[0] == "infeasible"
+    assert (await route_request(node, auto_place={"client": "me"}))[0] == "infeasible"
 
 
 async def make_oversized_card():

@@ -433,13 +433,19 @@ class ModelFit(TypedDict):
 
 
 class ModelInfo(TypedDict, total=False):
-    """A model's size and capabilities. `parameters` is an estimate."""
+    """A model's size and capabilities. `parameters` is an estimate.
+
+    A placed model adds its reserved memory, the part of that on GPUs, and the time at which it expires if idle.
+    """
 
     storage_bytes: int
     bits: int | None
     family: str
     context_length: int
     parameters: int
+    reserved_bytes: int
+    gpu_bytes: int
+    expires_at: str | None
     capabilities: list[str]
 
 
@@ -503,8 +509,12 @@ class Completion(TypedDict):
 
 
 class Generation(Completion, total=False):
-    """A finished request of any kind. Embeddings add base64 float32 `vectors` and the indexes of truncated inputs."""
+    """A finished request of any kind. Embeddings add base64 float32 `vectors` and the indexes of truncated inputs.
 
+    `dropped_messages` counts the messages that `truncate` removed from a conversation.
+    """
+
+    dropped_messages: int
     vectors: list[str]
     truncated: list[int]
 

@@ -176,11 +176,15 @@ measure_speed = Method("measure_speed", Empty, SpeedProbe, Never)
 
 
 class ModelParams(TypedDict, total=False):
-    """A model. `presets: false` omits presets from a list, and `local` keeps `model_info` from asking a peer."""
+    """A model. `presets: false` omits presets from a list, and `local` keeps `model_info` from asking a peer.
+
+    With `brief`, `model_info` omits the capabilities, which are slow to read.
+    """
 
     model: str | None
     presets: bool
     local: bool
+    brief: bool
 
 
 class InstanceList(ListResult[items.Instance]):
@@ -202,6 +206,7 @@ class PlaceParams(CommandMetadata, total=False):
 
     model: str
     engine: str | None
+    context_tokens: int | None
     draft: str | None
     adapter: str | None
     evict: bool
@@ -232,6 +237,10 @@ class RunnersParams(TypedDict, total=False):
     """With `remote_memory`, ask the other nodes for the `memory` of their runners."""
 
     remote_memory: bool
+
+
+UNLOAD_WHEN_IDLE_SECONDS = 1
+"""A keep-alive that only unloads an instance after its running requests. Later instances do not inherit it."""
 
 
 class WhyParams(TypedDict, total=False):
@@ -290,17 +299,22 @@ fit_models = Method("fit_models", SearchParams, ListResult[items.ModelFit], Neve
 
 
 class RoutingParams(Timeouts, total=False):
-    """Where a request runs. With `place`, a model is placed on demand. Timeouts bound the wait for an instance."""
+    """Where a request runs. With `place`, a model is placed on demand. Timeouts bound the wait for an instance.
+
+    `placement` has the options for such a placement. Its `context_tokens` is also the minimum for any instance.
+    """
 
     model: str | None
     client: str | None
     report_progress: bool | None
     place: bool
+    placement: JsonObject
 
 
 class ChatRequest(RoutingParams, total=False):
-    """The keys of `ChatParams`, which documents and validates them."""
+    """The keys of `ChatParams`, which documents and validates them. `truncate` drops old turns that do not fit."""
 
+    truncate: bool
     messages: Any
     sampling: Any
     stop: Any
@@ -316,6 +330,7 @@ class ChatRequest(RoutingParams, total=False):
     prompt_token_ids: list[int] | None
     report_prompt: bool | None
     count_only: bool | None
+    tokenizer_query: JsonObject | None
     tools: Any
     tool_choice: str | None
     several_calls: bool | None

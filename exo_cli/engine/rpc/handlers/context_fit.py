@@ -1,0 +1,39 @@
+"""Fit a conversation into a context by dropping its oldest turns. Only the runner can count its tokens."""
+
+import math
+from collections.abc import Awaitable, Callable
+
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.truncation import drop_messages, find_cut_points
+
+_TEMPLATE_TOKENS = 1024
+"""An allowance for a template's default system prompt and tool instructions."""
+_OUTPUT_FRACTION = 8
+
+
+async def fit_conversation(
+    request: ChatParams, context_tokens: int, count_tokens: Callable[[ChatParams], Awaitable[float]]
+) -> ChatParams:
+    """Return the longest version of a request that leaves room for a response, or the request if none fits.
+
+    That room is an eighth of the context or `max_tokens`, whichever is less. If no version leaves it, any room will do.
+    """
+    room = min(request.sampling.max_tokens or math.inf, max(1, context_tokens // _OUTPUT_FRACTION))
+    # A token has at least one byte.
+    if not request.images and len(request.model_dump_json().encode()) + _TEMPLATE_TOKENS + room <= context_tokens:
+        return request
+    cuts, counts = find_cut_points(request.messages, step_bytes=context_tokens), dict[int, float]()
+
+    def shorten(position: int) -> ChatParams:
+        return request.model_copy(update={"messages": drop_messages(request.messages, cuts[position])})
+
+    for limit in (context_tokens - room, context_tokens - 1) if len(cuts) > 1 else ():
+        low, high = 0, len(cuts)
+        while low < high:
+            middle = (low + high) // 2 if counts else 0  # Most conversations fit whole.
+            if middle not in counts:
+                counts[middle] = await count_tokens(shorten(middle))
+            low, high = (low, middle) if counts[middle] <= limit else (middle + 1, high)
+        if low < len(cuts):
+            return shorten(low)
+    return request

@@ -1,0 +1,161 @@
+"""Handlers that list, describe, download and delete models.
+
+Clients see placed models, and with `--auto-place` also the models that the node stores.
+"""
+
+import shlex
+from contextlib import suppress
+
+from exo_cli.api import ExoError, JsonObject, NotFoundError, UnavailableError, UsageError, catalog_name, rpc
+from exo_serve.apis import ollama, ollama_models, openai
+from exo_serve.context import ServerContext
+from exo_serve.generation import NodeRequest
+from exo_serve.http import Exchange
+from exo_serve.placement import apply_placement_options, find_instances, unload_model
+from exo_serve.streaming import collect_deltas, stream_generation
+from exo_serve.validation import chat_params, parse_body
+
+
+async def list_models(context: ServerContext, exchange: Exchange) -> None:
+    """List models, presets and aliases in OpenAI format."""
+    data = [_format_model(*entry) for entry in (await _fetch_models_by_name(context)).items()]
+    await exchange.reply(200, {"object": "list", "data": data, "has_more": False})
+
+
+async def show_model(context: ServerContext, exchange: Exchange) -> None:
+    """Describe a model in OpenAI format."""
+    name = exchange.request.path_params["id"]
+    await exchange.reply(200, _format_model(name, await find_model(context, name)))
+
+
+def _format_model(name: str, instance: rpc.Instance | None) -> JsonObject:
+    """Add an instance's context length under the names that clients of OpenRouter, vLLM and Anthropic read."""
+    entry = openai.format_model_entry(name, instance or {"instance_id": ""})
+    if instance and (context_tokens := instance.get("context_tokens")):
+        return entry | dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), context_tokens)
+    return entry
+
+
+async def list_tags(context: ServerContext, exchange: Exchange) -> None:
+    """List models, presets and aliases in Ollama format. A catalog model appears only under its short name."""
+    models = [
+        ollama_models.format_tag(name, await _fetch_model_info(context, name, instance, brief=instance is None))
+        for name, instance in (await _fetch_models_by_name(context)).items()
+        if catalog_name(name) == name or name in context.aliases
+    ]
+    await exchange.reply(200, {"models": models})
+
+
+async def list_running(context: ServerContext, exchange: Exchange) -> None:
+    """List ready instances in the format of Ollama's `/api/ps`."""
+    models = [
+        ollama_models.format_running_model(
+            catalog_name(instance["model"]), instance, await _fetch_model_info(context, instance["model"], instance)
+        )
+        for instance in (await context.node.call(rpc.instances()))["items"]
+        if instance["status"] == "ready"
+    ]
+    await exchange.reply(200, {"models": models})
+
+
+async def show_tag(context: ServerContext, exchange: Exchange) -> None:
+    """Describe a model in Ollama format."""
+    name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
+    instance = await find_model(context, name)
+    info = await _fetch_model_info(context, name, instance)
+    await exchange.reply(200, ollama_models.format_model_details(instance, info))
+
+
+async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
+    """Download a model that is not placed. Disconnecting stops the download, and the next pull resumes it."""
+    body = parse_body(await exchange.read_body(), ollama_models.ShowRequest)
+    name = body.requested_model
+    if not context.may_place(name) or await find_instances(context, name):
+        await find_model(context, name)
+    else:
+        request = NodeRequest(rpc.pull_model, [{"model": context.aliases.get(name, name)}])
+        with context.open_generation("pull-", request) as generation:
+            if body.stream is not False:
+                await stream_generation(exchange, generation, ollama_models.PullSerializer(name))
+                return
+            await collect_deltas(exchange, generation)
+    await exchange.reply(200, {"status": "success"})
+
+
+async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
+    """Delete a stored model or a preset, as `exo models rm` does."""
+    name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
+    if not context.may_place(name) or name in context.aliases:
+        raise _read_only_error(context, "delete", name, "exo models rm")
+    try:
+        await context.node.call(rpc.remove_model(model=name))
+    except NotFoundError as error:
+        if error.details.get("full_name") != name.replace(":", "-"):  # Accept Ollama's spelling, but no abbreviation.
+            raise
+        await context.node.call(rpc.remove_model(model=name.replace(":", "-")))
+    await exchange.reply(200, {})
+
+
+async def load_or_unload(
+    context: ServerContext, exchange: Exchange, body: ollama.ChatRequest | ollama.GenerateRequest
+) -> None:
+    """Handle Ollama's request without a prompt, which loads a model, or unloads it if `keep_alive` is 0."""
+    instance = await find_model(context, body.model)
+    unloads = ollama_models.parse_keep_alive(body.keep_alive) == 0
+    if unloads and not context.may_place(body.model):
+        raise _read_only_error(context, "unload", body.model, "exo delete")
+    if unloads:
+        await unload_model(context, body.model)
+    elif instance and instance.get("pending_reason"):
+        message = f"{instance['model']} is pending: {instance['progress']}"
+        raise UnavailableError(message, "exo status", code="placement_pending")
+    elif context.may_place(body.model):
+        # Counting tokens waits for a ready instance, as any request does.
+        count = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
+        async with apply_placement_options(context, body) as request:
+            with context.open_generation("load-", NodeRequest(rpc.chat, [{**request.choices[0], **count}])) as loading:
+                await collect_deltas(exchange, loading)
+    await exchange.reply(200, ollama.build_document(body, [], done=True, done_reason="unload" if unloads else "load"))
+
+
+def _read_only_error(context: ServerContext, action: str, name: str, command: str) -> UsageError:
+    reason = "paths and aliases are managed locally" if context.auto_place else "the server runs without --auto-place"
+    return UsageError(f"cannot {action} {name}: {reason}", f"{command} {shlex.quote(context.aliases.get(name, name))}")
+
+
+async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:
+    """Return the largest instance of a model, or None for a stored model that can be placed. Raises NotFoundError."""
+    if instances := await find_instances(context, name):
+        return max(instances, key=lambda item: item.get("context_tokens", 0))
+    target = context.aliases.get(name, name)
+    if context.may_place(name):
+        await context.node.call(rpc.model_info(model=target, brief=True))
+        return None
+    hint = f"exo place {shlex.quote(target or 'MODEL')}"
+    if ":" in target and "/" not in target:  # An Ollama tag, which may mean nothing to exo.
+        hint = f"exo models search {shlex.join(target.split(':'))}"
+    raise NotFoundError(f"model {name!a} is not placed", hint, code="no_instance")
+
+
+async def _fetch_model_info(
+    context: ServerContext, name: str, instance: rpc.Instance | None, *, brief: bool = False
+) -> rpc.ModelInfo:
+    """Return a model's size and capabilities, or nothing if it was just deleted or the node predates the method."""
+    target = instance.get("placement_id", instance["model"]) if instance else context.aliases.get(name, name)
+    with suppress(ExoError):
+        return (await context.node.call(rpc.model_info(model=target, brief=brief)))["item"]
+    return {}
+
+
+async def _fetch_models_by_name(context: ServerContext) -> dict[str, rpc.Instance | None]:
+    """Map each name that clients can use to its instance, or to None if the model is only stored."""
+    models = dict[str, rpc.Instance | None]()
+    for instance in (await context.node.call(rpc.instances()))["items"]:
+        names = (instance["model"], *instance.get("presets", ()), catalog_name(instance["model"]))
+        models |= {name: instance for name in names if name not in models}
+    for stored in (await context.node.call(rpc.models()))["items"] if context.auto_place else ():
+        # The files of a converted GGUF model are listed too, but cannot be placed by that name.
+        if stored.get("state") == "complete" and stored.get("source") != "cache":
+            models.setdefault(catalog_name(stored["model"]), None)
+    aliases = context.aliases.items()
+    return models | {alias: models.get(name) for alias, name in aliases if name in models or context.auto_place}

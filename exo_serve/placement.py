@@ -1,0 +1,106 @@
+"""Let Ollama clients load, resize and unload models. Without `--auto-place`, nothing here changes the cluster."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Protocol
+
+from exo_cli.api import ExoError, JsonObject, NotFoundError, rpc
+from exo_serve.apis.ollama_models import parse_keep_alive
+from exo_serve.context import GenerationBody, ServerContext
+from exo_serve.generation import CLIENT_NAME, NodeRequest
+from exo_serve.validation import drop_none, warn_ignored
+
+_INHERITED_OPTIONS = ("strategy", "kv_bits", "draft", "transport")
+
+
+class PlacingBody(GenerationBody, Protocol):
+    """An Ollama request, which may set the model's idle timeout and context length."""
+
+    @property
+    def keep_alive(self) -> float | str | None: ...
+
+    @property
+    def num_ctx(self) -> int | None: ...
+
+
+async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
+    """Return the instances that serve a model name, preset or alias."""
+    name = context.aliases.get(name, name)
+    items = (await context.node.call(rpc.instances()))["items"]
+    if exact := [item for item in items if name in (item["model"], *item.get("presets", ()))]:
+        return exact
+    reply = await context.node.call(rpc.instances(model=name.removeprefix("model/")))
+    return [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
+
+
+@asynccontextmanager
+async def apply_placement_options(context: ServerContext, body: PlacingBody) -> AsyncIterator[NodeRequest]:
+    """Yield the node request for a body, and apply its `keep_alive` and `num_ctx` around the block.
+
+    `num_ctx` is a minimum: a larger instance is reused. A smaller one is replaced once the request has succeeded.
+    """
+    request, seconds = context.build_node_request(body), parse_keep_alive(body.keep_alive)
+    if seconds is None and body.num_ctx is None:
+        yield request
+        return
+    if not context.may_place(body.model):
+        for name, value in (("keep_alive", seconds), ("num_ctx", body.num_ctx)):
+            if value is not None:
+                warn_ignored("a setting that needs --auto-place:", name)
+        yield request
+        return
+    instances = await find_instances(context, body.model)
+    context_tokens = body.num_ctx and await _clamp_context(context, body.model, body.num_ctx)
+    smaller = [item for item in instances if item["context_tokens"] < (context_tokens or 0)]
+    options = _inherit_options(smaller[0]) if smaller else {}
+    options |= drop_none(context_tokens=context_tokens, keep_alive_seconds=max(0, seconds) if seconds else None)
+    for item in instances:
+        if seconds and item not in smaller and (item["keep_alive_seconds"] or 0) != max(0, seconds):
+            await _set_keep_alive(context, item, max(0, seconds))
+    try:
+        placement = rpc.RoutingParams(placement=options)
+        yield NodeRequest(request.method, [{**choice, **placement} for choice in request.choices])
+    finally:
+        with suppress(ExoError):  # The response is complete, and the node may be gone.
+            await _release(context, body.model, context_tokens if smaller else None, unloads=seconds == 0)
+
+
+async def _clamp_context(context: ServerContext, name: str, context_tokens: int) -> int:
+    with suppress(NotFoundError):
+        info = (await context.node.call(rpc.model_info(model=context.aliases.get(name, name), brief=True)))["item"]
+        return min(context_tokens, info["context_length"])
+    return context_tokens
+
+
+def _inherit_options(instance: rpc.Instance) -> JsonObject:
+    options = {key: value for key in _INHERITED_OPTIONS if (value := instance.get(key)) is not None}
+    return options | {"engine": instance["engine"], "keep_alive_seconds": instance["keep_alive_seconds"] or 0}
+
+
+async def _release(context: ServerContext, name: str, context_tokens: int | None, *, unloads: bool) -> None:
+    """Let a model's instances expire once idle: all if it `unloads`, else those that a larger one has replaced."""
+    instances = await find_instances(context, name) if unloads or context_tokens else []
+    replacements = [
+        item for item in instances if item["status"] == "ready" and item["context_tokens"] >= (context_tokens or 0)
+    ]
+    for item in instances:
+        if unloads or (replacements and item["context_tokens"] < (context_tokens or 0)):
+            await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
+
+
+async def unload_model(context: ServerContext, name: str) -> None:
+    """Delete a model's instances. One that has running requests is unloaded after them."""
+    busy_ids = {task["instance_id"] for task in (await context.node.call(rpc.tasks()))["items"]}
+    for item in await find_instances(context, name):
+        if item["instance_id"] in busy_ids:
+            await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
+        else:
+            with suppress(NotFoundError):
+                await context.node.call(rpc.delete(instance_id=item["instance_id"], client=CLIENT_NAME))
+
+
+async def _set_keep_alive(context: ServerContext, instance: rpc.Instance, seconds: int) -> None:
+    with suppress(NotFoundError):  # It has just expired.
+        await context.node.call(
+            rpc.set_keep_alive(instance_id=instance["instance_id"], keep_alive_seconds=seconds, client=CLIENT_NAME)
+        )

@@ -1,0 +1,122 @@
+"""Listing, loading, unloading, downloading and deleting models over HTTP."""
+
+import json
+
+import pytest
+
+from exo_cli.api import NotFoundError, UsageError
+from exo_serve.apis.ollama_models import parse_keep_alive
+from tests.serve.client import MESSAGES
+from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat, reply_with_events
+
+SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
+INSTANCE = {
+    "instance_id": "i-1", "model": SMOLLM2, "presets": ["smollm2"], "status": "ready", "context_tokens": 2048,
+    "engine": "mlx", "strategy": "pipeline", "kv_bits": 8, "keep_alive_seconds": None,
+}  # fmt: skip
+INFO = {"storage_bytes": 9, "parameters": 9, "bits": 4, "family": "llama", "context_length": 8192}
+STORED = [
+    {"model": SMOLLM2, "state": "complete"},
+    {"model": "mlx-community/Qwen3-0.6B-4bit", "state": "complete"},
+    {"model": "org/partial", "state": "partial"},
+    {"model": "converted", "state": "complete", "source": "cache"},
+]
+DOWNLOAD = {"type": "progress", "item": {}, "completed": 5, "total": 20, "unit": "bytes"}
+READS = {"instances", "model_info", "models", "tasks"}
+
+
+@pytest.fixture
+def fake(node, context):
+    context.auto_place = True
+    return node(
+        instances=reply_with({"items": [INSTANCE]}),
+        models=reply_with({"items": STORED}),
+        model_info=reply_with({"item": INFO | {"reserved_bytes": 30, "gpu_bytes": 20}}),
+        tasks=reply_with({"items": []}),
+        chat=reply_with_chat("x"),
+        pull_model=reply_with_events(DOWNLOAD, outcome={"item": {}}),
+        **dict.fromkeys(("keep", "delete", "remove_model"), reply_with({"item": {}})),
+    )
+
+
+def list_changes(fake):
+    return [(frame["method"], frame["params"]) for frame in fake.requests if frame.get("method", "tasks") not in READS]
+
+
+async def test_stored_models_are_listed_only_with_auto_place(fake, context, api):
+    for context.auto_place, stored in ((True, ["qwen3-0.6b"]), (False, [])):
+        assert [tag["name"] for tag in (await api.request("GET", "/api/tags")).body["models"]] == ["smollm2", *stored]
+        models = (await api.request("GET", "/v1/models")).body["data"]
+        assert [model["id"] for model in models] == [SMOLLM2, "smollm2", *stored]
+        assert models[0]["context_length"] == models[0]["max_model_len"] == 2048
+        assert (await api.request("POST", "/api/show", {"model": "qwen3:0.6b"})).status == (200 if stored else 404)
+    [running] = (await api.request("GET", "/api/ps")).body["models"]
+    assert (running["name"], running["size"], running["size_vram"]) == ("smollm2", 30, 20)
+
+
+@pytest.mark.parametrize(("auto_place", "model"), [(False, "smollm2"), (False, "other"), (True, "/etc"), (True, "./x")])
+async def test_clients_change_nothing_without_auto_place_or_by_path(fake, context, api, auto_place, model):
+    context.auto_place, options = auto_place, {"model": model, "options": {"num_ctx": 4096}}
+    for keep_alive in (0, "5m"):
+        await api.request("POST", "/api/generate", options | {"keep_alive": keep_alive})
+        await api.request("POST", "/api/chat", options | {"keep_alive": keep_alive, "messages": MESSAGES})
+    await api.request("POST", "/api/pull", {"model": model})
+    assert (await api.request("DELETE", "/api/delete", {"model": model})).status == 400
+    changes = [(method, params.keys() & {"place", "placement"}) for method, params in list_changes(fake)]
+    assert changes == [("chat", set())] * 2
+
+
+@pytest.mark.parametrize(
+    ("tasks", "expected"), [([], ("delete", None)), ([{"instance_id": "i-1"}], ("keep", 1))], ids=["idle", "busy"]
+)
+async def test_stop_spares_running_requests(fake, api, tasks, expected):
+    fake.methods["tasks"] = reply_with({"items": tasks})
+    response = await api.request("POST", "/api/generate", {"model": "smollm2", "keep_alive": "0s"})
+    assert response.body["done_reason"] == "unload"
+    assert [(method, params.get("keep_alive_seconds")) for method, params in list_changes(fake)] == [expected]
+
+
+async def test_load_waits_for_the_model_and_sets_its_keep_alive(fake, api):
+    assert (await api.request("POST", "/api/chat", {"model": "smollm2", "keep_alive": "1h"})).status == 200
+    (_, keep), (_, chat) = list_changes(fake)
+    assert keep["keep_alive_seconds"] == 3600
+    assert (chat["place"], chat["count_only"], chat["placement"]) == (True, True, {"keep_alive_seconds": 3600})
+
+
+@pytest.mark.parametrize("fits", [True, False])
+async def test_larger_num_ctx_replaces_the_instance_only_if_it_can_be_placed(fake, api, fits):
+    def chat(params):
+        if not fits:
+            raise UsageError("no memory")
+        larger = INSTANCE | {"instance_id": "i-2", "context_tokens": 8192}
+        fake.methods["instances"] = reply_with({"items": [INSTANCE, larger]})
+        return (yield from reply_with_chat("x")(params))
+
+    fake.methods["chat"] = chat
+    await api.request("POST", "/api/generate", {"model": "smollm2", "options": {"num_ctx": 10**6}})
+    (_, params), *others = list_changes(fake)
+    assert params["placement"] == {
+        "context_tokens": 8192, "engine": "mlx", "strategy": "pipeline", "kv_bits": 8, "keep_alive_seconds": 0,
+    }  # fmt: skip
+    assert [(keep["instance_id"], keep["keep_alive_seconds"]) for _, keep in others] == [("i-1", 1)] * fits
+
+
+async def test_pull_streams_progress(fake, api):
+    lines = [json.loads(line) for line in (await api.request("POST", "/api/pull", {"model": "a/b"})).data.splitlines()]
+    assert [line.get("completed") for line in lines] == [None, 5, 20, None]
+    assert lines[-1] == {"status": "success"}
+    assert (await api.request("POST", "/api/pull", {"model": "a/b", "stream": False})).body == {"status": "success"}
+
+
+@pytest.mark.parametrize(("name", "attempts"), [("qwen3:0.6b", 2), ("QWEN3-0.6B", 1)])
+async def test_delete_accepts_an_ollama_tag_but_no_abbreviation(fake, api, name, attempts):
+    fake.methods["remove_model"] = fail_with(NotFoundError("inexact", details={"full_name": "qwen3-0.6b"}))
+    await api.request("DELETE", "/api/delete", {"model": name})
+    assert [params["model"] for _, params in list_changes(fake)] == [name, "qwen3-0.6b"][:attempts]
+
+
+def test_keep_alive_takes_seconds_and_go_durations():
+    values = {None: None, 0: 0, "0s": 0, 0.2: 1, "300": 300, "1h30m0s": 5400, "1.5m": 90, "500ms": 1, -1: -1, "-1m": -1}
+    assert {value: parse_keep_alive(value) for value in values} == values
+    with pytest.raises(UsageError, match="keep_alive"):
+        parse_keep_alive("soon")
