@@ -336,8 +336,9 @@ class Worker:
             oneshot.print_redacted_traceback(result)
             code = result.code if isinstance(result, EngineError) else DEFAULT_ERROR_CODE
             result = GenerationResult("error", error=format_exception(result), code=code)
-        self.prompt_tokens += result.usage.prompt_tokens
-        self.cached_tokens += result.usage.cached_tokens
+        if result.usage.tokens or result.usage.first_token_seconds is not None:  # Counting tokens is no cache miss.
+            self.prompt_tokens += result.usage.prompt_tokens
+            self.cached_tokens += result.usage.cached_tokens
         digest = self._digests.pop(task_id)
         self._inbox.finish(task_id)
         self._writer.send(
