@@ -223,6 +223,10 @@ ChaosOption = Annotated[
 SavePrefixesOption = Annotated[
     str | None, typer.Option(metavar="SIZE", help="Persist the prefix cache to disk, up to SIZE (e.g. 2GB).")
 ]
+MaxMemoryOption = Annotated[
+    str | None,
+    typer.Option(metavar="SIZE", show_default="all free memory", help="Most memory that models may use (e.g. 24GB)."),
+]
 TrustOption = Annotated[
     bool, typer.Option("--trust-remote-code", help="Run code shipped with a model, with your full privileges.")
 ]
@@ -279,6 +283,7 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         share=params["share"],
         trust_remote_code=params["trust_remote_code"],
         prefix_cache_bytes=parse_prefix_cache_size(params["save_prefixes"]),
+        max_memory_bytes=parse_max_memory(params.get("max_memory")),
         cpu_dtype=params["cpu_dtype"],
         votes=params["vote"],
         strict=params["strict"],
@@ -299,6 +304,14 @@ def parse_prefix_cache_size(text: str | None) -> int:
         raise UsageError(
             f"--save-prefixes: invalid size {text!a} (e.g. 500MB or 2GB)", "exo node start --save-prefixes 2GB"
         )
+    return size
+
+
+def parse_max_memory(text: str | None) -> int | None:
+    """Parse `--max-memory` into bytes. Raises UsageError."""
+    size = None if text is None else parse_bytes(text)
+    if text is not None and (size is None or size < 1 << 20):
+        raise UsageError(f"--max-memory: invalid size {text!a} (e.g. 800MB or 24GB)", "exo node start --max-memory 8GB")
     return size
 
 
@@ -475,6 +488,7 @@ def start(
     solo: Annotated[bool, typer.Option("--solo", hidden=True)] = False,
     engine: EngineOption = None,
     output: OutputOption = None,
+    max_memory: MaxMemoryOption = None,
 ) -> None:
     """Start a node on this machine.
 

@@ -56,6 +56,8 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
         yield "strict", "requires a quorum of voters"
     yield "nodes", _format_state_counts(item.get("nodes"), item.get("node_states"))
     yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
+    for instance in item.get("shortened_contexts") or ():
+        yield "context", views.format_placement(instance)
     yield "chats", views.format_cell(item.get("chats"))
     downloads = item.get("downloads") or []
     yield "downloads", str(len(downloads))

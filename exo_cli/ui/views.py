@@ -351,9 +351,11 @@ def format_placement(item: rpc.Instance) -> str:
     """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
     if item.get("pending_reason"):
         return f"{format_cell(item.get('model'))}: pending ({format_cell(item.get('progress'))})"
+    original = item.get("shortened_from_tokens")
+    note = f" (shortened from {format_cell(original)} to fit in memory)" if original else ""
     return (
         f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}, "
-        f"{format_cell(item.get('context_tokens'))} tokens of context"
+        f"{format_cell(item.get('context_tokens'))} tokens of context{note}"
     )
 
 

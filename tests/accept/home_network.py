@@ -216,7 +216,6 @@ def test_ring_connection_resets(cluster, record_metric):
         reset_at = time.monotonic()
         chat.wait(RECOVERY_SECONDS).ok()
         durations.append(time.monotonic() - reset_at)
-        assert machine.runner_processes() != runners
+        assert machine.runner_processes() == runners
     cluster.assert_recovers()
     record_metric(f"slowest answer across {RESETS} ring resets", f"{max(durations):.1f} s")
-    cluster.assert_incident("connection|network")

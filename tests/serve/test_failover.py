@@ -51,8 +51,9 @@ async def test_master_failure_interrupts_only_streams_running_on_master(pair, co
         pair[0].kill()
         assert (await api.chat(model="on-follower", max_tokens=1)).status == 200
         with trio.fail_after(60):
-            interrupted = (await master_client.read_response()).events
             complete = (await follower_client.read_response()).events
+            with pair[1].fast_forward():  # through the pause
+                interrupted = (await master_client.read_response()).events
     assert interrupted[-1]["error"]["code"] == "node_lost"
     assert "not resumed: lost " in interrupted[-1]["error"]["message"]
     context.auto_place = True

@@ -16,10 +16,10 @@ POLL_SECONDS = 0.5
 
 
 class SimChat:
-    """Runs a request until it ends or `node` dies. `waiting_for` is set while it is paused."""
+    """Runs a request until it ends or `node` dies. `waiting_for` is set while it is paused, `outcome` once it ran."""
 
     def __init__(self, node: SimNode, name: str, instance: Instance) -> None:
-        self.name, self.waiting_for = name, ""
+        self.name, self.waiting_for, self.outcome = name, "", None
         self._node, self._world, self._incarnation = node, node.world, node.incarnation
         self._policy = MigrationPolicy(node.replica.state, instance)
         self._attempts = 0
@@ -62,6 +62,7 @@ class SimChat:
         if not self.waiting_for:
             code = self._target.task_outcomes.get(self._task_id) if self._is_target_reachable() else "node_lost"
             if code not in CAUSE_BY_ERROR_CODE:
+                self.outcome = code
                 return code is None
             self._interrupt(code)
         node, state, now = self._node, self._node.replica.state, self._node.now().seconds

@@ -1,7 +1,8 @@
 """Simulated action executor: runner processes and downloads with latency and injected failures.
 
 A group forms when all ranks agree on each other's endpoints. Like a real runner, a rank fails after a timeout if a
-sibling never connects or a task stalls.
+sibling never connects or a task stalls. Under the current protocol, the ring outlasts a partition, and a rank that only
+leaves its group keeps its weights.
 """
 
 from dataclasses import dataclass, field
@@ -23,6 +24,7 @@ from exo_cli.engine.core.tasks import (
     TaskStatus,
 )
 from exo_cli.engine.core.topology import address_host
+from exo_cli.engine.node.executor import SPARE_SECONDS
 from tests.support.builders import make_download, make_status
 
 if TYPE_CHECKING:
@@ -46,6 +48,7 @@ class SimRunner:
     group: tuple[str | None, ...] = ()
     tasks: dict[str, GenerationTask] = field(default_factory=dict)
     has_exited: bool = False
+    has_weights: bool = False
 
 
 class SimExecutor:
@@ -57,6 +60,7 @@ class SimExecutor:
         self.active_downloads: dict[str, object] = {}
         self.download_attempts = 0
         self.load_attempts = 0
+        self._spare_until: dict[str, float] = {}
 
     @property
     def _is_stopped(self) -> bool:
@@ -77,6 +81,8 @@ class SimExecutor:
             case CancelTask():
                 self._cancel_task(action.runner_id, action.cancelled_task_id)
             case Shutdown():
+                if action.keeps_weights:
+                    self._spare_until[action.runner_id] = self.world.now + SPARE_SECONDS
                 self._shut_down(action.runner_id)
             case ConnectToGroup() | LoadModel() | StartWarmup():
                 process = self.processes[action.runner_id or ""]
@@ -117,6 +123,7 @@ class SimExecutor:
         host = address_host(edge.address) if edge else self.node.name
         endpoint = f"{host}:{self.world.rng.randint(20000, 60000)}"
         process = SimRunner(runner_id, local.attempt, local.instance, local.shard.rank, endpoint)
+        process.has_weights = self.world.now < self._spare_until.pop(runner_id, 0.0)
         self.processes[runner_id] = process
         self._report_status_after(self.world.rng.uniform(0.05, 0.6), process, "Idle", ring_endpoint=endpoint)
 
@@ -177,7 +184,7 @@ class SimExecutor:
             self.world.call_later(POLL_SECONDS, lambda: self._load(process, download_attempted=True))
             return
         total = len(process.instance.shards[process.rank].layers)
-        self.load_attempts += 1
+        self.load_attempts += not process.has_weights
         self.report_status(process, "Loading", layers_loaded=0, total_layers=total)
         delay = self.world.rng.uniform(0.1, 1.5)
         if "bad-load" in process.instance.model_card.model_id:
@@ -259,7 +266,9 @@ class SimExecutor:
             return
         members = self._resolve_group(process) if process.group else [process]
         if not all(member is not None and task.task_id in member.tasks for member in members):
-            remaining_seconds, stalled_seconds = remaining_seconds + POLL_SECONDS, stalled_seconds + POLL_SECONDS
+            is_cut_off = any(self.world.is_partitioned(name, self.node.name) for name in process.instance.node_ids)
+            remaining_seconds += POLL_SECONDS
+            stalled_seconds += 0.0 if is_cut_off and self.world.has_placements else POLL_SECONDS
         if stalled_seconds > STALL_SECONDS:
             self.report_status(process, "Failed", error_message="stalled in Running", phase="Running")
         elif remaining_seconds <= 0:

@@ -98,11 +98,18 @@ def check_acknowledged_commands(world: World, clients: Clients, events: list[Eve
     An acknowledged change may be lost only if it was unreplicated or a node took over without quorum. The loss must
     be journaled, unless it concerns the placement of an instance that was already deleted.
     """
-    created = Counter(event.instance.instance_id for event in events if isinstance(event, InstanceCreated))
-    deleted = Counter(event.instance_id for event in events if isinstance(event, InstanceDeleted))
-    for name, count in [*created.items(), *deleted.items()]:
-        if count != 1:
-            world.fail(f"instance {name} is created or deleted {count} times")
+    alive, known = set[str](), set[str]()
+    for event in events:
+        if isinstance(event, InstanceDeleted):
+            if event.instance_id not in alive:
+                world.fail(f"instance {event.instance_id} is deleted twice")
+            alive.remove(event.instance_id)
+        elif isinstance(event, InstanceCreated):
+            name = event.instance.instance_id
+            if name in alive or (name in known and not event.instance.is_resumed):
+                world.fail(f"instance {name} is created twice")
+            alive.add(name)
+            known.add(name)
     state = _get_master_state(world)
     # Placements outlive the records of their instances when they are merged after a partition.
     placements = {instance.placement_id for instance in desired_instances(state)} | state.ended_placements.keys()
@@ -111,11 +118,11 @@ def check_acknowledged_commands(world: World, clients: Clients, events: list[Eve
         if result is None:
             world.fail(f"{command_id} has no result")
         elif result.status == "committed":
-            place_lost = isinstance(command, PlaceInstance) and result.subject not in created
+            place_lost = isinstance(command, PlaceInstance) and result.subject not in known
             place_lost = place_lost and world.placement_ids.get(result.subject or "") not in placements
             # A delete is a no-op on a master that has not yet seen another master's instance.
             knew_instance = result.changed != "unchanged" or len(world.masters) == 1
-            delete_lost = isinstance(command, DeleteInstance) and command.instance_id in created.keys() - deleted.keys()
+            delete_lost = isinstance(command, DeleteInstance) and command.instance_id in alive
             delete_lost = delete_lost and knew_instance
             if place_lost or delete_lost:
                 may_be_lost = not result.replicated or world.epochs

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from exo_cli.engine.core.desired_state import desired_instances, placement_instances
-from exo_cli.engine.core.events import Event, InstanceCreated, PendingReason
+from exo_cli.engine.core.events import Event, InstanceCreated
 from exo_cli.engine.core.placement import Plan, plan_placement
 from exo_cli.engine.core.state import State, is_serving
 from tests.sim.world import World
@@ -25,7 +25,7 @@ def check_fitting_placements_are_scheduled(world: World, state: State) -> None:
         command = make_place_command(
             lost.model_card, min_nodes=lost.placement.min_nodes, context_tokens=lost.context_tokens
         )
-        if pending.reason is PendingReason.RESCHEDULING or isinstance(plan_placement(state, command), Plan):
+        if pending.holds_requests or isinstance(plan_placement(state, command), Plan):
             world.fail(f"placement {placement_id} fits but is pending: {pending.reason}")
 
 
@@ -45,10 +45,12 @@ def check_deleted_never_return(world: World, state: State) -> None:
 
 
 def check_options_are_kept(world: World, events: list[Event]) -> None:
-    """Check that all instances of a placement differ only in their identity and layout."""
+    """Check that all instances of a placement differ only in identity, layout and a shortened default context."""
     first_options: dict[str, object] = {}
     for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
-        options = instance.model_dump(exclude={"instance_id", "shards", "replaces", "placement"})
+        options = instance.model_dump(exclude={"instance_id", "shards", "replaces", "placement", "is_resumed"})
+        if instance.placement and (default_tokens := instance.placement.default_context_tokens):
+            options["context_tokens"] = max(default_tokens, instance.context_tokens)
         if instance.placement and instance.placement.is_auto:
             del options["strategy"]
         if first_options.setdefault(instance.placement_id, options) != options:

@@ -12,6 +12,8 @@ from exo_cli.engine.core.state import PendingPlacement, State
 
 DOWNLOAD_GRACE_SECONDS = 600.0
 """How long a placement waits for its lost nodes before it may start a large download."""
+PAUSE_SECONDS = 120.0
+"""How long a pause lasts. With detection, it is shorter than the decode timeout of a rank that waits for the ring."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,15 @@ def describe_pending(state: State, pending: PendingPlacement) -> str:
     nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
     absent = ", ".join(name for node_id, name in nodes if node_id not in state.nodes)
     reason = describe_pending_reason(pending.reason, pending.missing_bytes)
-    return f"lost {absent}; {reason}" if absent else reason
+    if pending.reason is PendingReason.INSUFFICIENT_MEMORY and (placement := pending.instance.placement):
+        if not placement.default_context_tokens:
+            reason += f" for {pending.instance.context_tokens} tokens of context"
+        elif not pending.is_paused:
+            reason += ", even with a shorter context"
+    if not absent or pending.reason is PendingReason.REJOINING:
+        return reason
+    pause = f"; paused for up to {PAUSE_SECONDS:g} s in case it returns" if pending.is_paused else ""
+    return f"lost {absent}; {reason}{pause}"
 
 
 def describe_pending_reason(reason: PendingReason, missing_bytes: int) -> str:
@@ -75,6 +85,8 @@ def describe_pending_reason(reason: PendingReason, missing_bytes: int) -> str:
     match reason:
         case PendingReason.RESCHEDULING:
             return "rescheduling"
+        case PendingReason.REJOINING:
+            return "its nodes are rejoining after a partition"
         case PendingReason.INSUFFICIENT_NODES:
             return "too few available nodes match the placement's options"
         case PendingReason.INSUFFICIENT_MEMORY:

@@ -8,7 +8,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import Task, TaskStatus
@@ -34,11 +34,15 @@ class InstanceCreated(FrozenModel):
 
 
 class InstanceDeleted(FrozenModel):
-    """An instance was deleted. Its runners shut down and its streams end."""
+    """An instance was deleted. Its streams end and its runners leave the state.
+
+    With `is_paused`, its placement becomes pending and the processes stay loaded; see `core.scheduler.pause`.
+    """
 
     type: Literal["InstanceDeleted"] = "InstanceDeleted"
     instance_id: Identifier
     reason: DeleteReason = DeleteReason.REQUESTED
+    is_paused: bool = omitted_if_unset(False)
 
 
 class PendingReason(StrEnum):
@@ -48,6 +52,7 @@ class PendingReason(StrEnum):
     INSUFFICIENT_NODES = "insufficient_nodes"
     INSUFFICIENT_MEMORY = "insufficient_memory"
     DOWNLOAD_DEFERRED = "download_deferred"
+    REJOINING = "rejoining"  # a partition has healed, and the nodes that kept serving are about to join
 
 
 class PlacementAdopted(FrozenModel):
@@ -65,13 +70,18 @@ class PlacementBlocked(FrozenModel):
     placement_id: Identifier
     reason: PendingReason
     missing_bytes: int = Field(default=0, ge=0)
+    ends_pause: bool = omitted_if_unset(False)
 
 
 class PlacementRestored(FrozenModel):
-    """A placement made on the losing side of a partition became pending. `instance` is the one that it had there."""
+    """A placement from the losing side of a partition became pending. `instance` is the one that it had there.
+
+    If that instance is still serving, `incarnations` has those of its nodes, and the placement is paused.
+    """
 
     type: Literal["PlacementRestored"] = "PlacementRestored"
     instance: Instance
+    incarnations: tuple[int, ...] = omitted_if_unset(())
 
 
 class PlacementDeleted(FrozenModel):
@@ -142,7 +152,7 @@ class DownloadProgress(FrozenModel):
     """The progress of a model download on one node.
 
     `permanent` marks a failure as not retryable. `layers` lists the available layer ranges of a partial model; it is
-    null for a complete model and in older logs.
+    null for a complete model and in older logs. `missing_disk_bytes` is set if the files do not fit on the disk.
     """
 
     node_id: Identifier
@@ -153,6 +163,7 @@ class DownloadProgress(FrozenModel):
     error_message: str | None = None
     permanent: bool = False
     layers: LayerRanges | None = None
+    missing_disk_bytes: int = omitted_if_unset(0)
 
     def has_layers(self, layers: range | None) -> bool:
         """Return whether the node has the files for `layers`, or for the whole model if `layers` is None."""
@@ -191,7 +202,10 @@ class NodeGatheredInfo(FrozenModel):
 
 
 class NodeTimedOut(FrozenModel):
-    """A node missed its heartbeat deadline or left. Its node entry, downloads and edges are removed."""
+    """A node missed its heartbeat deadline or left. Its node entry, downloads and edges are removed.
+
+    `reason` is `silent`, `stopped` (it had announced its shutdown) or `left`.
+    """
 
     type: Literal["NodeTimedOut"] = "NodeTimedOut"
     node_id: Identifier

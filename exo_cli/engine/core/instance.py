@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.placement_options import InstanceOptions, Transport, option_values, options_of
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
@@ -94,6 +94,8 @@ class Placement(FrozenModel):
         reschedule: Whether the placement survives the loss of a node.
         is_auto: Whether replacements may use another strategy (`--strategy auto`).
         original_shards: The layout before the first node loss. Those nodes are expected to still have their files.
+        node_names: The host name of each of `nodes`, or "" if it was ambiguous. A reinstalled host has a new ID.
+        default_context_tokens: The original context, if exo chose it. Replacements may then have a shorter one.
     """
 
     placement_id: Identifier
@@ -104,6 +106,8 @@ class Placement(FrozenModel):
     reschedule: bool = True
     is_auto: bool = Field(default=False, exclude_if=lambda value: not value)
     original_shards: tuple[Shard, ...] | None = None
+    node_names: tuple[str, ...] = omitted_if_unset(())
+    default_context_tokens: int | None = omitted_if_unset(None)
 
 
 class _InstanceFields(FrozenModel):
@@ -118,14 +122,22 @@ class _InstanceFields(FrozenModel):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     replaces: Identifier | None = None
     placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
+    is_resumed: bool = omitted_if_unset(False)
 
 
 class Instance(ResolvedOptions, _InstanceFields):
     """A placed model: its card, its sharding strategy and its shards in rank order.
 
     `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
-    delete once this one is ready. `placement` is null in format 1 logs.
+    delete once this one is ready. `placement` is null in format 1 logs. `is_resumed` marks an instance that was created
+    again after a pause, so its runners may be older than it is.
     """
+
+    @property
+    def shortened_from_tokens(self) -> int | None:
+        """The default context of the placement, if this instance has a shorter one."""
+        original = self.placement.default_context_tokens if self.placement else None
+        return original if original and original > self.context_tokens else None
 
     @property
     def prefers_tls(self) -> bool:

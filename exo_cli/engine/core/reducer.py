@@ -22,6 +22,7 @@ from exo_cli.engine.core.events import (
     NodeJoined,
     NodeTimedOut,
     NodeUncordoned,
+    PendingReason,
     PlacementAdopted,
     PlacementBlocked,
     PlacementDeleted,
@@ -200,6 +201,9 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
 def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
     state.instances[event.instance.instance_id] = event.instance
     state.pending_placements.pop(event.instance.placement_id, None)
+    if event.instance.is_resumed:
+        state.endings.pop(event.instance.instance_id, None)
+        state.past_instances.pop(event.instance.instance_id, None)
     _touch_instance(state, event.instance.instance_id, at)
 
 
@@ -223,7 +227,9 @@ def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: d
     if (instance := state.instances.pop(event.instance_id, None)) is not None:
         _record_tombstone(state, instance, event.reason)
         if instance.placement is not None and not placement_instances(state, instance.placement_id):
-            if event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
+            if event.is_paused:
+                _mark_pending(state, instance, at, state.incarnations_of(instance))
+            elif event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
                 _mark_pending(state, instance, at)
             else:
                 _end_placement(state, instance.placement_id, event.reason)
@@ -246,9 +252,17 @@ def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) ->
         del state.endings[next(iter(state.endings))]
 
 
-def _mark_pending(state: State, instance: Instance, at: datetime | None) -> None:
+def _mark_pending(
+    state: State,
+    instance: Instance,
+    at: datetime | None,
+    incarnations: tuple[int, ...] = (),
+    reason: PendingReason = PendingReason.RESCHEDULING,
+) -> None:
     names = tuple(node.facts.name if (node := state.nodes.get(node_id)) else node_id for node_id in instance.node_ids)
-    state.pending_placements[instance.placement_id] = PendingPlacement(instance=instance, node_names=names, since=at)
+    state.pending_placements[instance.placement_id] = PendingPlacement(
+        instance=instance, node_names=names, since=at, reason=reason, incarnations=incarnations
+    )
 
 
 def _end_placement(state: State, placement_id: str, reason: DeleteReason) -> None:
@@ -265,13 +279,15 @@ def _on_placement_adopted(state: State, event: PlacementAdopted, index: int, at:
 
 def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at: datetime | None) -> None:
     if (pending := state.pending_placements.get(event.placement_id)) is not None:
-        updates = {"reason": event.reason, "missing_bytes": event.missing_bytes}
+        incarnations = () if event.ends_pause else pending.incarnations
+        updates = {"reason": event.reason, "missing_bytes": event.missing_bytes, "incarnations": incarnations}
         state.pending_placements[event.placement_id] = copy_with(pending, updates)
 
 
 def _on_placement_restored(state: State, event: PlacementRestored, index: int, at: datetime | None) -> None:
     _record_tombstone(state, event.instance, DeleteReason.NODE_LOST)
-    _mark_pending(state, event.instance, at)
+    reason = PendingReason.REJOINING if event.incarnations else PendingReason.RESCHEDULING
+    _mark_pending(state, event.instance, at, event.incarnations, reason)
 
 
 def _on_placement_deleted(state: State, event: PlacementDeleted, index: int, at: datetime | None) -> None:

@@ -1,7 +1,7 @@
 """The replicated cluster state.
 
-The maps are insertion-ordered dicts with immutable values; IDs are never reused. The replica owns the state and only
-the reducer mutates it, so call `copy()` to retain a snapshot.
+The maps are insertion-ordered dicts with immutable values; only a resumed instance reuses an ID. The replica owns the
+state and only the reducer mutates it, so call `copy()` to retain a snapshot.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from pydantic import ConfigDict, Field, TypeAdapter
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.runners import SERVING, RunnerStatus
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
@@ -109,13 +109,27 @@ class Ending(FrozenModel):
 
 
 class PendingPlacement(FrozenModel):
-    """A placement that awaits rescheduling: its lost instance, which has its options, and that instance's hosts."""
+    """A placement that awaits rescheduling: its lost instance, which has its options, and that instance's hosts.
+
+    During a pause, `incarnations` has those of the instance's nodes at the time that it was lost.
+    """
 
     instance: Instance
     node_names: tuple[str, ...]
     since: datetime | None = None
     reason: PendingReason = PendingReason.RESCHEDULING
     missing_bytes: int = 0
+    incarnations: tuple[int, ...] = omitted_if_unset(())
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the instance's processes stay loaded, and requests wait, in case its nodes return."""
+        return bool(self.incarnations)
+
+    @property
+    def holds_requests(self) -> bool:
+        """Whether an instance can be expected soon enough for a request to wait for it."""
+        return self.is_paused or self.reason is PendingReason.RESCHEDULING
 
 
 @dataclass(slots=True)
@@ -188,6 +202,10 @@ class State:
         tombstone = self.endings.get(instance_id)
         nodes = enumerate(tombstone.node_ids if tombstone else ())
         return next((node_id for rank, node_id in nodes if runner_id == make_runner_id(instance_id, rank)), None)
+
+    def incarnations_of(self, instance: Instance) -> tuple[int, ...]:
+        """Return the incarnation of each of an instance's nodes in rank order, or -1 for one that is not a member."""
+        return tuple(node.incarnation if (node := self.nodes.get(key)) else -1 for key in instance.node_ids)
 
     def instance_components(self) -> list[Instance]:
         """Return the components of all instances: one entry for each use of a model's files."""

@@ -147,10 +147,11 @@ class CancelTask(_LifecycleTask):
 
 
 class Shutdown(_LifecycleTask):
-    """Shut down a runner."""
+    """Shut down a runner. With `keeps_weights`, only its group is obsolete, so its successor may reuse the process."""
 
     type: Literal["Shutdown"] = "Shutdown"
     runner_id: Identifier
+    keeps_weights: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 GenerationTask = TextGeneration | ImageGeneration | ImageEdits | TextEmbedding

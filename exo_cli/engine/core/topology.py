@@ -6,7 +6,7 @@ All attributes of a node are nested in one `NodeFacts`, so that they are removed
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
 
 def address_host(address: str) -> str:
@@ -71,6 +71,9 @@ class NodeFacts(FrozenModel):
         endpoints: All its usable addresses, starting with the advertised one in `addresses`.
         speed: Its matmul speed, once a placement has needed it.
         protocol: Its peer protocol version. Null means 1, so that recordings of that version rerun with its rules.
+        max_memory_bytes: The limit that `--max-memory` sets for all its runners.
+        free_disk_bytes: The free space for downloads. Null from older versions.
+        is_stopping: Whether it has begun a clean shutdown.
     """
 
     name: str = Field(max_length=128)
@@ -94,6 +97,9 @@ class NodeFacts(FrozenModel):
     widens: bool | None = None
     protocol: int | None = None
     speed: NodeSpeed | None = Field(default=None, exclude_if=lambda value: value is None)
+    max_memory_bytes: int | None = omitted_if_unset(None)
+    free_disk_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
+    is_stopping: bool = omitted_if_unset(False)
     rdma: RdmaFacts | None = Field(default=None, exclude_if=lambda value: value is None)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
 
@@ -120,11 +126,15 @@ class Edge(FrozenModel):
 
 
 _MEMORY_FIELDS = ("memory_available_bytes", "model_memory_bytes")
+_MIN_DISK_CHANGE_BYTES = 64 << 20
 
 
 def is_significant_change(old: NodeFacts, new: NodeFacts) -> bool:
-    """Return whether available memory changed by more than 1/16 of the total, or any other field changed."""
-    if old.model_copy(update={name: getattr(new, name) for name in _MEMORY_FIELDS}) != new:
+    """Return whether available memory or free disk space changed by more than 1/16, or any other field changed."""
+    if old.model_copy(update={name: getattr(new, name) for name in (*_MEMORY_FIELDS, "free_disk_bytes")}) != new:
+        return True
+    less, more = sorted(facts.free_disk_bytes or 0 for facts in (old, new))
+    if more - less > max(more // 16, _MIN_DISK_CHANGE_BYTES):
         return True
     deltas: list[int] = [abs((getattr(old, name) or 0) - (getattr(new, name) or 0)) for name in _MEMORY_FIELDS]
     return max(deltas) * 16 > max(1, new.memory_bytes)

@@ -4,6 +4,7 @@ The rank 0 node of a ready instance admits requests without involving the master
 point and are never logged. Text and image requests share this path.
 """
 
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import nullcontext
 
@@ -11,6 +12,7 @@ import trio
 
 from exo_cli.engine.core.chunks import Finish, FinishReason, Frame
 from exo_cli.engine.core.consensus.effects import Input, TaskAdmitted, TaskCancelled, TaskEnded
+from exo_cli.engine.core.desired_state import PAUSE_SECONDS
 from exo_cli.engine.core.errors import BadStateError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.messages import (
@@ -40,6 +42,8 @@ _STATUS_BY_FINISH_REASON: dict[FinishReason, TaskStatus] = {
 _INFRASTRUCTURE_ERROR_CODES = frozenset({"runner_failed", "group_lost", "node_lost"})
 """Failures not caused by the request or its client. Their messages name the phase that was interrupted."""
 _READER_LOST = "lost contact with the node that accepted the request"
+_ANNOUNCE_SECONDS, _ANNOUNCE_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
+_MAX_ANNOUNCED_TASKS = 1024
 
 InputSink = Callable[[Input], Awaitable[None]]
 
@@ -60,6 +64,8 @@ class RequestManager:
         self.params: dict[str, GenerationParams] = {}
         self._tasks: dict[str, GenerationTask] = {}
         self._abandoned: set[str] = set()
+        self._announced = deque[str](maxlen=_MAX_ANNOUNCED_TASKS)
+        self.on_abort: Callable[[GenerationTask], None] = lambda _task: None
         self._node_id, self._submit_input, self._send_request, self._state = node_id, submit_input, send_request, state
         self.remote = RemoteRequests(send_request, nursery)
 
@@ -101,29 +107,44 @@ class RequestManager:
         return stream
 
     async def admit_as_worker(self, admit: AdmitTask) -> None:
+        if admit.task_id in self._announced:
+            return  # The acknowledgment was lost.
+        self._announced.append(admit.task_id)
         task = GENERATION_TYPES_BY_KIND[admit.kind](task_id=admit.task_id, instance_id=admit.instance_id)
         self._tasks[admit.task_id] = task
         await self._submit_input(TaskAdmitted(task, is_owner=False))
 
-    async def notify_worker_ranks(self, task: GenerationTask, instance: Instance) -> bool:
-        """Admit a task on all other ranks. If any fails, abort the task and return False."""
+    async def notify_worker_ranks(
+        self, task: GenerationTask, instance: Instance, should_retry: Callable[[], bool] = lambda: False
+    ) -> bool:
+        """Admit a task on all other ranks, and return whether that succeeded.
+
+        The first failure aborts the task. The ranks stay in step only if all get it anyway, so an unreachable node is
+        retried while `should_retry()`, for as long as a pause can last.
+        """
         message = AdmitTask(task_id=task.task_id, instance_id=task.instance_id, kind=task.type)
+        deadline = trio.current_time() + _ANNOUNCE_SECONDS
         for shard in instance.shards[1:]:
-            if error := await self._send_admit(shard.node_id, message):
+            while failure := await self._send_admit(shard.node_id, message):
+                error, is_final = failure
                 await self.abort(EndTask(task.task_id, "node_lost", f"node {shard.node_id} {error}"))
-                return False
+                if is_final or not should_retry() or trio.current_time() > deadline:
+                    return False
+                await trio.sleep(_ANNOUNCE_RETRY_SECONDS)
+                if not should_retry():
+                    return False
         return True
 
-    async def _send_admit(self, node_id: str, message: AdmitTask) -> str:
-        """Send `Admit` to a worker rank's node. Return an error description, or "" on success."""
+    async def _send_admit(self, node_id: str, message: AdmitTask) -> tuple[str, bool] | None:
+        """Send `Admit` to a worker rank's node. On failure, return a description and whether a retry is pointless."""
         node = self._state().nodes.get(node_id)
         if node is None or not node.facts.addresses:
-            return "is lost"
+            return "is lost", False
         try:
             response = await self._send_request(node.facts.addresses[0], message, 5.0)
         except (trio.BrokenResourceError, trio.TooSlowError):
-            return "cannot be reached"
-        return f"rejected the request: {response.reason}" if isinstance(response, ErrorResponse) else ""
+            return "cannot be reached", False
+        return (f"rejected the request: {response.reason}", True) if isinstance(response, ErrorResponse) else None
 
     # Progress ----------------------------------------------------------------------------------------------------
 
@@ -162,6 +183,8 @@ class RequestManager:
 
     async def abort(self, end: EndTask) -> None:
         """Finish a task that the replica aborted or that lost a worker rank."""
+        if (task := self._tasks.get(end.task_id)) is not None:
+            self.on_abort(task)
         reason: FinishReason = "cancelled" if end.code == "cancelled" else "error"
         await self._finish_task(Done(task_id=end.task_id, reason=reason, error=end.error, code=end.code), end.error)
 

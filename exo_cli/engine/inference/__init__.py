@@ -95,12 +95,14 @@ class EngineResources:
         rdma_devices: For `connect`: the devices that connect the ranks by RDMA.
         draft_path: For `load` on rank 0: the files of the draft model.
         adapter_path: For `load`: the files of the LoRA adapter.
+        is_interrupted: Whether the runner was told to stop or to leave its group, which ends a wait for other ranks.
     """
 
     ring_key: Secret | None = None
     rdma_devices: DeviceMatrix | None = None
     draft_path: Path | None = None
     adapter_path: Path | None = None
+    is_interrupted: Cancelled = lambda: False
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +216,14 @@ class ElasticCache(Protocol):
 
     def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
         """Set how much more each rank may use, and free any excess. Called on every rank, between other calls."""
+
+
+@runtime_checkable
+class ReconnectableEngine(Protocol):
+    """An engine that can join a new group without loading its weights again."""
+
+    def disconnect(self) -> None:
+        """Leave the group and forget all tasks. `connect`, `load` and `warmup` follow."""
 
 
 Factory = Callable[[EngineConfig, str], Engine]

@@ -134,6 +134,7 @@ class DownloadManager:
             await self._enqueue(DownloadChanged(tracker.pending_progress()))
 
     async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
+        missing_disk_bytes = 0
         try:
             if self._is_split(instance) or (instance.model_card.digest and await self.find(instance) is None):
                 await self._check_files(instance)
@@ -152,12 +153,16 @@ class DownloadManager:
             permanent = error.details.get("permanent") is True
             # A permanent failure needs user action, and users see only this message, so append the hint.
             message = error.message + (f" ({error.hints[0]})" if permanent and error.hints else "")
+            if error.code == "no_space":
+                shortfall = error.details.get("missing_bytes")
+                missing_disk_bytes = shortfall if isinstance(shortfall, int) else max(1, tracker.remaining_bytes)
         except OSError as error:
             message, permanent = str(error), False
         except Exception as error:
             _LOG.exception("the download of %a failed unexpectedly", instance.model_card.model_id)
             message, permanent = f"{type(error).__name__}: {error}", False
-        await self._enqueue(DownloadChanged(tracker.failed_progress(message, permanent=permanent)))
+        failure = tracker.failed_progress(message, permanent=permanent)
+        await self._enqueue(DownloadChanged(failure.model_copy(update={"missing_disk_bytes": missing_disk_bytes})))
         return None
 
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
@@ -210,6 +215,10 @@ class DownloadTracker:
     def update(self, downloaded_bytes: int, total_bytes: int) -> None:
         """Record the store's byte counts. Safe to call from a worker thread."""
         self._downloaded, self._total = max(self._downloaded, downloaded_bytes), total_bytes
+
+    @property
+    def remaining_bytes(self) -> int:
+        return self._total - self._downloaded
 
     def poll(self) -> DownloadProgress | None:
         """Return the progress if it changed since the last poll, else None."""

@@ -38,6 +38,7 @@ from exo_cli.engine.runner.protocol import (
     Assign,
     Cancel,
     Connect,
+    Disconnect,
     Done,
     Generate,
     LimitCache,
@@ -51,10 +52,18 @@ from exo_cli.engine.runner.protocol import (
 )
 from exo_cli.engine.system.power import prevent_idle_sleep
 
+DISCONNECT_SECONDS = 15.0
+"""How long a rank may take to leave its group, which includes its current forward pass."""
+SPARE_SECONDS = 5.0
+"""How long its process then waits for the planner to create the runner again."""
+
 
 @dataclass(slots=True, eq=False)
 class _RunnerProcess:
-    """A local runner's process handle, command queue and reserved ring port."""
+    """A local runner's process handle, command queue and reserved ring port.
+
+    `disconnected` is set to an event while the process leaves its group. It is then spare until `local` is replaced.
+    """
 
     local: LocalRunner
     handle: RunnerHandle | None = None
@@ -64,6 +73,9 @@ class _RunnerProcess:
     error: str | None = None
     memory: Memory | None = None
     spare_bytes: tuple[int, ...] = ()
+    uses_tls: bool = False
+    disconnected: trio.Event | None = None
+    is_spare: bool = False
     commands: list[RunnerCommand] = field(default_factory=list[RunnerCommand])
     wakeup: trio.Event = field(default_factory=trio.Event)
 
@@ -139,6 +151,8 @@ class ActionExecutor:
                 self._send_command(action.runner_id or "", Warmup())
             case CancelTask():
                 self._send_command(action.runner_id, Cancel(task_id=action.cancelled_task_id))
+            case Shutdown() if action.keeps_weights:
+                self._nursery.start_soon(self._shut_down_to_spare, action.runner_id)
             case Shutdown():
                 self._nursery.start_soon(self.shut_down, action.runner_id)
             case _:
@@ -150,6 +164,8 @@ class ActionExecutor:
             instance = process.local.instance
             if process.memory is None or engine_name(instance.engine) != "mlx":
                 continue
+            if not self._state().nodes.keys() >= {*instance.node_ids}:
+                continue  # An absent rank would seem to have no memory, and a pause must not evict prefixes.
             if (spare_bytes := spare_cache_bytes(self._state(), instance)) != process.spare_bytes:
                 process.spare_bytes = spare_bytes
                 process.enqueue(LimitCache(spare_bytes=spare_bytes))
@@ -165,6 +181,11 @@ class ActionExecutor:
     def _create_runner(self, runner_id: str) -> None:
         local = self._local_runner(runner_id)
         assert local is not None, f"the planner created {runner_id}"
+        spare = self._processes.get(runner_id)
+        if spare is not None and spare.is_spare and spare.local.instance.shards == local.instance.shards:
+            spare.local, spare.is_spare = local, False
+            self._nursery.start_soon(self._on_status, spare, RunnerIdle())
+            return
         process = self._processes[runner_id] = _RunnerProcess(local)
         self._nursery.start_soon(self._supervise, process)
 
@@ -214,6 +235,10 @@ class ActionExecutor:
 
     async def _on_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
         local = process.local
+        if process.disconnected is not None and not isinstance(status, RunnerFailed | RunnerShutdown):
+            if isinstance(status, RunnerIdle):
+                process.disconnected.set()
+            return
         if isinstance(status, RunnerIdle) and local.shard.world_size > 1:
             self._ring_ports.rotate(-1)  # a stale rank of an earlier group may still dial the last port
             host = self._choose_ring_host(local)
@@ -253,6 +278,26 @@ class ActionExecutor:
         if process.handle is not None:
             await process.handle.stop()
 
+    async def _shut_down_to_spare(self, runner_id: str) -> None:
+        """End a runner, but keep its process and weights for the next attempt. Only a TLS ring can be joined twice."""
+        process = self._processes.get(runner_id)
+        if process is None or process.handle is None or not process.uses_tls:
+            await self.shut_down(runner_id)
+            return
+        local, process.disconnected = process.local, trio.Event()
+        process.enqueue(Disconnect())
+        with trio.move_on_after(DISCONNECT_SECONDS):
+            await process.disconnected.wait()
+        if process.disconnected.is_set() and self._processes.get(runner_id) is process:
+            process.disconnected, process.is_spare = None, True
+            if process.ring_socket is not None:
+                process.ring_socket.close()
+            await self._enqueue(RunnerChanged(runner_id, local.attempt, RunnerShutdown()))
+            await trio.sleep(SPARE_SECONDS)
+        if process.local is local:
+            process.is_spare = False
+            await process.handle.stop()
+
     def _connect_ring(self, instance_id: str, runner_id: str) -> None:
         instance = self._state().instances.get(instance_id)
         process = self._processes.get(runner_id)
@@ -275,6 +320,7 @@ class ActionExecutor:
         ring[rank] = f"{process.bind_host}:{ring[rank].rpartition(':')[2]}"
         secret = self._secret() if instance.prefers_tls else None
         key = secret.derive_ring_key(instance_id).text if secret else None
+        process.uses_tls = key is not None
         process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
@@ -309,17 +355,29 @@ class ActionExecutor:
         components = (part for part in instance.components if part.model_card.model_id == model_id)
         self._downloads.start(next(components, instance), self._nursery)
 
-    def _forward_task(self, task: GenerationTask) -> None:
-        params = self._requests.params.get(task.task_id)
-        instance = self._state().instances.get(task.instance_id)
-        shard = instance.shard_on_node(self._node_id) if instance else None
-        if instance is None or shard is None:
-            return
-        self._send_command(shard.runner_id, Generate(task_id=task.task_id, params=params))
-        if shard.rank == 0 and shard.world_size > 1:
-            self._nursery.start_soon(self._notify_other_ranks, task, instance, shard.runner_id)
+    def _find_process(self, instance_id: str) -> _RunnerProcess | None:
+        """Return an instance's local process. The state does not have the instance during a pause."""
+        return next((each for each in self._processes.values() if each.local.instance.instance_id == instance_id), None)
 
-    async def _notify_other_ranks(self, task: GenerationTask, instance: Instance, runner_id: str) -> None:
-        if not await self._requests.notify_worker_ranks(task, instance):
+    def _forward_task(self, task: GenerationTask) -> None:
+        if (process := self._find_process(task.instance_id)) is None:
+            return
+        params, shard = self._requests.params.get(task.task_id), process.local.shard
+        if shard.rank == 0 and params is None:
+            return  # It was aborted after the planner chose it.
+        process.enqueue(Generate(task_id=task.task_id, params=params))
+        if shard.rank == 0 and shard.world_size > 1:
+            self._nursery.start_soon(self._notify_other_ranks, task, process.local)
+
+    async def _notify_other_ranks(self, task: GenerationTask, local: LocalRunner) -> None:
+        def is_running() -> bool:
+            return self._local_runner(local.runner_id) is local and local.can_pause
+
+        if not await self._requests.notify_worker_ranks(task, local.instance, is_running) and is_running():
             # Rank 0 is blocked in a collective waiting for the other ranks, and only a shutdown releases it.
-            await self.shut_down(runner_id)
+            await self.shut_down(local.runner_id)
+
+    def cancel_aborted_task(self, task: GenerationTask) -> None:
+        """Keep a runner that outlives a request from finishing it. The prefix cache gets what it has computed."""
+        if (process := self._find_process(task.instance_id)) is not None and process.local.shard.rank == 0:
+            process.enqueue(Cancel(task_id=task.task_id))

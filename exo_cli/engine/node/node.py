@@ -63,9 +63,9 @@ from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.cluster_files import read_secret
-from exo_cli.engine.system.hardware import probe_node, threads_per_runner
+from exo_cli.engine.system.hardware import free_disk_bytes, probe_node, threads_per_runner
 from exo_cli.engine.system.log_files import NodeLogFile
-from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, NodeOptions
 from exo_cli.engine.system.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.resources import usable_cpu_count
 
@@ -161,9 +161,11 @@ class Node:
         base_probe = partial(probe_node, self.name, addresses, log_dir=log_dir, cache=self.paths.cache)
         probe = partial(base_probe, runner_pids=runner_pids, options=self.options)
         facts = await trio.to_thread.run_sync(probe)
-        return facts.model_copy(
-            update={"endpoints": await self._list_endpoints(address), "speed": self._speed_probe.speed}
-        )
+        updates = {"endpoints": await self._list_endpoints(address), "speed": self._speed_probe.speed}
+        with suppress(OSError):
+            free_bytes = await trio.to_thread.run_sync(free_disk_bytes, self.paths.models)
+            facts = facts.model_copy(update={"free_disk_bytes": free_bytes})
+        return facts.model_copy(update=updates | {"is_stopping": self._stopping.is_set()})
 
     async def _list_endpoints(self, address: str) -> tuple[Endpoint, ...]:
         if self.options.solo:
@@ -175,6 +177,7 @@ class Node:
         environment = await trio.to_thread.run_sync(blas_environment, self.paths.blas, usable_cpu_count())
         environment["EXO_RUNNER_CACHE"] = str(self.paths.converted)
         environment |= self.paths.kernel_cache_environment()
+        environment[MAX_MEMORY_ENV] = "1" if self.options.max_memory_bytes else ""
         command = await trio.to_thread.run_sync(runner_command, self.options, self.paths)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -209,6 +212,7 @@ class Node:
                 threads=self._threads_per_runner,
                 secret=lambda: self.secret,
             )
+            self.requests.on_abort = self.executor.cancel_aborted_task
             self.discovery = Discovery(self.options, self.paths, self.event_loop)
             self._link_prober = LinkProber(self.event_loop, self.submit)
             method_table = build_method_table(self, nursery)
@@ -235,14 +239,23 @@ class Node:
             nursery.cancel_scope.cancel()
 
     async def _shut_down(self) -> None:
-        """End open streams with an error, stop the runners, and wait for their shutdown to be logged."""
+        """Announce the stop, end open streams with an error, stop the runners, and wait until the log has all that."""
+        has_peers = self.replica.is_member and len(self.state.nodes) > 1
+        if has_peers:
+            await self.event_loop.enqueue(FactsChanged(self.replica.facts.model_copy(update={"is_stopping": True})))
         for task_id in self.requests.streams.open_ids():
             await self.requests.abort(EndTask(task_id, "node_stopping", f"node {self.name} is stopping"))
         with trio.move_on_after(STOP_TIMEOUT_SECONDS):
             await self.executor.shut_down_all()
             with trio.move_on_after(1.0):
-                while any(self._is_local_runner(runner_id) for runner_id in self.state.runners):
-                    await self.event_loop.wait_changed(0.2)
+                while any(map(self._is_local_runner, self.state.runners)) or (has_peers and not self._is_stop_logged()):
+                    await self.event_loop.wait_changed(0.05)
+
+    def _is_stop_logged(self) -> bool:
+        """Return whether the log has this node's announcement, and a master has replicated it."""
+        node, now = self.state.nodes.get(self.node_id), self.now().seconds
+        is_replicated = not self.replica.is_master or self.replica.progress.replicated_index(now) >= self.state.index
+        return node is None or (node.facts.is_stopping and is_replicated)
 
     def _is_local_runner(self, runner_id: str) -> bool:
         shard = self.state.shard_of_runner(runner_id)

@@ -4,6 +4,7 @@ Files move in chunks over the data sockets and are verified by size and hash. Th
 the card's digest; that of a hub commit is trusted. `core.protocol.model_sharing` selects the sources.
 """
 
+import errno
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -110,6 +111,7 @@ class PeerDownloader:
                 raise FailedError(
                     f"cannot store {self.card.model_id}: {error.strerror or error}",
                     f"df -h {quote_path(folder.parent)}",
+                    code="no_space" if error.errno in {errno.ENOSPC, errno.EDQUOT} else None,
                     details={"permanent": not isinstance(error, BlockingIOError)},
                 ) from None
             # The hub download will hit the same error and report it properly.

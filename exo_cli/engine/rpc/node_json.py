@@ -133,6 +133,7 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
         "faults": problems,
         "broken_links": broken_links,
+        "shortened_contexts": [item for item in instances if "shortened_from_tokens" in item and item["nodes"]],
         "cluster_id": state.cluster_id,
         "master": state.master,
         "term": state.term,

@@ -43,6 +43,7 @@ from exo_cli.engine.inference import (
     EngineConfig,
     GroupLostError,
     OperationCancelledError,
+    ReconnectableEngine,
     RunnerOptions,
     create_engine,
 )
@@ -50,6 +51,7 @@ from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.protocol import (
     Assign,
     Connect,
+    Disconnect,
     Done,
     Generate,
     LimitCache,
@@ -95,12 +97,8 @@ class RunnerLoop:
         """Execute commands until Stop or a fatal error, and return the exit code."""
         self._report_status(RunnerIdle())
         try:
-            while not isinstance(entry := self._step_until_command(), Stop):
-                try:
-                    self._dispatch(entry)
-                except OperationCancelledError:
-                    # A Stop is queued, possibly behind commands that it cancels.
-                    continue
+            while self._run_next_command():
+                pass
             self._shut_down()
         except Exception as error:
             if isinstance(error, GroupLostError):
@@ -112,6 +110,19 @@ class RunnerLoop:
             self._writer.send(StatusReport(status=status))
             return code
         return 0
+
+    def _run_next_command(self) -> bool:
+        """Run one command, and return False if it is Stop."""
+        try:
+            if isinstance(entry := self._step_until_command(), Stop):
+                return False
+            self._dispatch(entry)
+        except OperationCancelledError:
+            pass  # A Stop is queued, possibly behind commands that it cancels.
+        except GroupLostError:
+            if not self._inbox.is_disconnecting:
+                raise
+        return True
 
     def _step_until_command(self) -> InboxEntry:
         """Step the engine until the next command can run, and return that command.
@@ -128,6 +139,8 @@ class RunnerLoop:
 
     def _dispatch(self, entry: InboxEntry) -> None:
         match entry:
+            case Disconnect():
+                self._disconnect()
             case Generate():
                 self._start_request(entry)
             case SkippedTask():
@@ -179,7 +192,15 @@ class RunnerLoop:
             raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
         self._inbox.may_reject, self._reports_prefill = shard.rank == 0, command.reports_prefill
         self._setting = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
+        self._setting.resources.is_interrupted = self._inbox.is_stopping
         self._assigned_engine = create_engine(self._setting)
+
+    def _disconnect(self) -> None:
+        if self._worker is None or not isinstance(engine := self._engine, ReconnectableEngine):
+            raise RunnerCommandError("this runner cannot join another group")
+        engine.disconnect()
+        self._worker, self._inbox.is_disconnecting = None, False
+        self._report_status(RunnerIdle())
 
     def _load_model(self, model_path: Path) -> None:
         total = len(self._assigned_setting.shard.layers)

@@ -99,6 +99,12 @@ class LimitCache(FrozenModel):
     spare_bytes: tuple[int, ...]
 
 
+class Disconnect(FrozenModel):
+    """Cancel all earlier commands, leave the group and report RunnerIdle. The next Load reuses the weights."""
+
+    type: Literal["Disconnect"] = "Disconnect"
+
+
 class Stop(FrozenModel):
     """Free the model, report RunnerShutdown and exit with code 0."""
 
@@ -106,7 +112,7 @@ class Stop(FrozenModel):
 
 
 RunnerCommand = Annotated[
-    Assign | Connect | Load | Warmup | Generate | Cancel | LimitCache | Stop, Field(discriminator="type")
+    Assign | Connect | Load | Warmup | Generate | Cancel | LimitCache | Disconnect | Stop, Field(discriminator="type")
 ]
 
 

@@ -26,6 +26,7 @@ from exo_cli.engine.runner.protocol import (
     MAX_COMMAND_BYTES,
     PERMANENT_EXIT_CODES,
     Cancel,
+    Disconnect,
     Done,
     Generate,
     LimitCache,
@@ -67,8 +68,8 @@ InboxEntry = RunnerCommand | SkippedTask | MalformedCommand
 class Inbox:
     """A FIFO of commands, filled by a reader thread, and the set of open tasks.
 
-    The thread acts immediately on Cancel, on Stop (which cancels all earlier commands) and on EOF (which exits the
-    process). Only rank 0 rejects requests when the queue is full.
+    The thread acts immediately on Cancel, on Stop and Disconnect (which cancel all earlier commands) and on EOF
+    (which exits the process). Only rank 0 rejects requests when the queue is full.
     """
 
     def __init__(self, descriptor: int, send_done: Callable[[Done], None]) -> None:
@@ -81,6 +82,7 @@ class Inbox:
         self._waiting: set[str] = set()
         self._lock = threading.Lock()
         self._stopping = threading.Event()
+        self.is_disconnecting = False
         self.may_reject = True
         self.cache_limit: LimitCache | None = None
 
@@ -107,12 +109,12 @@ class Inbox:
         return not self._cancel_flags
 
     def is_stopping(self) -> bool:
-        """Return whether Stop has arrived, cancelling all earlier commands."""
-        return self._stopping.is_set()
+        """Return whether Stop or Disconnect has arrived, cancelling all earlier commands."""
+        return self._stopping.is_set() or self.is_disconnecting
 
     def is_cancelled(self, task_id: str) -> bool:
         """Return whether a task was cancelled or the runner is stopping."""
-        return self._stopping.is_set() or self._cancel_flags.get(task_id, False)
+        return self.is_stopping() or self._cancel_flags.get(task_id, False)
 
     def finish(self, task_id: str) -> None:
         with self._lock:
@@ -144,6 +146,9 @@ class Inbox:
                 self._admit_request(command)
             case LimitCache():
                 self.cache_limit = command  # A full batch must not delay it.
+                self._entries.put(command)
+            case Disconnect():
+                self.is_disconnecting = True
                 self._entries.put(command)
             case Stop():
                 self._stopping.set()

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import trio
 
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file
 from exo_cli.engine.store.checksums import stat_signature
 from exo_cli.engine.store.files import FULL_MODEL, is_weight_file
@@ -134,8 +135,10 @@ class TransferSink:
             if seed is not None:
                 seed(folder, manifest)
             self.offsets = resume_offsets(folder, manifest)
-            if manifest.total_bytes - sum(self.offsets.values()) > shutil.disk_usage(folder).free:
-                raise OSError(errno.ENOSPC, f"not enough disk space in {folder}")
+            needed, free = manifest.total_bytes - sum(self.offsets.values()), shutil.disk_usage(folder).free
+            if needed > free:
+                sizes = f"needs {format_bytes(needed)}, {format_bytes(free)} available"
+                raise OSError(errno.ENOSPC, f"not enough disk space in {folder}: {sizes}")
             for file, size in manifest.files.items():
                 if self.offsets[file] == size != file_size(folder / file) or not size:
                     self.open(file)

@@ -114,6 +114,7 @@ def probe_node(
         plugin_capabilities=discover_plugin_capabilities(capabilities.engines),
         log_dir=log_dir,
         rdma=rdma,
+        max_memory_bytes=options.max_memory_bytes,
         trusts_code=options.trust_remote_code or None,
         votes=None if options.votes else False,
         founds_strict=options.strict or None,

@@ -9,6 +9,8 @@ PREFIX_CACHE_FLAG = "--prefixes"
 """Runner flag that takes the prefix cache directory and its size limit in bytes."""
 CPU_DTYPE_FLAG, CPU_DTYPES = "--cpu-dtype", ("stored", "float32")
 """The node and runner flag that selects the CPU weight dtype, and its allowed values."""
+MAX_MEMORY_ENV = "EXO_RUNNER_MEMORY_IS_CAPPED"
+"""Set in the runners of a node with `--max-memory`, which must stay within their reservations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,7 @@ class NodeOptions:
         preferred_links: names or addresses of the interfaces that carry data whenever they reach a peer.
         rdma: whether to detect and publish Thunderbolt RDMA ports.
         chaos: faults to inject into received messages and outgoing requests; see `net/faults.py`.
+        max_memory_bytes: the most memory that placements may reserve on this node (None: whatever is free).
     """
 
     listen: str | None = None
@@ -51,6 +54,7 @@ class NodeOptions:
     chaos: str | None = None
     preferred_links: tuple[str, ...] = ()
     rdma: bool = False
+    max_memory_bytes: int | None = None
 
     @property
     def argv(self) -> list[str]:
@@ -64,6 +68,7 @@ class NodeOptions:
             "--record": self.record,
             "--chaos": self.chaos,
             "--save-prefixes": f"{self.prefix_cache_bytes}B" if self.prefix_cache_bytes else None,
+            "--max-memory": self.max_memory_bytes and f"{self.max_memory_bytes}B",
             CPU_DTYPE_FLAG: self.cpu_dtype,
             "--keep-alive": keep_alive if keep_alive is None else f"{keep_alive}s" if keep_alive else "forever",
         }

@@ -158,6 +158,8 @@ class Follower:
         self.link = MasterLink(self.link.seeds, peers=dict.fromkeys(peers), contacted=self.link.contacted)
         self.reorder_buffer = ReorderBuffer(next_index)
         self._next_hello_at = float("-inf")
+        if (self.facts.protocol or 1) >= 4:  # Rejoining takes several handshakes, and requests wait for it.
+            self._hello_attempts = 0
 
     def send_request(self, address: str, message: Message, effects: Effects) -> None:
         """Queue a request to a peer. Its response or failure arrives as `ResponseReceived`."""

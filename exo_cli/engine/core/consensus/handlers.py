@@ -237,7 +237,10 @@ class PeerMessageHandler:
     def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:
         """Send the master the placement changes that its snapshot would roll back. Return whether there are any."""
         context, link = self._context, self._context.follower.link
-        if context.state.cluster_id != snapshot.cluster_id or not (command := diff_placements(context.state, snapshot)):
+        if context.state.cluster_id != snapshot.cluster_id:
+            return False
+        is_running = context.is_member and context.protocol_version >= 4
+        if not (command := diff_placements(context.state, snapshot, is_running=is_running)):
             return False
         command_id = derive_id("merge", context.node_id, str(snapshot.term), str(snapshot.index))
         submission = Submission(command_id=command_id, by=By(node=context.node_id), command=command)

@@ -267,9 +267,8 @@ class MasterRole:
                 context.follower.mark_lost(address)
             members.remove(node_id)
             if node_id in context.tentative.nodes and node_id != context.node_id:
-                self._decide_internal_command(
-                    ReportNodeLost(node_id=node_id), f"silent-{node_id}-{context.state.index}", now, effects
-                )
+                report = ReportNodeLost(node_id=node_id, may_return=context.protocol_version >= 4)
+                self._decide_internal_command(report, f"silent-{node_id}-{context.state.index}", now, effects)
         self._unload_idle_instances(now, effects)
         for move in list(self._drainer.due_commands(context.tentative, self._busy_instances, now.seconds, now.at)):
             name = f"move-{move.instance_id}-{context.tentative.index}"

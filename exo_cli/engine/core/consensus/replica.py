@@ -210,6 +210,8 @@ class Replica:
         self.announcer.tick(now, effects)
         self._repair_logged_facts(now, effects)
         self.master_role.submit_reports(self.reconciler.tick(now.seconds), now, effects)
+        if self.is_member:
+            self.master_role.submit_reports(self.reconciler.report_resumed_runners(self.state), now, effects)
         if self.is_master:
             self._retry_failed_appends(now, effects)
             self.master_role.tick(now, effects)

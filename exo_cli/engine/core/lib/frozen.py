@@ -1,15 +1,24 @@
 """The immutable base class of serialized types."""
 
 from collections.abc import Mapping
+from operator import not_
 from typing import TypeVar
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, Field
 
 
 class FrozenModel(BaseModel):
     """Base of serialized types: immutable, with unknown fields rejected. Union members are tagged by `type`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
+
+
+_T = TypeVar("_T")
+
+
+def omitted_if_unset(default: _T) -> _T:
+    """Declare a field that is serialized only when it is truthy, so that older logs keep their bytes and hashes."""
+    return Field(default=default, exclude_if=not_)
 
 
 _V = TypeVar("_V", bound=FrozenModel)

@@ -9,8 +9,8 @@ from bisect import bisect_left
 from dataclasses import replace
 
 from exo_cli.engine.core.placement.fastest import TOLERANCE
-from exo_cli.engine.core.placement.feasibility import CONTEXT_DEFAULT
-from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.feasibility import CONTEXT_DEFAULT, CONTEXT_STEP
+from exo_cli.engine.core.placement.plan import Plan, build_plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -19,6 +19,28 @@ from exo_cli.engine.core.strategies import AUTO_STRATEGY
 AGENT_CONTEXT_TOKENS = 32_768
 """The first request of a coding agent has 10,000 to 20,000 tokens."""
 _STEP_TOKENS = 4096
+_SLACK_DIVISOR, _MAX_CUT_DIVISOR = 16, 8
+
+
+def default_context_plan(plan: Plan) -> Plan:
+    """Replan with the default context, unless the command has an explicit one."""
+    if plan.problem.command.context_tokens or plan.missing_bytes:
+        return plan
+    return _leave_slack(extend_context(plan))
+
+
+def _leave_slack(plan: Plan) -> Plan:
+    """Give up to 1/8 of a context that memory limits, so that the plan still fits with 1/16 less of it."""
+    problem, longest = plan.problem, plan.context_tokens
+    if longest >= min(AGENT_CONTEXT_TOKENS, problem.card.context_length):
+        return plan
+    layers = [shard.layers for shard in plan.shards]
+    for context_tokens in range(longest, longest - longest // _MAX_CUT_DIVISOR - 1, -CONTEXT_STEP):
+        shorter = build_plan(problem, context_tokens, plan.node_ids, layers)
+        budgets = [(shard.memory_bytes, problem.memory[shard.node_id]) for shard in shorter.shards]
+        if all(size <= memory.usable_bytes - memory.free_bytes // _SLACK_DIVISOR for size, memory in budgets):
+            break
+    return plan if shorter.context_tokens == longest else shorter
 
 
 def extend_context(plan: Plan) -> Plan:

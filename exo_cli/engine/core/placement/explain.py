@@ -12,7 +12,7 @@ from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.placement.context_length import extend_context
+from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.feasibility import build_problem, reject_infeasible, validate_sharding
@@ -101,11 +101,15 @@ def _format_node_name(node: NodeFit) -> str:
 
 
 def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
-    """Yield a line for each Mac whose shard does not fit and whose budget is capped by its GPU memory limit."""
+    """Yield a line for each node whose shard does not fit and whose budget is capped by `--max-memory` or macOS."""
     for node in fit.memory[:_MAX_NODE_LINES]:
         facts = state.nodes[node.node_id].facts
         limit = facts.gpu_limit_bytes
-        if limit and limit == facts.model_memory_bytes and (node.needed_bytes or 0) > node.usable_bytes:
+        if (node.needed_bytes or 0) <= node.usable_bytes:
+            continue
+        if facts.max_memory_bytes == node.free_bytes:
+            yield f"{_format_node_name(node)}: started with --max-memory, which allows {format_bytes(node.free_bytes)}"
+        elif limit and limit == facts.model_memory_bytes:
             yield (
                 f"{_format_node_name(node)}: macOS limits the GPU to {format_bytes(limit)} of"
                 f" {format_bytes(facts.memory_bytes)}; raise it with: sudo sysctl iogpu.wired_limit_mb=N"
@@ -257,7 +261,7 @@ def _list_default_options(state: State, command: PlaceInstance, model: DecodeMod
 def _summarize_option(model: DecodeModel, strategy: str, n_nodes: int, plan: Plan | Rejection) -> KindOfPlan:
     if isinstance(plan, Rejection):
         return KindOfPlan(strategy=strategy, n_nodes=n_nodes, why_not=plan.reason)
-    plan = extend_context(plan)
+    plan = default_context_plan(plan)
     fit, layers = explain_plan(plan), [shard.layers for shard in plan.shards]
     return KindOfPlan(
         strategy=strategy,
@@ -312,6 +316,8 @@ def place_params(command: PlaceInstance) -> dict[str, object]:
 def format_place_command(command: PlaceInstance) -> str:
     """Format a placement command as an `exo place` command line. A hint never repeats `--force`."""
     params = place_params(command) | {"force": None}
+    if command.is_default_context:
+        params["context_tokens"] = None
     if not engine_profile(command.engine).is_optional:
         del params["engine"]
     if command.layers is not None:

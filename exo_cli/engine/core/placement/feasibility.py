@@ -10,13 +10,13 @@ from dataclasses import dataclass, field, replace
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Precision, StrategyName
 from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.adapter import estimate_adapter_bytes
 from exo_cli.engine.core.placement.capability_match import has_multimodal
+from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import (
     ENGINES,
@@ -335,7 +335,8 @@ class PlacementProblem:
     """A placement command with its candidate nodes, their groups and their memory.
 
     `node_ids` is in order of preference: as requested, else by downloaded files, free memory, link speed and join
-    order. `node_counts` lists the allowed numbers of nodes in ascending order.
+    order. `node_counts` lists the allowed numbers of nodes in ascending order. With `counts_disk`, a node gets no more
+    layers than it can store.
     """
 
     command: PlaceInstance
@@ -345,6 +346,7 @@ class PlacementProblem:
     memory: dict[str, NodeMemory]
     node_counts: tuple[int, ...]
     state: State
+    counts_disk: bool = False
     _capacities: dict[tuple[int, int], dict[str, NodeCapacity]] = field(
         default_factory=dict[tuple[int, int], dict[str, NodeCapacity]]
     )
@@ -404,6 +406,10 @@ class PlacementProblem:
         costs = {flag: self.cost(context_tokens, n_nodes, on_cpu=flag) for flag in (False, True)}
         for node_id in self.node_ids:
             cost, usable = costs[self.on_cpu(node_id)], self.memory[node_id].usable_bytes
+            if self.counts_disk and (n_stored := storable_layers(self.state, node_id, self.card)) < self.card.n_layers:
+                # As a memory limit, so that more spare bytes still never mean fewer layers.
+                is_sliced = self.rules.tensor_parallel_size(n_nodes) > 1  # every rank needs every file
+                usable = min(usable, cost.total_bytes(0 if is_sliced else n_stored, is_first=False))
             max_layers, max_layers_as_rank0 = (
                 min(self.card.n_layers, cost.max_layers(usable, is_first=flag)) for flag in (False, True)
             )
@@ -422,7 +428,7 @@ class PlacementProblem:
             )
 
 
-def build_problem(state: State, command: PlaceInstance) -> PlacementProblem | Rejection:
+def build_problem(state: State, command: PlaceInstance, *, counts_disk: bool = False) -> PlacementProblem | Rejection:
     """Collect the candidates for a command, or reject it if it is infeasible regardless of memory."""
     strategy, card = command.strategy or "pipeline", command.model_card
     eligible = _eligible_nodes(state, command)
@@ -450,7 +456,7 @@ def build_problem(state: State, command: PlaceInstance) -> PlacementProblem | Re
         groups = list(find_meshes(groups, rdma_links(nodes)))
         if not any(group.allows_size(sizes[0]) for group in groups) and (reason := explain_incomplete_mesh(nodes)):
             return reject_infeasible(f"cannot use RDMA: {reason}", "exo doctor  # on each Mac")
-    return PlacementProblem(command, strategy, node_ids, tuple(groups), memory, sizes, state)
+    return PlacementProblem(command, strategy, node_ids, tuple(groups), memory, sizes, state, counts_disk)
 
 
 def find_meshes(groups: Sequence[NodeGroup], links: Mapping[str, Collection[str]]) -> Iterator[NodeGroup]:
@@ -534,18 +540,6 @@ class _NodePreference:
         memory_bucket = int(_BUCKETS_PER_DOUBLING * math.log2(1 + self.memory[node_id].usable_bytes))
         link = self.state.nodes[node_id].facts.link_megabits or 0
         return -downloaded_fraction(self.state, node_id, self.card), -memory_bucket, -link
-
-
-def downloaded_fraction(state: State, node_id: str, card: ModelCard) -> float:
-    """Return the fraction of a model that a node has downloaded. A failed download counts as 0."""
-    progress = state.downloads.get(node_id, {}).get(card.model_id)
-    if progress is None and node_id == card.origin:
-        return 1.0
-    if progress is None or progress.kind == DownloadKind.FAILED:
-        return 0.0
-    if progress.kind == DownloadKind.COMPLETED:
-        return 1.0 if progress.layers is None else sum(end - start for start, end in progress.layers) / card.n_layers
-    return progress.downloaded_bytes / progress.total_bytes if progress.total_bytes else 0.0
 
 
 def candidate_context_lengths(command: PlaceInstance) -> list[int]:

@@ -251,7 +251,8 @@ def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
         free = None if bypasses_vram(engine, node_id) else node.facts.model_memory_bytes
         # Older nodes report only available memory, so add back the loaded shards.
         free = node.facts.memory_available_bytes + loaded[node_id] if free is None else free
-        by_node[node_id] = NodeMemory(free, headroom_bytes(node.facts), reserved[node_id])
+        budget = min(free, node.facts.max_memory_bytes or free)  # Memory beyond the limit serves as headroom.
+        by_node[node_id] = NodeMemory(budget, max(0, headroom_bytes(node.facts) - (free - budget)), reserved[node_id])
     return by_node
 
 

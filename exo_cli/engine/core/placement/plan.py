@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from exo_cli.engine.core.ids import derive_instance_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Precision, Shard
+from exo_cli.engine.core.placement.disk import storable_layers
 from exo_cli.engine.core.placement.feasibility import PlacementProblem
 from exo_cli.engine.core.placement.memory import weight_bytes_per_token
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
@@ -38,6 +39,12 @@ class Plan:
     def node_ids(self) -> tuple[str, ...]:
         """The nodes in rank order."""
         return tuple(shard.node_id for shard in self.shards)
+
+    @property
+    def shards_without_disk(self) -> list[PlannedShard]:
+        """The shards whose files are not known to be on their nodes, and would not fit there."""
+        state, card = self.problem.state, self.problem.card
+        return [shard for shard in self.shards if len(shard.layers) > storable_layers(state, shard.node_id, card)]
 
     def to_instance(self, command_id: str) -> Instance:
         """Create the instance for this plan, deriving its IDs from `command_id`."""

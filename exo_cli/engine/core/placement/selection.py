@@ -12,6 +12,7 @@ from itertools import accumulate, pairwise
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.capability_match import has_multimodal
+from exo_cli.engine.core.placement.disk import downloaded_fraction
 from exo_cli.engine.core.placement.fastest import fastest_plan
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,
@@ -22,7 +23,6 @@ from exo_cli.engine.core.placement.feasibility import (
     can_hold_model,
     candidate_context_lengths,
     count_stranded,
-    downloaded_fraction,
     find_meshes,
     mutual_neighbors,
     reject_unreachable,
@@ -43,6 +43,10 @@ _FASTER_LINK_RATIO = 4
 def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help."""
     plan = _choose_for_text(state, command)
+    if isinstance(plan, Plan) and not plan.missing_bytes and plan.shards_without_disk:
+        other = _choose_for_text(state, command, counts_disk=True)
+        if isinstance(other, Plan) and not other.missing_bytes and not other.shards_without_disk:
+            plan = other
     if isinstance(plan, Plan) and command.model_card.supports("vision") and not command.nodes:
         return _prefer_multimodal_rank0(plan)
     return plan
@@ -65,19 +69,20 @@ def _prefer_multimodal_rank0(plan: Plan) -> Plan:
     return other if isinstance(other, Plan) and not other.missing_bytes and not lacks_extra(other.node_ids[0]) else plan
 
 
-def _choose_for_text(state: State, command: PlaceInstance) -> Plan | Rejection:
+def _choose_for_text(state: State, command: PlaceInstance, *, counts_disk: bool = False) -> Plan | Rejection:
     if command.strategy == AUTO_STRATEGY:
-        return _choose_fastest(state, command)
-    problem = build_problem(state, command)
+        return _choose_fastest(state, command, counts_disk=counts_disk)
+    problem = build_problem(state, command, counts_disk=counts_disk)
     if isinstance(problem, Rejection):
         return problem
     return _plan_explicit_layers(problem, command.layers) if command.layers is not None else best_plan(problem)
 
 
-def _choose_fastest(state: State, command: PlaceInstance) -> Plan | Rejection:
+def _choose_fastest(state: State, command: PlaceInstance, *, counts_disk: bool) -> Plan | Rejection:
     """Compare the strategies that reach the longest context. If nothing fits, return the pipeline's outcome."""
     strategies = ["pipeline"] if command.layers else STRATEGIES
-    outcomes = [_choose_for_text(state, command.model_copy(update={"strategy": strategy})) for strategy in strategies]
+    variants = [command.model_copy(update={"strategy": strategy}) for strategy in strategies]
+    outcomes = [_choose_for_text(state, variant, counts_disk=counts_disk) for variant in variants]
     fitting = [plan for plan in outcomes if isinstance(plan, Plan) and not plan.missing_bytes]
     if not fitting or command.layers:
         return outcomes[0]

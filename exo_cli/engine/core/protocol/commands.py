@@ -10,10 +10,10 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.events import By, DownloadProgress
+from exo_cli.engine.core.events import By, DownloadProgress, PlacementRestored
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationTask
@@ -30,6 +30,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         planned_at: The log index at which the plan was computed. A plan that no longer fits is a conflict.
         keep_alive_seconds: The idle timeout of a newly created instance.
         reschedule: Null in protocol 1, which has no placements.
+        is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -41,6 +42,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     reschedule: bool | None = None  # type: ignore[assignment]  # for recordings of protocol 1
+    is_default_context: bool = omitted_if_unset(False)
 
 
 class DeleteInstance(FrozenModel):
@@ -103,15 +105,21 @@ class ReconcilePlacement(FrozenModel):
     placement_id: Identifier
     allow_download: bool = False
     is_expired: bool = False
+    is_rejoin_overdue: bool = False
+    is_pause_over: bool = False
 
 
 class MergePlacements(FrozenModel):
-    """Apply the placement changes of a partition's losing side. Both sides placed the models of `duplicates`."""
+    """Apply the placement changes of a partition's losing side. Both sides placed the models of `duplicates`.
+
+    The instances in `serving` take the place of the winning side's.
+    """
 
     type: Literal["MergePlacements"] = "MergePlacements"
     deleted: tuple[Identifier, ...] = ()
     restored: tuple[Instance, ...] = ()
     duplicates: tuple[Identifier, ...] = ()
+    serving: tuple[PlacementRestored, ...] = omitted_if_unset(())
 
 
 class RestartInstance(FrozenModel):
@@ -141,11 +149,12 @@ class ReportNode(FrozenModel):
 
 
 class ReportNodeLost(FrozenModel):
-    """Report that a node missed its heartbeat deadline or left."""
+    """Report that a node missed its heartbeat deadline or left. `may_return` pauses its instances."""
 
     type: Literal["ReportSilence"] = "ReportSilence"
     node_id: Identifier
     reason: str = Field(default="silent", max_length=64)
+    may_return: bool = omitted_if_unset(False)
 
 
 class ReportRunner(FrozenModel):

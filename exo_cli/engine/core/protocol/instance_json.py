@@ -110,6 +110,8 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         "progress": progress,
         "error": next(filter(None, download_errors), failures.last_error if failures else None),
     }
+    if original_tokens := instance.shortened_from_tokens:
+        item["shortened_from_tokens"] = original_tokens
     if instance.adapter:
         item["base_model"] = instance.model_card.model_id
     return cast("rpc.Instance", {**item, **options})

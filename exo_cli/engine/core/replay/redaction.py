@@ -44,6 +44,7 @@ _KNOWN_LITERALS: Final = (
     "gguf",
     "silent",
     "left",
+    "stopped",
     "created",
     "deleted",
     "changed",

@@ -44,7 +44,7 @@ from exo_cli.engine.core.protocol.commands import (
     UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerShutdown, is_valid_transition
-from exo_cli.engine.core.scheduler import drainer, instances, link_tracker, partition_merge, rescheduler
+from exo_cli.engine.core.scheduler import drainer, instances, link_tracker, partition_merge, pause, rescheduler
 from exo_cli.engine.core.scheduler.instances import Decision
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
@@ -171,11 +171,18 @@ def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
     events += _shut_down_node_runners(state, report.node_id)
     deleted_task_ids = {event.task_id for event in events if isinstance(event, TaskDeleted)}
     for instance in state.instances.values():
-        if report.node_id in instance.node_ids:
-            deletion_events = instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)
-            events += [event for event in deletion_events if getattr(event, "task_id", None) not in deleted_task_ids]
+        if report.node_id not in instance.node_ids:
+            continue
+        if report.may_return and instance.placement is not None and instance.placement.reschedule:
+            ending = pause.pause_events(state, instance, DeleteReason.NODE_LOST)
+        else:
+            ending = [*instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)]
+        events += [
+            event for event in ending if event not in events and getattr(event, "task_id", None) not in deleted_task_ids
+        ]
+    reason = "stopped" if report.may_return and state.nodes[report.node_id].facts.is_stopping else report.reason
     # `NodeTimedOut` goes last, so that a torn write is retried.
-    return (*events, NodeTimedOut(node_id=report.node_id, reason=report.reason))
+    return (*events, NodeTimedOut(node_id=report.node_id, reason=reason))
 
 
 def _decide_runner_report(state: State, report: ReportRunner) -> Decision:

@@ -85,6 +85,8 @@ def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | N
         nodes=tuple(dict.fromkeys([*placement.nodes, *node_ids])) if placement.nodes else (),
         reschedule=placement.reschedule,
         is_auto=placement.is_auto,
+        node_names=placement.node_names,
+        default_context_tokens=placement.default_context_tokens,
     )
 
 

@@ -27,7 +27,7 @@ from exo_cli.engine.core.placement import (
     select_evictions,
     without_instances,
 )
-from exo_cli.engine.core.placement.context_length import extend_context, with_context
+from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import is_expired, least_recently_used, prefer_not_draining
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import (
@@ -39,6 +39,7 @@ from exo_cli.engine.core.protocol.commands import (
     UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
+from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
@@ -57,7 +58,7 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
     The lost instances of matching pending placements come last.
     """
     placed = [instance for instance in state.instances.values() if _satisfies_command(instance, command)]
-    lost = (pending.instance for pending in state.pending_placements.values())
+    lost = (follow_hosts(state, pending.instance) for pending in state.pending_placements.values())
     return [
         *prefer_not_draining(state, placed),
         *(instance for instance in lost if _satisfies_command(instance, command)),
@@ -78,7 +79,7 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
         and command.strategy in (None, AUTO_STRATEGY, instance.strategy)
         and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
         and (command.layers is None or layer_counts == dict(zip(command.nodes, command.layers, strict=False)))
-        and (command.context_tokens is None or command.context_tokens <= instance.context_tokens)
+        and (command.is_default_context or (command.context_tokens or 0) <= instance.context_tokens)
     )
 
 
@@ -87,9 +88,9 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
     if command.context_tokens is not None or find_existing_instance(state, command):
         return command
     plan = plan_with_evictions(state, command)[1]
-    if isinstance(plan, Rejection) or (extended := extend_context(plan)) is plan:
+    if isinstance(plan, Rejection) or (sized := default_context_plan(plan)) is plan:
         return command
-    return with_context(command, extended.context_tokens)
+    return copy_with(command, {"context_tokens": sized.context_tokens, "is_default_context": True})
 
 
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
@@ -113,6 +114,10 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
             reschedule=command.reschedule,
             is_auto=command.strategy == AUTO_STRATEGY,
         )
+        if any((node.facts.protocol or 1) >= 4 for node in state.nodes.values()):  # not in older recordings
+            is_default = command.is_default_context or command.context_tokens is None
+            default_tokens, names = instance.context_tokens if is_default else None, host_names(state, command.nodes)
+            placement = copy_with(placement, {"node_names": names, "default_context_tokens": default_tokens})
         instance = copy_with(instance, {"placement": placement})
     return (*evictions, *creation_events(state, instance))
 
@@ -236,7 +241,7 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
 
 
 def _retry_download_events(state: State, instance: Instance) -> tuple[Event, ...]:
-    reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False}
+    reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False, "missing_disk_bytes": 0}
     failed = (progress for progress in state.downloads_of(instance) if progress.kind == DownloadKind.FAILED)
     return tuple(NodeDownloadProgress(download_progress=copy_with(progress, reset)) for progress in failed)
 

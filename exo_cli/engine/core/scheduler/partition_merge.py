@@ -1,4 +1,4 @@
-"""Carry placements and their deletions from the losing side of a partition over to the winning side.
+"""Carry placements, their deletions and serving instances from the losing side of a partition to the winning side.
 
 A node installs the master's snapshot only once `diff_placements` finds nothing missing from it. Until then its own log
 still has the changes, so a crash cannot lose them.
@@ -6,18 +6,21 @@ still has the changes, so a crash cannot lose them.
 
 from collections import Counter
 
-from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.desired_state import desired_instances, placement_instances
 from exo_cli.engine.core.events import DeleteReason, Event, PlacementDeleted, PlacementRestored
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
 from exo_cli.engine.core.scheduler.instances import placement_deletion_events
-from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State
+from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
+from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
 
 
-def diff_placements(local: State, snapshot: State) -> MergePlacements | None:
+def diff_placements(local: State, snapshot: State, *, is_running: bool = False) -> MergePlacements | None:
     """Return the user changes in `local` that a snapshot of the same cluster lacks, if any.
 
-    Evictions and expiry are not carried over: the other side may have been using the model.
+    Evictions and expiry are not carried over: the other side may have been using the model. `is_running`
+    means that `local` is from this run of the node, so that its runners still exist.
     """
     ours, theirs = _active_placements(local), _active_placements(snapshot)
     # Once the master has dropped tombstones, a placement unknown to it may be an old one that it has forgotten.
@@ -39,9 +42,47 @@ def diff_placements(local: State, snapshot: State) -> MergePlacements | None:
                 duplicates.append(placement_id)
             else:
                 restored.append(instance)
-    if not (deleted or restored or duplicates):
+    kept = [
+        instance
+        for placement_id, instance in ours.items()
+        if is_running and (placement_id in theirs or instance in restored) and _should_keep(local, snapshot, instance)
+    ]
+    if not (deleted or restored or duplicates or kept):
         return None
-    return MergePlacements(deleted=deleted, restored=tuple(restored), duplicates=tuple(duplicates))
+    return MergePlacements(
+        deleted=deleted,
+        restored=tuple(instance for instance in restored if instance not in kept),
+        duplicates=tuple(duplicates),
+        serving=tuple(PlacementRestored(instance=each, incarnations=local.incarnations_of(each)) for each in kept),
+    )
+
+
+def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
+    """Return whether an instance served through the partition, and should replace what the winning side has.
+
+    A rival that is serving stays if it is the original, if its side was larger, or if only it has a running request.
+    """
+    is_cut_off = snapshot.master not in local.nodes and not snapshot.nodes.keys() >= {*instance.node_ids}
+    if not (is_cut_off and is_serving(local, instance) and _can_take_over(snapshot, instance)):
+        return False
+    return not any(
+        rival.instance_id in local.past_instances
+        or len(snapshot.nodes) > len(local.nodes)
+        or is_in_use(snapshot, rival, ()) > is_in_use(local, instance, ())
+        for rival in placement_instances(snapshot, instance.placement_id)
+        if is_serving(snapshot, rival)
+    )
+
+
+def _can_take_over(state: State, instance: Instance) -> bool:
+    return (
+        instance.placement is not None
+        and instance.placement.reschedule
+        and instance.placement_id not in state.ended_placements
+        and instance.instance_id not in state.instances
+        and find_pause(state, instance) is None
+        and state.cordons.keys().isdisjoint(instance.node_ids)
+    )
 
 
 def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
@@ -58,6 +99,11 @@ def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
         for placement_id in command.duplicates
         if _is_unknown(state, placement_id)
     ]
+    for restored in command.serving:
+        if _can_take_over(state, restored.instance):
+            for rival in placement_instances(state, restored.instance.placement_id):
+                events += pause_events(state, rival, DeleteReason.MOVED)
+            events.append(restored)
     return tuple(events)
 
 

@@ -14,6 +14,7 @@ from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.links import should_move_ring
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerStatus
+from exo_cli.engine.core.scheduler.pause import find_pause, is_memory_needed
 from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import (
     ACTIVE_TASK_STATUSES,
@@ -85,6 +86,8 @@ class LocalRunner:
         unacked_reports: The number of its status reports that the master has not acknowledged.
         is_unknown: The master rejected all its reports, e.g. because its instance was lost and immediately replaced.
         group_attempts: The attempt of each sibling that it was told to connect to.
+        ring_endpoint: Where it listens for other ranks. The state forgets this during a pause.
+        was_paused: Whether this node has seen its instance paused, during which the master rejects its reports.
     """
 
     runner_id: str
@@ -97,6 +100,8 @@ class LocalRunner:
     group_attempts: dict[str, int | None] = field(default_factory=dict[str, int | None])
     forwarded: set[str] = field(default_factory=set[str])
     cancelled: set[str] = field(default_factory=set[str])
+    ring_endpoint: str | None = None
+    was_paused: bool = False
 
     @property
     def shard(self) -> Shard:
@@ -108,6 +113,30 @@ class LocalRunner:
     def status_name(self) -> str:
         """The runner's status name, or "starting" before its first report."""
         return self.status.type if self.status else "starting"
+
+    @property
+    def can_pause(self) -> bool:
+        """Whether it is serving, or waits for its siblings and may have kept its weights from an earlier group."""
+        is_waiting = self.status_name == "RunnerIdle" and self.shard.world_size > 1
+        return not self.pending_command and (self.status_name in SERVING or is_waiting)
+
+    def is_paused(self, state: State) -> bool:
+        """Return whether the process stays loaded for its paused instance."""
+        is_waiting = self.can_pause and find_pause(state, self.instance) is not None
+        return is_waiting and not is_memory_needed(state, self.shard.node_id)
+
+    def is_resumed(self, state: State) -> bool:
+        """Return whether the process may have outlived a pause, so that the state can lack it or its siblings."""
+        instance = state.instances.get(self.instance.instance_id)
+        if instance is None or not (instance.is_resumed or self.was_paused) or not self.can_pause:
+            return False
+        logged = state.runners.get(self.runner_id)
+        return instance.shards == self.instance.shards and (logged is None or logged.attempt == self.attempt)
+
+    def follows_through_pause(self, state: State) -> bool:
+        """Return whether this rank must run every task that rank 0 announces, because the ranks count them alike."""
+        is_follower = self.shard.rank > 0 and self.status_name in SERVING
+        return is_follower and (self.is_paused(state) or self.is_resumed(state))
 
 
 @dataclass(slots=True)
@@ -178,12 +207,32 @@ def _cancel_tasks(view: PlannerView) -> Iterator[Action]:
 def _kill_runner(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
         if runner.pending_command != "Shutdown" and _should_shut_down(view, runner):
-            yield Shutdown(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
+            keeps_weights = _may_keep_weights(view, runner)
+            yield Shutdown(
+                instance_id=runner.instance.instance_id, runner_id=runner.runner_id, keeps_weights=keeps_weights
+            )
+
+
+def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
+    """Return whether a healthy rank is about to be created again. A restart by a user always gets a new process."""
+    state, node = view.state, view.state.nodes.get(view.local.node_id)
+    logged, failures = state.runners.get(runner.runner_id), state.failures.get(runner.instance.instance_id)
+    return (
+        node is not None
+        and (node.facts.protocol or 1) >= 4
+        and runner.shard.world_size > 1
+        and runner.status_name in SERVING
+        and _is_placed(view, runner)
+        and not (failures and failures.terminal)
+        and not (logged and logged.status.type == "RunnerShuttingDown")
+    )
 
 
 def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
     instance_id = runner.instance.instance_id
-    if not _is_placed(view, runner) or runner.is_unknown:
+    if not _is_placed(view, runner):
+        return not runner.is_paused(view.state)
+    if runner.is_unknown and not runner.is_resumed(view.state):
         return True
     failures = view.state.failures.get(instance_id)
     if isinstance(runner.status, RunnerFailed):
@@ -201,7 +250,7 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
         return False
     if logged_runner.status.type == "RunnerShuttingDown":
         return True
-    if not view.state.edges or (endpoint := logged_runner.ring_endpoint) is None:
+    if not view.state.edges or (endpoint := logged_runner.ring_endpoint or runner.ring_endpoint) is None:
         return False
     is_idle = all(task.instance_id != instance_id for task in view.admitted.values())
     return should_move_ring(view.state, runner.instance, runner.shard.rank, endpoint, is_idle=is_idle)
@@ -223,6 +272,8 @@ def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[s
     for this runner to restart.
     """
     logged_runner = view.state.runners.get(runner.runner_id)
+    if runner.is_resumed(view.state):  # A missing sibling will report either its old process or a new one.
+        siblings = [sibling_id for sibling_id in siblings if sibling_id in view.state.runners]
     return runner.status_name in _IN_GROUP_STATUSES and any(
         (sibling := view.state.runners.get(sibling_id)) is None
         or sibling.status.type == "RunnerShuttingDown"
@@ -288,6 +339,8 @@ def _connect_group(view: PlannerView) -> Iterator[Action]:
         is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
         if not is_idle or runner.unacked_reports or runner.shard.world_size == 1:
             continue
+        if runner.is_resumed(view.state) and runner.runner_id not in view.state.runners:
+            continue
         statuses = view.statuses(runner.instance)
         if _has_sibling_in_stale_group(view, runner) or not all(status in _FORMING_STATUSES for status in statuses):
             continue
@@ -314,7 +367,7 @@ def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
 
 
 def _load_model(view: PlannerView) -> Iterator[Action]:
-    if not all(_is_placed(view, runner) for runner in view.local.runners.values()):
+    if not all(_is_placed(view, runner) or runner.is_paused(view.state) for runner in view.local.runners.values()):
         return  # A deleted runner holds its memory until it exits, and that memory may already be reserved.
     for runner in view.local.runners.values():
         instance = runner.instance
@@ -349,7 +402,8 @@ def _forward_tasks(view: PlannerView) -> Iterator[Action]:
         for runner in view.local.runners.values():
             if runner.instance.instance_id != task.instance_id or task_id in runner.forwarded:
                 continue
-            if runner.status_name in SERVING and all(status in SERVING for status in view.statuses(runner.instance)):
+            is_ready = all(status in SERVING for status in view.statuses(runner.instance))
+            if is_ready or runner.follows_through_pause(view.state):
                 yield task
 
 

@@ -7,10 +7,11 @@ report is settled once the master has acknowledged it and the local state reflec
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from exo_cli.engine.core.events import DeleteReason, DownloadKind, DownloadProgress
+from exo_cli.engine.core.events import DeleteReason, DownloadKind, DownloadProgress, PendingReason
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask
-from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
+from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus
+from exo_cli.engine.core.scheduler.pause import find_pause
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner, LocalState, plan_next_action
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
@@ -163,6 +164,8 @@ class Reconciler:
         if status.type != previous_kind and runner.pending_command != "Shutdown":
             runner.pending_command = None
         instance_id = runner.instance.instance_id
+        if isinstance(status, RunnerIdle):
+            runner.ring_endpoint = status.ring_endpoint
         if isinstance(status, RunnerFailed):
             self.local.start_backoff.record_failure(instance_id, now)
         if isinstance(status, RunnerShutdown):
@@ -215,6 +218,17 @@ class Reconciler:
         runner = self.local.runners.get(report.runner_id)
         if runner is not None and runner.attempt == report.attempt:
             runner.unacked_reports += 1
+
+    def report_resumed_runners(self, state: State) -> list[Command]:
+        """Return a report for each process that outlived a pause, if the state lacks its status."""
+        reports: list[Command] = []
+        for runner in self.local.runners.values():
+            is_missing = runner.is_unknown or runner.runner_id not in state.runners
+            if runner.status and is_missing and not runner.unacked_reports and runner.is_resumed(state):
+                runner.is_unknown = False
+                self._debounced.pop(runner.runner_id, None)
+                reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
+        return reports
 
     def tick(self, now: float) -> list[Command]:
         """Return the debounced runner and task reports that are due, and reset the backoff of stable runners."""
@@ -273,7 +287,7 @@ class Reconciler:
         """Abort the tasks whose instance was deleted or has a failed or stopped runner."""
         aborts: list[EndTask] = []
         for admitted in self.admitted_tasks.values():
-            if admitted.aborting:
+            if admitted.aborting or self._outlives_pause(admitted, state):
                 continue
             instance = state.instances.get(admitted.task.instance_id)
             if instance is None:
@@ -281,6 +295,15 @@ class Reconciler:
             elif error := self._find_runner_error(admitted, state):
                 aborts += self._abort_task(admitted, "runner_failed", error)
         return aborts
+
+    def _outlives_pause(self, admitted: AdmittedTask, state: State) -> bool:
+        """Return whether a task goes on: rank 0 ends it on other ranks, and a healed partition interrupts nothing."""
+        for runner in self.local.runners.values():
+            if runner.instance.instance_id == admitted.task.instance_id:
+                pending = find_pause(state, runner.instance)
+                is_rejoining = pending is not None and pending.reason is PendingReason.REJOINING
+                return runner.follows_through_pause(state) or (is_rejoining and runner.is_paused(state))
+        return False
 
     def _find_runner_error(self, admitted: AdmittedTask, state: State) -> str | None:
         for runner_id in state.instances[admitted.task.instance_id].runner_ids:
@@ -344,6 +367,8 @@ class Reconciler:
     def _prune(self, state: State) -> None:
         """Drop the backoff of deleted and recovered instances, and the attempt counters of deleted ones."""
         self.downloads.prune(state)
+        for runner in self.local.runners.values() if state.pending_placements else ():
+            runner.was_paused |= runner.is_paused(state)
         for instance_id in self.local.start_backoff.keys() - state.instances.keys():
             self.local.start_backoff.reset(instance_id)
         for runner_id in self._ready_since:

@@ -59,7 +59,9 @@ class MigrationPolicy:
     replica: unless two other replicas are ready, it waits for its own instance to restart.
     """
 
-    def __init__(self, state: State, instance: Instance) -> None:
+    def __init__(self, state: State, instance: Instance, timeout_seconds: float | None = None) -> None:
+        """`timeout_seconds` limits how long the request waits for a node that may return."""
+        self._timeout_seconds = MAX_WAIT_SECONDS if timeout_seconds is None else timeout_seconds
         self.interruptions = self._crashes = 0
         self.cause: MigrationCause | None = None
         self._interrupted_at = 0.0
@@ -101,7 +103,11 @@ class MigrationPolicy:
             self.cause = "node_lost"  # The surviving ranks fail before a lost node is detected.
         lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
         decision = self._check_cause(state, suspects, is_settled=is_settled) or self._select(
-            state, suspects, min_context, is_settled=now - self._interrupted_at >= lag_seconds
+            state,
+            suspects,
+            min_context,
+            is_settled=now - self._interrupted_at >= lag_seconds,
+            may_pause=now - self._paused_at < self._timeout_seconds,
         )
         if isinstance(decision, Wait) and not has_quorum and now - self._paused_at >= QUORUM_WAIT_SECONDS:
             return Abort("the cluster has no quorum")
@@ -120,7 +126,7 @@ class MigrationPolicy:
         return None
 
     def _select(
-        self, state: State, suspects: Collection[str], min_context: int, *, is_settled: bool
+        self, state: State, suspects: Collection[str], min_context: int, *, is_settled: bool, may_pause: bool
     ) -> Resume | Wait | Abort:
         blockers = {
             instance_id: self._find_blocker(state, instance, suspects, is_settled=is_settled)
@@ -142,6 +148,8 @@ class MigrationPolicy:
             return Wait(f"waiting for {instance_id}: {blocker}")
         if any(item.reason is PendingReason.RESCHEDULING for item in pending):
             return Wait(f"rescheduling {self.instance.served_card.model_id}")
+        if may_pause and (paused := next((item for item in pending if item.is_paused), None)):
+            return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
         return Abort(reason, is_unplaced=not is_quarantined and self.instance.instance_id not in state.instances)
 

@@ -1,13 +1,19 @@
 """Rescheduling: give each pending placement a new instance with its original options and the smallest download.
 
-An instance whose nodes cannot reach each other is replaced in the same way, if other nodes can hold it.
+An instance whose nodes cannot reach each other or store its files is replaced in the same way, if others can hold it.
 The master submits each step as a `ReconcilePlacement` command. Rescheduling never evicts another instance.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import replace
 
-from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS, describe_pending_reason, placement_instances
+from exo_cli.engine.core.desired_state import (
+    DOWNLOAD_GRACE_SECONDS,
+    PAUSE_SECONDS,
+    describe_pending_reason,
+    placement_instances,
+)
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -22,14 +28,19 @@ from exo_cli.engine.core.instance import Instance, Placement, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.capability_match import has_multimodal
-from exo_cli.engine.core.placement.feasibility import downloaded_fraction, find_broken_links
+from exo_cli.engine.core.placement.disk import downloaded_fraction, has_full_disk
+from exo_cli.engine.core.placement.feasibility import CONTEXT_STEP, find_broken_links
 from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
+from exo_cli.engine.core.scheduler.hosts import follow_hosts
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
+from exo_cli.engine.core.scheduler.pause import fits_again
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.strategies import load_strategy
 
 LARGE_DOWNLOAD_BYTES = 1 << 30
+REJOIN_SECONDS = 15.0
+"""How long the nodes of an instance that served through a partition have to join, before others replace them."""
 
 
 def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
@@ -37,10 +48,7 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
     if (pending := state.pending_placements.get(command.placement_id)) is not None:
         if command.is_expired:
             return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.IDLE),)
-        plan = plan_rescheduling(state, pending.instance, allow_download=command.allow_download)
-        if isinstance(plan, Plan):
-            return creation_events(state, _build_replacement(pending.instance, plan, command_id))
-        return () if (plan.reason, plan.missing_bytes) == (pending.reason, pending.missing_bytes) else (plan,)
+        return _reconcile_pending(state, pending, command, command_id)
     match placement_instances(state, command.placement_id):
         case [instance] if instance.placement is None:
             replaced = state.instances.get(instance.replaces or "", instance)
@@ -50,17 +58,44 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
             others = without_instances(state, [instance])
             plan = plan_rescheduling(others, instance, allow_download=command.allow_download)
             return _move_events(state, instance, plan, command_id) if isinstance(plan, Plan) else ()
+        case [instance] if _is_out_of_disk(state, instance):
+            plan = plan_rescheduling(without_instances(state, [instance]), instance, allow_download=True)
+            if isinstance(plan, Plan) and not _lacks_disk(plan, instance.shards):
+                return _move_events(state, instance, plan, command_id)
+            return _fail_back(state, instance, command_id) if _is_stuck_downloading(state, instance) else ()
         case [instance] if _is_stuck_downloading(state, instance):
             return _fail_back(state, instance, command_id)
         case _:
             return ()
 
 
+def _reconcile_pending(
+    state: State, pending: PendingPlacement, command: ReconcilePlacement, command_id: str
+) -> tuple[Event, ...]:
+    """Resume a paused instance, replace it, or log what blocks that."""
+    lost = follow_hosts(state, pending.instance)
+    is_complete = state.nodes.keys() >= {*lost.node_ids}
+    can_resume = pending.is_paused and is_complete and lost is pending.instance and fits_again(state, pending)
+    if can_resume and isinstance(_plan_layout(state, lost, lost.shards, lost.node_ids), Plan):
+        return creation_events(state, copy_with(lost, {"is_resumed": True}))
+    if pending.reason is PendingReason.REJOINING and not (is_complete or command.is_rejoin_overdue):
+        return ()
+    ends_pause = pending.is_paused and (is_complete or command.is_pause_over)
+    plan = _plan_return(
+        state, lost, allow_download=command.allow_download, may_shorten=ends_pause or not pending.is_paused
+    )
+    if isinstance(plan, Plan):
+        return creation_events(state, _build_replacement(lost, plan, command_id))
+    is_unchanged = (plan.reason, plan.missing_bytes) == (pending.reason, pending.missing_bytes)
+    return () if is_unchanged and not ends_pause else (copy_with(plan, {"ends_pause": ends_pause}),)
+
+
 def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
     """Reschedule at a user's request, without the download grace period."""
-    plan = plan_rescheduling(state, pending.instance, allow_download=True)
+    lost = follow_hosts(state, pending.instance)
+    plan = _plan_return(state, lost, allow_download=True, may_shorten=True)
     if isinstance(plan, Plan):
-        return creation_events(state, _build_replacement(pending.instance, plan, command_id))
+        return creation_events(state, _build_replacement(lost, plan, command_id))
     reason = describe_pending_reason(plan.reason, plan.missing_bytes)
     message = f"cannot reschedule {pending.instance.served_card.model_id}: {reason}"
     return Rejection("infeasible", message, "exo node list", ExitCode.INFEASIBLE)
@@ -86,6 +121,12 @@ def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) ->
     return not broken.isdisjoint([*hops, *((first, other) for other in others)])
 
 
+def _is_out_of_disk(state: State, instance: Instance) -> bool:
+    """Return whether an instance may be rescheduled and has a node without space for its weights."""
+    is_movable = instance.placement is not None and instance.placement.reschedule and not is_serving(state, instance)
+    return is_movable and any(has_full_disk(state, key, instance.model_card) for key in instance.node_ids)
+
+
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     """Return whether an instance that left its original nodes waits for a failing or large download."""
     original = instance.placement.original_shards if instance.placement else None
@@ -105,7 +146,7 @@ def _fail_back(state: State, instance: Instance, command_id: str) -> tuple[Event
     """Move an instance back to its original nodes if they have returned."""
     shards = _placement(instance).original_shards or ()
     plan = _plan_layout(without_instances(state, [instance]), instance, shards, [shard.node_id for shard in shards])
-    if isinstance(plan, Rejection) or plan.missing_bytes:
+    if isinstance(plan, Rejection) or plan.missing_bytes or _lacks_disk(plan, shards):
         return ()
     return _move_events(state, instance, plan, command_id)
 
@@ -117,6 +158,29 @@ def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) 
 
 
 # Planning
+
+
+def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shorten: bool) -> Plan | PlacementBlocked:
+    """Plan a replacement with the placement's context, or else with the longest that fits if it was a default.
+
+    While a node is absent, at least half of the context must fit, because a serving instance does not grow again.
+    """
+    default_tokens = _placement(lost).default_context_tokens
+
+    def plan_with(context_tokens: int) -> Plan | PlacementBlocked:
+        resized = copy_with(lost, {"context_tokens": context_tokens})
+        return plan_rescheduling(state, resized, allow_download=allow_download)
+
+    def is_short_of_memory(plan: Plan | PlacementBlocked) -> bool:
+        return isinstance(plan, PlacementBlocked) and plan.reason is PendingReason.INSUFFICIENT_MEMORY
+
+    plan = plan_with(default_tokens or lost.context_tokens)
+    if not default_tokens or not may_shorten or not is_short_of_memory(plan):
+        return plan
+    floor = 0 if state.nodes.keys() >= {*lost.node_ids} else min(default_tokens // 2, lost.context_tokens)
+    lengths = [length for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP) if length >= floor]
+    n_fitting = bisect_left(lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
+    return plan_with(lengths[max(0, n_fitting - 1)]) if lengths else plan
 
 
 def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
@@ -131,7 +195,10 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
         feasible = [plan for plan in feasible if has_multimodal(state.nodes[plan.node_ids[0]].facts)] or feasible
     if feasible:
         former_shards = [shard for shards in layouts for shard in shards]
-        best = min(feasible, key=lambda plan: _estimate_download_bytes(state, plan, former_shards))
+        best = min(
+            feasible,
+            key=lambda plan: (_lacks_disk(plan, former_shards), _estimate_download_bytes(state, plan, former_shards)),
+        )
         reason, missing_bytes = PendingReason.DOWNLOAD_DEFERRED, _estimate_download_bytes(state, best, former_shards)
         if allow_download or missing_bytes <= LARGE_DOWNLOAD_BYTES:
             return best
@@ -169,6 +236,16 @@ def _plan_alternatives(state: State, lost: Instance) -> Iterator[Plan | Rejectio
             yield _plan_layout(state, lost, lost.shards, node_ids)
 
 
+def _lacks_disk(plan: Plan, former_shards: Sequence[Shard]) -> bool:
+    """Return whether a shard will not fit on its disk. One that the node had before does, unless it failed to."""
+    state, card = plan.problem.state, plan.problem.card
+    former = {(shard.node_id, shard.layers) for shard in former_shards}
+    return any(
+        has_full_disk(state, shard.node_id, card) or (shard.node_id, shard.layers) not in former
+        for shard in plan.shards_without_disk
+    )
+
+
 def _estimate_download_bytes(state: State, plan: Plan, former_shards: Sequence[Shard]) -> int:
     """Estimate a plan's downloads. The state forgets a lost node's files, so its former shards count as present."""
     card, n_missing = plan.problem.card, 0
@@ -192,7 +269,7 @@ class RescheduleTracker:
 
     def __init__(self) -> None:
         """Track since when each instance has needed other nodes, and the inputs for which a command had no effect."""
-        self._pending_since: dict[str, float] = {}
+        self._pending_since: dict[object, float] = {}
         self._broken_since: dict[str, float] = {}
         self._noop_inputs: dict[ReconcilePlacement, object] = {}
 
@@ -213,7 +290,7 @@ class RescheduleTracker:
         commands = [
             ReconcilePlacement(placement_id=instance.placement_id)
             for instance in state.instances.values()
-            if instance.placement is None or _is_stuck_downloading(state, instance)
+            if instance.placement is None or _is_stuck_downloading(state, instance) or _is_out_of_disk(state, instance)
         ]
         broken = {*find_broken_links(state, state.nodes)}
         previous, self._broken_since = self._broken_since, {}
@@ -222,15 +299,17 @@ class RescheduleTracker:
                 since = self._broken_since[instance_id] = previous.get(instance_id, now)
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
                 commands.append(ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download))
-        previous, self._pending_since = self._pending_since, {}
+        pending_since, self._pending_since = self._pending_since, {}
         for placement_id, pending in state.pending_placements.items():
-            instance_id, keep_alive = pending.instance.instance_id, pending.instance.keep_alive_seconds
-            since = self._pending_since[instance_id] = previous.get(instance_id, now)
+            key, keep_alive = (pending.instance.instance_id, pending.since), pending.instance.keep_alive_seconds
+            since = self._pending_since[key] = pending_since.get(key, now)
             commands.append(
                 ReconcilePlacement(
                     placement_id=placement_id,
                     allow_download=now - since >= DOWNLOAD_GRACE_SECONDS,
                     is_expired=keep_alive is not None and now - since >= keep_alive,
+                    is_rejoin_overdue=now - since >= REJOIN_SECONDS,
+                    is_pause_over=now - since >= PAUSE_SECONDS,
                 )
             )
         return commands

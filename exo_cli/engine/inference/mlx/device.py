@@ -1,6 +1,7 @@
 """Detect and configure MLX backends. MLX is imported lazily, because only the runner process needs it."""
 
 import ctypes
+import os
 import platform
 import sys
 import time
@@ -11,6 +12,7 @@ from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.installation import backend_install_command
+from exo_cli.engine.system.node_options import MAX_MEMORY_ENV
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 _MIN_GLIBC = (2, 35)
@@ -77,6 +79,8 @@ def available_bytes() -> int:
     """Return the memory left for arrays: free VRAM on CUDA, else free RAM, within the working set on Metal."""
     import mlx.core as mx
 
+    if os.environ.get(MAX_MEMORY_ENV):
+        return 0
     free_bytes = int(mx.device_info().get("free_memory", memory_bytes()[1])) + mx.get_cache_memory()
     if limit_bytes := working_set_bytes():
         return max(0, min(free_bytes, limit_bytes - mx.get_active_memory()))

@@ -6,7 +6,7 @@ MLX is not imported until `connect` or `load`, because a runner may first wait h
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
@@ -25,7 +25,8 @@ from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
+    from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
+    from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, LeaderRank, Ring
     from exo_cli.engine.inference.mlx.rank_cache import RankCache
     from exo_cli.engine.inference.mlx.scheduler import Scheduler
     from exo_cli.engine.inference.mlx.shard_loader import LeaderShard
@@ -45,11 +46,16 @@ class MlxEngine:
             raise EngineError(f"rank {setting.shard.rank} has no layers", "bad_shard")
         self._config = setting
         self._ring: Ring | None = None
+        self._tls_channel: TlsChannel | None = None
+        self._load_result: LoadResult | None = None
         self._leader: LeaderShard | None = None
         self._follower: FollowerRank | None = None
         self._scheduler: Scheduler | None = None
         self._spare_bytes: Sequence[int] = ()
         self.max_concurrent_requests = 1
+        self._forget_tasks()
+
+    def _forget_tasks(self) -> None:
         self._tasks_received = self._tasks_finished = 0
         self._answers: list[tuple[str, EngineOutput]] = []
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
@@ -65,10 +71,22 @@ class MlxEngine:
 
             channel: Channel | None = None
             if key := self._config.resources.ring_key:
-                channel = TlsChannel(ring, rank, key)
+                channel = self._tls_channel = TlsChannel(ring, rank, key, self._config.resources.is_interrupted)
             elif devices := self._config.resources.rdma_devices:
                 channel = JacclChannel(ring[0], devices, rank)
-            self._ring = Ring(ring, rank, channel=channel)
+            if self._ring is not None and channel is not None:
+                self._ring.replace_channel(channel)
+            else:
+                self._ring = Ring(ring, rank, channel=channel)
+
+    def disconnect(self) -> None:
+        """Leave a TLS ring, keeping the weights. The KV caches are useless without those of the other ranks."""
+        if self._tls_channel is None:
+            raise EngineError("only a TLS ring can be joined again", "no_ring")
+        self._tls_channel.close()
+        self._scheduler = None
+        self._forget_tasks()
+        (self._follower or cast("LeaderRank", self._loaded.model_runner)).reset()
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the shard's layers, and the tokenizer on rank 0."""
@@ -76,6 +94,9 @@ class MlxEngine:
 
         if self._config.shard.world_size > 1 and self._ring is None:
             raise EngineError("cannot load a shard before joining the ring", "no_ring")
+        if self._ring is not None and self._load_result is not None:
+            self._ring.repeat_votes()
+            return self._load_result
         # OpenBLAS threads spin: two ranks with two threads each ran 20 times slower on two cores.
         device.set_blas_threads(1 if self._ring else self._config.threads)
         device.set_wired_limit()
@@ -88,7 +109,8 @@ class MlxEngine:
             self._follower = loader.create_follower(self._ring)
         else:
             self._leader = loader.create_leader(cancelled)
-        return LoadResult(loader.model_bytes, loader.precision.note)
+        self._load_result = LoadResult(loader.model_bytes, loader.precision.note)
+        return self._load_result
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Prefill one chunk and decode a few tokens, driven by rank 0, then create the scheduler."""

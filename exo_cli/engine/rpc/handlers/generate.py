@@ -48,7 +48,7 @@ class GenerationHandlers:
         """Generate a chat completion from `model` and the fields of `ChatParams`.
 
         Emits `waiting`, `started`, `chunk`, `reasoning` and `call`. Returns the usage, seed, finish reason and matched
-        stop string (`stopped_by`). `timeout_seconds` bounds only the wait for a ready instance. With `place`, a model
+        stop string (`stopped_by`). `timeout_seconds` bounds each wait for a ready instance. With `place`, a model
         that has no instance is placed on demand. With `report_prompt`, a `prompt` event precedes the output.
         With `report_progress`, it also emits `prefill` (`prefilled_tokens`, `prompt_tokens`, `cached_tokens`).
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
@@ -165,7 +165,8 @@ class _Generation:
         return result["item"]["usage"]["prompt_tokens"]
 
     async def _run_attempts(self, route: Route) -> rpc.ItemResult[rpc.Generation]:
-        policy = MigrationPolicy(self._node.state, route.instance)
+        timeout_seconds = self._deadline.seconds if self._deadline.is_total else None
+        policy = MigrationPolicy(self._node.state, route.instance, timeout_seconds)
         response = ResponseTracker(self._request, trio.current_time())
         while True:
             task_id = random_id("t")

@@ -14,7 +14,7 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, choose_plan, estimate_tokens_per_second
-from exo_cli.engine.core.placement.context_length import extend_context
+from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -88,7 +88,7 @@ def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> rpc.ModelFit:
     }  # fmt: skip
     if isinstance(plan, Rejection):
         return {**item, "why_not": plan.reason}
-    plan = extend_context(plan)
+    plan = default_context_plan(plan)
     problem, layers = plan.problem, [shard.layers for shard in plan.shards]
     predicted = DecodeModel(problem.state, problem.command).tokens_per_second(problem.strategy, plan.node_ids, layers)
     shortfall, speed = plan.missing_bytes, predicted or estimate_tokens_per_second(plan, entry.active_fraction)

@@ -170,8 +170,9 @@ class RequestRouter:
                 awaited_id = starting[0].instance_id
                 text = f"waiting for {awaited_id}: {instance_status(state, starting[0])[1]}"
             elif pending:
-                awaited_id = _require_rescheduling(state, pending).instance_id
-                text = f"waiting for {awaited_id}: rescheduling"
+                awaited = _require_expected(state, pending)
+                awaited_id = awaited.instance.instance_id
+                text = f"waiting for {awaited_id}: {describe_pending(state, awaited)}"
             else:
                 placement = await self._place_on_demand(
                     self._no_instance_error(model, instances, request),
@@ -332,11 +333,11 @@ def _can_serve(
     return is_capable and serves_model(instance, model, context_tokens)
 
 
-def _require_rescheduling(state: State, pending: Sequence[PendingPlacement]) -> Instance:
-    """Return a lost instance that the master is about to replace. Raises UnavailableError if all are blocked."""
+def _require_expected(state: State, pending: Sequence[PendingPlacement]) -> PendingPlacement:
+    """Return a placement that is paused or about to be rescheduled. Raises UnavailableError if all are blocked."""
     for placement in pending:
-        if placement.reason is PendingReason.RESCHEDULING:
-            return placement.instance
+        if placement.holds_requests:
+            return placement
     instance = pending[0].instance
     is_deferred = pending[0].reason is PendingReason.DOWNLOAD_DEFERRED
     raise UnavailableError(

@@ -13,6 +13,7 @@ import httpx2
 from huggingface_hub.constants import MAX_HTTP_DOWNLOAD_SIZE
 
 from exo_cli.engine.core.errors import PERMANENT, FailedError
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.weight_files import FileSelection
 from exo_cli.engine.store.files import FULL_MODEL, is_weight_file, missing_files
 from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
@@ -206,7 +207,9 @@ def download_model(
         }
         needed, free = manifest.total_bytes - sum(downloaded.values()), shutil.disk_usage(folder).free
         if needed > free:
-            raise no_space_error(name, folder, f"needs {needed} more bytes, {free} available")
+            raise no_space_error(
+                name, folder, f"needs {format_bytes(needed)}, {format_bytes(free)} available", needed - free
+            )
         progress = ProgressTracker(manifest.total_bytes, downloaded, on_progress)
         urls = {file: hub.file_url(name, manifest.commit, file) for file in missing}
         if missing and manifest.gguf_file:  # the manifest does not record subdirectories
@@ -234,9 +237,10 @@ def download_concurrently(download_file: Callable[[str], None], files: list[str]
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def no_space_error(name: str, folder: Path | None, reason: str) -> FailedError:
-    """Build the error for insufficient disk space."""
+def no_space_error(name: str, folder: Path | None, reason: str, missing_bytes: int = 0) -> FailedError:
+    """Build the error for insufficient disk space. `missing_bytes` is the shortfall, if known."""
     details: dict[str, object] = {"permanent": True, "path": str(folder)}
+    details |= {"missing_bytes": missing_bytes} if missing_bytes else {}
     return FailedError(
         f"not enough disk space for {name} in {folder}: {reason}", f"df -h {folder}", code="no_space", details=details
     )

@@ -25,8 +25,9 @@ def make_cluster(size, **fields):
         (2 * required_bytes(100_000), 100_000),
         (2 * required_bytes(65_536), 65_536),
         (required_bytes(40_960), 32_768),
-        (required_bytes(20_480), 20_480),
-        (required_bytes(8192), 8192),
+        (required_bytes(20_480), 17_920),
+        (required_bytes(8192), 7168),
+        (required_bytes(8192) * 16 // 15 + 1, 8192),
     ],
 )
 def test_default_context_grows_with_memory_without_adding_nodes(size, expected):
@@ -52,4 +53,4 @@ def test_default_context_evicts_nothing():
     nodes = {"a": make_node_facts(memory_bytes=0, model_memory_bytes=size)}
     state = make_state(nodes=nodes, instances=[other], runners={"i-0": "Ready"})
     [created] = decide_place(state, select_context(state, make_place_command(CARD, evict=True)), "x", ())
-    assert created.instance.context_tokens == 16_384
+    assert created.instance.context_tokens == 14_336

@@ -280,7 +280,7 @@ def test_disk_space_is_checked_before_download(hub, fetch, monkeypatch):
     free = shutil.disk_usage(fetch.folder.parent)._replace(free=1000)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: free)
     with pytest.raises(
-        errors.FailedError, match=r"not enough disk space for org/tiny in .*: needs \d+ more bytes, 1000 available"
+        errors.FailedError, match=r"not enough disk space for org/tiny in .*: needs [\d.]+ \w+, 1000 B available"
     ) as caught:
         fetch()
     assert (caught.value.code, caught.value.details["permanent"]) == ("no_space", True)
@@ -473,7 +473,7 @@ kill $! 2>/dev/null
 
 @pytest.mark.system
 @pytest.mark.parametrize(
-    ("size", "message"), [("600k", r"needs \d+ more bytes, \d+ available"), ("4m", "No space left.*")]
+    ("size", "message"), [("600k", r"needs [\d.]+ \w+, [\d.]+ \w+ available"), ("4m", "No space left.*")]
 )
 def test_full_disk_fails_without_retry(hub, fetch, size, message):
     hub.chunk_delay_seconds = 0.1

@@ -158,6 +158,7 @@ class Status(MasterLink):
     node_states: dict[str, int]
     instances: int
     instance_states: dict[str, int]
+    shortened_contexts: "list[Instance]"
     downloads: list[Download]
     chats: int
     open_streams: int
@@ -305,6 +306,7 @@ class Instance(Outcome, Warned, total=False):
     strategy: str
     engine: str
     context_tokens: int
+    shortened_from_tokens: int
     encrypted: bool
     keep_alive_seconds: int | None
     placement_id: str

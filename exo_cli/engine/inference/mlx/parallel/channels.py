@@ -4,7 +4,7 @@ import json
 import math
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
 import mlx.core as mx
@@ -69,7 +69,9 @@ class TlsChannel(Channel):
 
     group = None
 
-    def __init__(self, addresses: Sequence[str], rank: int, key: Secret) -> None:
+    def __init__(
+        self, addresses: Sequence[str], rank: int, key: Secret, is_interrupted: Callable[[], bool] = lambda: False
+    ) -> None:
         """Block until all ranks have proved that they hold `key`. Raises EngineError."""
         from exo_cli.engine.net.nng import RingLink
 
@@ -79,7 +81,7 @@ class TlsChannel(Channel):
         buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
         own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
         try:
-            self._link = RingLink(own, following, key, buffer)
+            self._link = RingLink(own, following, key, buffer, is_interrupted)
             self._link.wait_connected(_TLS_CONNECT_SECONDS)
             # The planner starts the last rank only while all others are still connecting.
             self.all_agree(True)
@@ -100,6 +102,9 @@ class TlsChannel(Channel):
             self._link.send(bytes([vote]))
             vote &= bool(self._link.receive()[0])
         return vote
+
+    def close(self) -> None:
+        self._link.close()
 
 
 def split_ring_address(address: str) -> tuple[str, int]:

@@ -29,6 +29,10 @@ class Leader(LeaderRank):
         self.num_microbatches = ring.size
         self._pending_results: deque[list[mx.array | EngineError]] = deque()
 
+    def reset(self) -> None:
+        self._pending_results.clear()
+        super().reset()
+
     def _drain_results(self) -> None:
         while self._pending_results:
             self._receive_result()

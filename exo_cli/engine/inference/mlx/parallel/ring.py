@@ -129,8 +129,13 @@ class Ring:
         self._is_oversubscribed = self.group is not None and self.local_ranks > usable_cpu_count()
         self._recent_waits: deque[float] = deque(maxlen=_WAIT_HISTORY_SIZE)
         self._waiting_since: float | None = None
+        self._votes: list[tuple[bool, bool]] = []
         self._timeout_seconds = float(os.environ.get(RING_TIMEOUT_ENV, _TIMEOUT_SECONDS))
         threading.Thread(target=self._run_watchdog, daemon=True).start()
+
+    def replace_channel(self, channel: Channel) -> None:
+        """Continue with a new group of the same shape. Sharded layers hold on to an MLX group, so it cannot be one."""
+        self._channel = channel
 
     def send(self, header: FrameHeader, hidden: mx.array | None = None, *, blocking: bool = True) -> None:
         """Send a frame to the next rank, asynchronously unless `blocking`. COMPUTE carries `hidden` [B, L, D]."""
@@ -171,7 +176,15 @@ class Ring:
     def all_agree(self, vote: bool) -> bool:
         """Block until every rank has voted, and return whether all voted True."""
         with self.guard_communication():
-            return self._channel.all_agree(vote)
+            result = self._channel.all_agree(vote)
+        self._votes.append((vote, result))
+        return result
+
+    def repeat_votes(self) -> None:
+        """Cast the votes of loading again, for the ranks of a new group. Raises GroupLostError if a result changed."""
+        votes, self._votes = self._votes, []
+        if any(self.all_agree(vote) != result for vote, result in votes):
+            raise GroupLostError(f"rank {self.rank} must load again, because the options of another node changed")
 
     def open_all_reduce(self, is_usable: bool) -> "SocketAllReduce | None":
         """Connect a direct all-reduce, if the ring uses TCP and every rank can use one. All ranks must call this."""
@@ -263,6 +276,11 @@ class LeaderRank(ABC):
         self._ring.send(FrameHeader(Op.HEADROOM, positions=device.available_bytes() >> 20))
         return self._ring.receive().positions << 20
 
+    def reset(self) -> None:
+        """Forget this rank's caches and unfinished passes, without using the ring."""
+        self.rank_cache.clear()
+        self._stage.image_inputs = None
+
     def start_timers(self) -> None:
         rank_timer.start()
         self._ring.send(FrameHeader(Op.START_TIMER))
@@ -339,6 +357,11 @@ class FollowerRank(ABC):
     @abstractmethod
     def _handle_compute(self, header: FrameHeader) -> None:
         """Run this rank's part of a COMPUTE frame, or forward a FAILED frame."""
+
+    def reset(self) -> None:
+        """Forget this rank's caches and its failure, without using the ring."""
+        self.rank_cache.clear()
+        self._failure, self._has_missed_pass = None, False
 
     def follow(self) -> tuple[int, Exception | None]:
         """Process frames until END. Return the number of finished tasks and this rank's first error, if any."""

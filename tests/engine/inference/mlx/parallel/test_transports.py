@@ -89,14 +89,16 @@ def test_rank_is_not_connected_until_the_whole_ring_is(own, monkeypatch):
     addresses, wait_connected = make_addresses(4), RingLink.wait_connected
     previous, _ = (own(RingLink(*map(split_ring_address, addresses[rank : rank + 2]), KEY, 1)) for rank in (0, 2))
 
+    interrupted = []
+
     def give_up_on_last_rank(link, seconds):
         wait_connected(own(link), seconds)
         wait_until(lambda: previous._outgoing.pipes, "the connection", 60)
-        previous._outgoing.pipes[0].close()
+        interrupted.append(True)
 
     monkeypatch.setattr(RingLink, "wait_connected", give_up_on_last_rank)
     with pytest.raises(EngineError, match="rank 1 cannot join"):
-        TlsChannel(addresses, 1, KEY)
+        TlsChannel(addresses, 1, KEY, lambda: bool(interrupted))
 
 
 @pytest.mark.parametrize("key", [None, Secret(bytes(32)), SECRET.derive_ring_key("i-2")])
@@ -116,12 +118,30 @@ def test_host_without_the_key_cannot_take_the_place_of_a_rank(key, own):
     assert first.receive() == b"activations"
 
 
-def test_reconnection_fails_both_ranks(own):
+def test_messages_arrive_once_and_in_order_across_resets(own):
     _, links = connect_tls(2, own)
-    links[0]._outgoing.pipes[0].close()
-    for link in links:
-        with pytest.raises(ConnectionError, match="closed"):
-            link.receive()
+
+    def run(rank):
+        if rank:
+            return [bytes(links[1].receive())[:1] for _ in range(40)]
+        for number in range(40):
+            links[0].send(bytes([number]) * 100_000)
+            for pipe in links[0]._outgoing.pipes if number % 13 == 0 else ():
+                pipe.close()
+        return None
+
+    assert on_all_ranks(2, run)[1] == [bytes([number]) for number in range(40)]
+
+
+def test_wait_for_a_lost_rank_ends_when_interrupted_or_overdue(own, monkeypatch):
+    addresses, interrupted = [("127.0.0.1", free_port()) for _ in range(2)], [True]
+    link = own(RingLink(*addresses, KEY, 1, lambda: interrupted[0]))
+    with pytest.raises(ConnectionError, match="told to leave"):
+        link.receive()
+    interrupted[0] = False
+    monkeypatch.setattr(RingLink, "_GIVE_UP_SECONDS", 0.1)
+    with pytest.raises(ConnectionError, match=f"{addresses[1][1]} has not answered"):
+        link.send(b"activations")
 
 
 @pytest.mark.parametrize(("size", "floats"), [(2, 8), (2, 4 << 20), (3, 2048), (4, 2048)])

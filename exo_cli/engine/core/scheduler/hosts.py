@@ -1,0 +1,37 @@
+"""Node constraints by host name, so that `--nodes` and `--layers` follow a host that rejoins with a new node ID."""
+
+from collections.abc import Sequence
+
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.state import State
+
+
+def _members_by_name(state: State) -> dict[str, str]:
+    """Map each name that only one member has to that member's ID."""
+    names = [node.facts.name for node in state.nodes.values()]
+    return {name: node_id for name, node_id in zip(names, state.nodes, strict=True) if names.count(name) == 1}
+
+
+def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
+    """Return the names of nodes, with "" for one that is absent or shares its name with another."""
+    names = {node_id: name for name, node_id in _members_by_name(state).items()}
+    return tuple(names.get(node_id, "") for node_id in node_ids)
+
+
+def follow_hosts(state: State, lost: Instance) -> Instance:
+    """Return a lost instance with each absent node that its placement names replaced by the member of that name."""
+    if (placement := lost.placement) is None or not placement.node_names:
+        return lost
+    members = {name: key for name, key in _members_by_name(state).items() if name and key not in placement.nodes}
+    hosts = zip(placement.nodes, placement.node_names, strict=False)
+    new_ids = {key: members[name] for key, name in hosts if key not in state.nodes and name in members}
+    if not new_ids:
+        return lost
+
+    def move(shards: Sequence[Shard]) -> tuple[Shard, ...]:
+        return tuple(copy_with(shard, {"node_id": new_ids.get(shard.node_id, shard.node_id)}) for shard in shards)
+
+    nodes = tuple(new_ids.get(key, key) for key in placement.nodes)
+    placement = copy_with(placement, {"nodes": nodes, "original_shards": move(placement.original_shards or ()) or None})
+    return copy_with(lost, {"placement": placement, "shards": move(lost.shards)})

@@ -1,0 +1,62 @@
+"""Pauses: an instance that loses a node is deleted, but its processes stay loaded in case the node returns.
+
+While the placement is pending and paused, requests wait and its memory is not reserved. If all nodes return in time,
+the master creates the same instance again, and each surviving process reports its status anew. The pause also ends
+with a replacement on other nodes, with the placement, or after `PAUSE_SECONDS`.
+"""
+
+from exo_cli.engine.core.events import DeleteReason, Event
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.memory import node_memory, shard_bytes
+from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
+from exo_cli.engine.core.state import PendingPlacement, State
+
+
+def pause_events(state: State, instance: Instance, reason: DeleteReason) -> list[Event]:
+    """Return the events that pause an instance. Its runners leave the state first, as they will not report an exit."""
+    runners = ((key, state.runners[key]) for key in instance.runner_ids if key in state.runners)
+    *task_events, deletion = deletion_events(state, instance.instance_id, reason)
+    shutdowns = [runner_shutdown_event(key, runner.attempt) for key, runner in runners]
+    return [*task_events, *shutdowns, copy_with(deletion, {"is_paused": True})]
+
+
+def find_pause(state: State, instance: Instance) -> PendingPlacement | None:
+    """Return the pending placement that waits to resume this instance, if any."""
+    pending = state.pending_placements.get(instance.placement_id)
+    return pending if pending and pending.is_paused and pending.instance.shards == instance.shards else None
+
+
+def is_memory_needed(state: State, node_id: str) -> bool:
+    """Return whether an instance that is starting on a node needs the memory of the paused shards there."""
+    paused = [
+        (pending.instance, shard)
+        for pending in state.pending_placements.values()
+        if pending.is_paused and (shard := pending.instance.shard_on_node(node_id))
+    ]
+    paused_bytes = sum(shard_bytes(instance, shard) for instance, shard in paused)
+    return node_id in state.nodes and any(
+        node_memory(state, instance.engine)[node_id].usable_bytes < paused_bytes
+        for instance in state.instances.values()
+        if (shard := instance.shard_on_node(node_id))
+        and ((runner := state.runners.get(shard.runner_id)) is None or runner.status.type in _NOT_LOADED)
+    )
+
+
+_NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
+
+
+def fits_again(state: State, pending: PendingPlacement) -> bool:
+    """Return whether the nodes of a paused instance, which must all be members, have the memory to resume it.
+
+    Free memory does not matter on a node that has neither restarted nor been given to another instance.
+    """
+    instance, memory = pending.instance, node_memory(state, pending.instance.engine)
+    is_forced = instance.placement is not None and instance.placement.force
+    return is_forced or all(
+        (before == now and not memory[shard.node_id].reserved_bytes)
+        or shard_bytes(instance, shard) <= memory[shard.node_id].usable_bytes
+        for shard, before, now in zip(
+            instance.shards, pending.incarnations, state.incarnations_of(instance), strict=False
+        )
+    )

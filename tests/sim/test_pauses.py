@@ -1,0 +1,149 @@
+"""Two nodes without a spare: dropouts, restarts, partitions, reinstalls and shrinking memory."""
+
+from itertools import product
+
+import pytest
+
+from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.desired_state import PAUSE_SECONDS
+from exo_cli.engine.core.events import NodeTimedOut
+from exo_cli.engine.core.protocol.commands import DeleteInstance
+from exo_cli.engine.core.protocol.instance_json import instance_item
+from exo_cli.engine.core.tasks import TaskStatus
+from tests.sim.chats import SimChat
+from tests.sim.invariants import check_logs_converged
+from tests.sim.node import SimNode
+from tests.sim.scenario import enable_placements
+from tests.sim.test_placements import Cluster
+from tests.support.builders import MIB, make_card, make_place_command
+from tests.support.tiers import sample
+
+
+def start_split(**options):
+    cluster = Cluster(2)
+    instance_id = cluster.place(**{"nodes": ("n0", "n1"), "min_nodes": 2} | options)
+    cluster.run(3)
+    return cluster, cluster.nodes[0].replica.state.instances[instance_id]
+
+
+def cut(cluster):
+    cluster.world.partitions |= {("n0", "n1"), ("n1", "n0")}
+
+
+def count_loads(cluster):
+    return [node.executor.load_attempts for node in cluster.nodes]
+
+
+def set_memory(node, size_bytes):
+    node.facts = node.facts.model_copy(update={"model_memory_bytes": size_bytes})
+    node.deliver(FactsChanged(node.facts))
+
+
+@pytest.mark.parametrize(
+    "case",
+    sample([*product((15, 60), (0, 1), (0, 1))], (15, 1, 0)),
+)
+def test_dropout_ends_with_the_answer_and_no_reload(case):
+    seconds, rank0, client = case
+    cluster, instance = start_split(nodes=(f"n{rank0}", f"n{1 - rank0}"))
+    chat = SimChat(cluster.nodes[client], "t", instance)
+    cut(cluster)
+    cluster.run(seconds)
+    assert "paused for up to 120 s" in chat.waiting_for
+    [resumed] = cluster.settle()
+    assert (resumed.instance_id, chat.outcome, count_loads(cluster)) == (
+        instance.instance_id,
+        TaskStatus.COMPLETE,
+        [1, 1],
+    )
+
+
+@pytest.mark.parametrize("seconds", sample([1, 20], 20))
+def test_survivor_keeps_its_weights_while_the_other_node_restarts(seconds):
+    cluster, _ = start_split()
+    stopping = cluster.nodes[1]
+    stopping.deliver(FactsChanged(stopping.facts.model_copy(update={"is_stopping": True})))
+    cluster.run(0.5)
+    stopping.kill()
+    cluster.run(seconds)
+    stopping.start()
+    cluster.settle()
+    assert cluster.nodes[0].executor.load_attempts == 1
+    losses = [event.reason for event in check_logs_converged(cluster.world) if isinstance(event, NodeTimedOut)]
+    assert losses == ["stopped"] * (seconds > 10)
+
+
+@pytest.mark.parametrize("ending", ["timeout", "delete", "memory", "no-reschedule"])
+def test_pause_ends_and_frees_the_memory(ending):
+    cluster, instance = start_split(reschedule=ending != "no-reschedule")
+    survivor = cluster.nodes[0]
+    cluster.nodes[1].kill()
+    chat = SimChat(survivor, "t", instance)
+    cluster.run(15)
+    assert bool(chat.waiting_for) == bool(survivor.executor.processes) == (ending != "no-reschedule")
+    if ending == "timeout":
+        cluster.run(PAUSE_SECONDS)
+    elif ending == "delete":
+        cluster.submit(DeleteInstance(instance_id=instance.instance_id))
+    elif ending == "memory":
+        cluster.place("other", context_tokens=256)
+        assert instance.runner_ids[0] in survivor.executor.processes
+        cluster.place(make_card("big", layer_bytes=400 * MIB), force=True)
+    assert instance.runner_ids[0] not in survivor.executor.processes
+    assert bool(chat.waiting_for) == (ending == "memory")
+
+
+@pytest.mark.parametrize("host", [0, 1])
+def test_instance_that_served_through_a_partition_is_kept(host):
+    cluster = Cluster(2)
+    instance_id = cluster.place(nodes=(f"n{host}", f"n{1 - host}"))
+    [process] = cluster.nodes[host].executor.processes.values()
+    cluster.isolate("n0")
+    assert cluster.nodes[1 - host].executor.processes
+    assert [instance.instance_id for instance in cluster.settle()] == [instance_id]
+    assert [*cluster.nodes[host].executor.processes.values()] == [process]
+
+
+def test_model_stays_where_it_moved_while_its_host_slept():
+    cluster = Cluster(2)
+    cluster.place(nodes=("n1", "n0"))
+    cluster.nodes[1].sleep(25)
+    cluster.run(25)
+    assert [instance.node_ids for instance in cluster.settle()] == [("n0",)]
+
+
+@pytest.mark.parametrize("is_default", [True, False])
+def test_only_a_default_context_is_shortened(is_default):
+    card = make_card("good", context_length=8192)
+    cluster, instance = start_split(
+        model=card, layers=(card.n_layers - 1, 1), context_tokens=None if is_default else 8192
+    )
+    node = cluster.nodes[1]
+    node.kill()
+    cluster.run(15)
+    set_memory(node, instance.shards[1].memory_bytes + node.facts.memory_bytes // 32 - 1)
+    node.start()
+    cluster.run(15)
+    state = node.replica.state
+    if is_default:
+        [item] = (instance_item(state, each) for each in state.instances.values())
+        assert (item["status"], item["context_tokens"], item["shortened_from_tokens"]) == ("ready", 7680, 8192)
+    else:
+        assert instance_item(state, instance)["progress"] == "needs 1 B more memory for 8192 tokens of context"
+
+
+@pytest.mark.parametrize("layers", [None, (3, 5)])
+def test_placement_follows_a_reinstalled_host(layers):
+    cluster, instance = start_split(model=make_card("good", n_layers=8), layers=layers)
+    world, old = cluster.world, cluster.world.nodes.pop("n1")
+    old.kill()
+    cluster.run(15)
+    new = world.nodes["n2"] = SimNode(world, "n2", ("n0:7101",))
+    new.facts = new.facts.model_copy(update={"name": old.facts.name})
+    enable_placements(world)
+    new.start()
+    cluster.run(10)
+    again = make_place_command(instance.model_card, nodes=("n0", "n2"), min_nodes=2, layers=layers, reschedule=True)
+    cluster.submit(again)
+    [moved] = cluster.settle()
+    assert (moved.placement_id, moved.node_ids) == (instance.placement_id, ("n0", "n2"))
