@@ -2,7 +2,6 @@
 
 import ast
 import copy
-import ctypes
 import inspect
 import json
 import os
@@ -130,16 +129,14 @@ def test_kernel_modules():
     assert [nn.GELU(approx)._approx for approx in ("none", "precise", "fast")] == ["none", "precise", "fast"]
 
 
-@pytest.mark.parametrize(("cache_type", "arguments"), [("KVCache", ()), ("BatchKVCache", ([0],))])
-def test_fused_decoder(cache_type, arguments):
-    """A negative trim exposes a position that was written into the cache's buffer behind MLX's back."""
-    cache, zeros = getattr(import_model_module("cache"), cache_type)(*arguments), mx.zeros((1, 1, 1, 4))
-    cache.update_and_fetch(zeros, zeros)
-    ctypes.c_float.from_address(np.asarray(cache.keys).ctypes.data + zeros.nbytes).value = 7
-    cache.trim(-1)
-    keys, _ = cache.update_and_fetch(zeros, zeros)
-    assert keys[0, 0, :, 0].tolist() == [0, 7, 0]
-    assert np.asarray(cache.offset).item() == 3
+def test_graph_capture():
+    """The export keeps `depends`, numbers reductions as the rules expect, and refuses to evaluate a traced array."""
+    events = []
+    mx.export_function(events.append, lambda x: mx.depends([x.sum(0, True)], [x.max(0, True)]), mx.zeros(2))
+    primitives = [(event["name"], event["arguments"]) for event in events if event["type"] == "primitive"]
+    assert sorted(primitives) == [("Depends", []), ("Reduce", [2, [0]]), ("Reduce", [5, [0]])]
+    with pytest.raises(ValueError, match="eval"):
+        mx.export_function(events.append, np.asarray, mx.zeros(2))
 
 
 def test_cpu_recurrence():

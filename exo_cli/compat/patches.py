@@ -59,10 +59,10 @@ PATCHES = {
         ".inference.mlx.cpu.linear .inference.mlx.cpu.encoder_ops",
         "Swaps the classes of loaded modules for multithreaded kernels, and reads `GELU._approx`.",
     ),
-    "fused_decoder": Patch(
+    "graph_capture": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.fused_decoder",
-        "Runs layers as native code, which writes KV buffers by address and advances caches with a negative `trim`.",
+        ".inference.mlx.cpu.graph.tracing .inference.mlx.cpu.graph.replay .inference.mlx.cpu.all_reduce",
+        "Traces with the experimental `export_function`, replacing norms, RoPE, attention and `all_sum` meanwhile.",
     ),
     "model_fixes": Patch(
         "mlx-lm",

@@ -6,9 +6,11 @@ from pathlib import Path
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu import fused_decoder, linear, ops
+from exo_cli.engine.inference.mlx.cpu import linear, ops
+from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.loader import load_model, open_model_directory, select_precision
-from exo_cli.engine.inference.mlx.model_runner import StageSpec
+from exo_cli.engine.inference.mlx.model_runner import GenericModel, StageSpec
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.models.reference import mlx_lm_perplexity
 
 TEXT = Path(__file__).parents[1] / "data" / "perplexity.txt"
@@ -21,12 +23,14 @@ def main(path):
     layers = StageSpec(range(folder.config["num_hidden_layers"]))
     model = load_model(folder, layers, select_precision("auto"), lambda *_: None, lambda: False)
     assert linear.install_matmul_kernels(model, 2, int8=True)
-    assert fused_decoder.fuse_layers(model.model)
-    cache, losses, inputs = model.make_cache(), [], tokens[:-1]
+    adapter = GenericModel(model, import_model_module("cache").make_prompt_cache)
+    (replayer := ModelReplayer(adapter, model)).install()
+    cache, losses, inputs = adapter.new_cache(), [], tokens[:-1]
     while (start := len(losses)) < len(inputs):
         end = start + (64 if start + 128 < len(inputs) else 1)  # Prefill, then decode the last tokens.
-        logits = np.array(model(mx.array([inputs[start:end]]), cache=cache)[0], np.float64)
+        logits = np.array(adapter.forward_tokens(mx.array([inputs[start:end]]), cache)[0], np.float64)
         losses.extend(np.log(np.exp(logits).sum(-1)) - logits[np.arange(end - start), tokens[start + 1 : end + 1]])
+    assert not replayer.failures
     print(expected, np.exp(np.mean(losses)))
 
 

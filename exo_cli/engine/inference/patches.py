@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from importlib.util import find_spec, module_from_spec
 from types import ModuleType
 from typing import Any
@@ -21,9 +22,14 @@ def replace_function(owner: object, name: str, replacement: object) -> None:
     get_original(owner, name)
     current = getattr(owner, name)
     setattr(owner, name, replacement)
-    for module_name, module in list(sys.modules.items()):
-        if module_name.startswith(_MODEL_PACKAGES) and vars(module).get(name) is current:
+    for module in _list_model_modules(len(sys.modules), next(reversed(sys.modules))):
+        if vars(module).get(name) is current:
             setattr(module, name, replacement)
+
+
+@lru_cache(maxsize=1)
+def _list_model_modules(_n_modules: int, _last_import: str) -> list[ModuleType]:
+    return [module for name, module in list(sys.modules.items()) if name.startswith(_MODEL_PACKAGES)]
 
 
 @contextmanager

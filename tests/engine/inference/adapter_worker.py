@@ -21,7 +21,7 @@ HAS_KERNELS = device.has_cpu_kernels()
 
 
 def run_case(folder, strategy, rank, size, ring):
-    """Modes: `auto` is the default CPU path, `stored` has no fused layers or int8, and `mlx` has no CPU kernels."""
+    """Modes: `auto` is the default CPU path, `stored` has no graph capture or int8, and `mlx` has no CPU kernels."""
     mode = folder.name.partition("@")[2]
     n_layers = get_text_config(json.loads((folder / "base" / "config.json").read_text()))["num_hidden_layers"]
     instance = make_instance("mlx", layers=n_layers, ranks=size, strategy=strategy, context=64)

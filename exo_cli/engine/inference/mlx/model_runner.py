@@ -97,11 +97,15 @@ class ModelAdapter(Protocol):
     def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
         """Run tokens [B, L] through the model and return the input for `compute_logits`."""
 
+    def forward_prompt(self, tokens: mx.array, cache: PromptCache) -> mx.array:
+        """Like `forward_tokens`, for the last position only."""
+        return self.forward_tokens(tokens, cache)[:, -1:]
+
     def compute_logits(self, hidden: mx.array) -> mx.array:
         """Return the last position's logits [B, V]."""
 
 
-class GenericModel:
+class GenericModel(ModelAdapter):
     """A `ModelAdapter` for any mlx-lm architecture, treated as a black box."""
 
     allows_padded_prefill = False
@@ -168,7 +172,7 @@ class LocalModelRunner:
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill a chunk [B, L], optionally returning the last position's logits [B, V]."""
         cache = self.kv_caches.get(cache_id)
-        hidden = self._model.forward_tokens(tokens, cache)
+        hidden = self._model.forward_prompt(tokens, cache)
         if return_logits:
             return self._model.compute_logits(hidden)
         mx.eval(cache_state(cache))
@@ -197,7 +201,7 @@ class StageSpec:
     is_first_rank: bool = True
 
 
-class Stage:
+class Stage(ModelAdapter):
     """One rank's layers of a natively supported model.
 
     Running the stages in order matches the full model bit for bit. Placeholders stand in for other ranks' layers,

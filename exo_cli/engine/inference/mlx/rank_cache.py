@@ -157,7 +157,9 @@ def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> No
     """Advance the leaf caches of other ranks' layers, from which masks and RoPE offsets may be derived."""
     for cache in caches:
         cache.is_placeholder = True
-        if is_recurrent(cache):
+        if hasattr(cache, "defer"):  # A stand-in, during graph capture.
+            cache.defer(lambda real: advance_placeholders([real], rows, positions))
+        elif is_recurrent(cache):
             # Rows can be extracted from a batch only if every state exists.
             cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]
             cache.advance(positions)

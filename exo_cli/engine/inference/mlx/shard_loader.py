@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.sharding import is_splittable
@@ -22,7 +22,14 @@ from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabu
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, quantize_kv_cache
 from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.lora.adapter import Adapter
-from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, ModelRunner, Stage, StageSpec
+from exo_cli.engine.inference.mlx.model_runner import (
+    GenericModel,
+    LocalModelRunner,
+    ModelAdapter,
+    ModelRunner,
+    Stage,
+    StageSpec,
+)
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
 from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig
 from exo_cli.engine.inference.mlx.speculation import SpeculationConfig, estimate_verify_costs
@@ -33,6 +40,8 @@ from exo_cli.engine.system.resources import usable_cpu_count
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel import StrategyModule
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
+
+_Adapter = TypeVar("_Adapter", bound=ModelAdapter)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,10 +99,9 @@ class ShardLoader:
         self.model_bytes = loader.model_bytes(self._model)
         self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model, adapter)
         self.model_bytes += adapter.size_bytes if adapter else 0
+        self._all_reduce = None
         if ring and is_tensor_parallel and self.precision.float32_activations:
-            from exo_cli.engine.inference.mlx.parallel.tensor import connect_fused_decoder
-
-            connect_fused_decoder(self._model, ring)
+            self._all_reduce = ring.open_all_reduce(self.precision.fast_kernels)
         if instance.kv_bits:
             card = instance.model_card
             if card.layout is None or card.layout.kv_group_size is None:
@@ -103,7 +111,7 @@ class ShardLoader:
 
     def create_follower(self, ring: "Ring") -> "FollowerRank":
         """Return the shard as a rank that executes rank 0's commands."""
-        follower = self._strategy.Follower(Stage(self._model, self._stage_spec), ring)
+        follower = self._strategy.Follower(self._create_stage(self._model, self._stage_spec), ring)
         follower.rank_cache.files = self._open_cache_files()
         return follower
 
@@ -122,11 +130,11 @@ class ShardLoader:
         runner: ModelRunner
         if not folder.is_native:
             generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
-            runner = LocalModelRunner(generic, eager=self._is_eager)
+            runner = LocalModelRunner(self._capture(generic, self._model), eager=self._is_eager)
         elif self._ring is None:
-            runner = LocalModelRunner(Stage(self._model, self._stage_spec), eager=self._is_eager)
+            runner = LocalModelRunner(self._create_stage(self._model, self._stage_spec), eager=self._is_eager)
         else:
-            runner = leader = self._strategy.Leader(Stage(self._model, self._stage_spec), self._ring)
+            runner = leader = self._strategy.Leader(self._create_stage(self._model, self._stage_spec), self._ring)
             profiler = RankProfiler(leader)
         runner.rank_cache.files = self._open_cache_files()
         legacy_prefixes: Iterable[tuple[list[int], PromptCache]] = ()
@@ -174,7 +182,18 @@ class ShardLoader:
             loader.compute_in_weight_dtype(model)
         self.model_bytes += loader.model_bytes(model)
         self._install_cpu_kernels(model)
-        return DraftModel(Stage(model, stage_spec), card, target, draft.context_tokens)
+        return DraftModel(self._create_stage(model, stage_spec), card, target, draft.context_tokens)
+
+    def _create_stage(self, model: object, stage_spec: StageSpec) -> Stage:
+        return self._capture(Stage(model, stage_spec), model)
+
+    def _capture(self, adapter: _Adapter, model: object) -> _Adapter:
+        """Make the forward passes run as native programs, if the fast CPU kernels are in use."""
+        if self.precision.fast_kernels and self.precision.float32_activations:
+            from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+
+            ModelReplayer(adapter, model, self._all_reduce).install()
+        return adapter
 
     def _prepare_weights(self, model: object) -> None:
         if self._adapter is not None:
@@ -186,7 +205,7 @@ class ShardLoader:
             self._strategy.shard_model(model, self._ring)
 
     def _install_cpu_kernels(self, model: object, adapter: Adapter | None = None) -> tuple[bool, str]:
-        """Install CPU kernels if available, and the adapter, which wraps them and becomes part of the fused layers.
+        """Install CPU kernels if available, and the adapter, which wraps them.
 
         Return (whether decode is eager, compute mode for the disk cache key).
         """
@@ -198,7 +217,6 @@ class ShardLoader:
                 adapter.attach(model)
             return False, compute_mode
         from exo_cli.engine.inference.mlx.cpu.attention_layers import install_capped_attention
-        from exo_cli.engine.inference.mlx.cpu.fused_decoder import fuse_layers
         from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
         from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
@@ -210,8 +228,6 @@ class ShardLoader:
         eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
         if adapter is not None:
             adapter.attach(model)
-        if precision.fast_kernels and hasattr(model, "model"):
-            fuse_layers(model.model)
         return eager, f"{compute_mode}, by kernels{FAST_KERNELS_MODE if precision.fast_kernels else ''}"
 
     def _kernel_thread_count(self) -> int:

@@ -11,15 +11,20 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Self
+from typing import Any, Self
 
+import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.decoder_kernels import compile_add
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.graph.elementwise import plan_function
 from exo_cli.engine.inference.mlx.cpu.jit import Array, TaskFunction, aligned_zeros, buffer_address, compile_task
+from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, apply
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
 from exo_cli.engine.inference.mlx.parallel.channels import split_ring_address
+from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 
+_mlx_all_sum: Callable[..., mx.array] = patches.get_original(mx.distributed, "all_sum")
 _MAX_GATHER_BYTES = 1 << 16
 _CONNECT_SECONDS = 60.0
 _SPIN_NANOSECONDS = 5_000_000
@@ -170,20 +175,20 @@ class SocketAllReduce:
         return self._size == 2 or size_bytes <= _MAX_GATHER_BYTES
 
     def plan(self, buffer: Array) -> list[Array]:
-        """Return the rounds of tasks that replace a contiguous buffer of whole SIMD vectors with its sum."""
+        """Return the rounds of tasks that replace a contiguous vector with its sum."""
         rank, size_bytes = self._rank, buffer.nbytes
         scratch = self._scratch(self._size << (buffer.size - 1).bit_length())
-        parts = buffer_address(scratch) + size_bytes * np.arange(self._size)
-        parts[rank] = buffer_address(buffer)
+        parts = list(scratch[: self._size * buffer.size].reshape(self._size, -1))
+        parts[rank] = buffer
         state = buffer_address(self._status), self._outgoing.fileno(), self._incoming.fileno()
-        ends = parts + size_bytes
+        ends = [buffer_address(part) + size_bytes for part in parts]
         gather = [
             build_tasks(_compile_exchange(), *state, ends[source], ends[source - 1], size_bytes)
             for source in range(rank, rank - self._size + 1, -1)
         ]
         # The running sum starts in part 0 and moves to this rank's part, which is exact because addition commutes.
         sums = [(0, other) if other < rank else (rank, 0 if other == rank else other) for other in range(1, self._size)]
-        return gather + [build_tasks(compile_add(), parts[x], parts[y], buffer.size) for x, y in sums]
+        return gather + [plan_function("Add", [parts[x], parts[y]], parts[x]) for x, y in sums]
 
     def finish(self) -> float:
         """Return the seconds spent exchanging data since the last call. Raises OSError if a sum is invalid."""
@@ -196,3 +201,36 @@ class SocketAllReduce:
     def close(self) -> None:
         self._incoming.close()
         self._outgoing.close()
+
+
+class _AllSum(Operation):
+    """Sums a float32 array across a group, directly if that is possible and otherwise through MLX."""
+
+    is_collective = True
+
+    def __init__(self, all_reduce: SocketAllReduce | None, group: Any) -> None:
+        self._all_reduce, self._group = all_reduce, group
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        [x], [out] = inputs, outputs
+        if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):
+            return [plan_function("AsType", [x], out), *self._all_reduce.plan(out.reshape(-1))]
+
+        def sum_with_mlx() -> None:
+            with rank_timer.waiting():
+                total = _mlx_all_sum(mx.array(x), group=self._group)
+                mx.eval(total)
+            out[...] = np.asarray(total)
+
+        return [sum_with_mlx]
+
+    def finish(self) -> None:
+        if self._all_reduce is not None:
+            rank_timer.add_wait(self._all_reduce.finish())
+
+
+def all_sum(x: mx.array, *, group: Any, all_reduce: SocketAllReduce | None) -> mx.array:
+    """Compute `mx.distributed.all_sum` as a native operation, so that ranks with and without a program match."""
+    if x.dtype != mx.float32:
+        return _mlx_all_sum(x, group=group)
+    return apply(_AllSum(all_reduce, group), [x], [(x.shape, x.dtype)])[0]

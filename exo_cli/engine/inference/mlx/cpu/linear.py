@@ -38,7 +38,7 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     for module, matrix in zip(supported, matrices, strict=True):
         if int8 and users[matrix.bases[0]] == 1:
             matrix.interleave(module)
-        module.cpu_matmul = _ModuleMatmul(matrix, fuser)
+        module.cpu_matmul = ModuleMatmul(matrix, fuser)
         module_type: Any = type(module)
         patches.replace_class(module, _create_kernel_subclass(module_type))
     if precompile and cores > 1:  # Compile in the background, ahead of the first request.
@@ -77,7 +77,7 @@ class _MatmulFuser:
         return self._precomputed.pop(matrix)
 
 
-class _ModuleMatmul:
+class ModuleMatmul:
     """Matmul and embedding lookup on one module's weights, taking and returning MLX arrays."""
 
     def __init__(self, matrix: WeightMatrix, fuser: _MatmulFuser) -> None:

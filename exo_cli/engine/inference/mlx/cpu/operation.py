@@ -29,16 +29,21 @@ class Operation:
     """Whether the inputs need to be contiguous only in their last axis."""
     in_place: Mapping[int, int] = MappingProxyType({})
     """For each output that may share memory with an input, the index of that input."""
+    is_collective = False
+    """Whether other ranks take part, so that the operation must keep its order and cannot be dropped."""
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         """Return the steps that fill the contiguous `outputs`. The contents of all buffers are still undefined.
 
-        Addresses must appear in the task arrays themselves, where a program can relocate them.
+        A program may plan several shallow copies of an operation, and keeps each copy for as long as its steps.
         """
         raise NotImplementedError
 
     def bind(self, cache: Any) -> None:
         """Advance the cache given to `apply` and point the planned steps at it. This precedes every run."""
+
+    def finish(self) -> None:
+        """Raise an error if a collective operation has failed. This follows every run."""
 
 
 class _Capture(threading.local):
@@ -67,6 +72,7 @@ def apply(
         operation.bind(cache)
     for step in steps:
         step() if callable(step) else pool.run(step)
+    operation.finish()
     return [from_numpy(result, dtype) for result, (_, dtype) in zip(results, outputs, strict=True)]
 
 

@@ -115,17 +115,17 @@ def rope(
 def _rope_cos_sin(
     offsets: tuple[int, ...], length: int, dims: int, scale: float, base_or_freqs: Any
 ) -> tuple[Array, Array]:
-    """Return the RoPE cosines and sines, each [B, 1, L, dims / 2]. Cached because all layers share them.
-
-    `base_or_freqs` is the RoPE base, or MLX's `freqs` array as float32 bytes.
-    """
-    if isinstance(base_or_freqs, bytes):
-        inv_freq = 1 / np.frombuffer(base_or_freqs, np.float32)
-    else:
-        inv_freq = np.exp(np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(base_or_freqs) / (dims // 2)))
+    """Return the RoPE cosines and sines, each [B, 1, L, dims / 2]. Cached because all layers share them."""
     positions = np.array(offsets, np.float32)[:, None, None, None] + np.arange(length, dtype=np.float32)[:, None]
-    angles = positions * np.float32(scale) * inv_freq
+    angles = positions * np.float32(scale) * inverse_frequencies(dims, base_or_freqs)
     return np.cos(angles), np.sin(angles)
+
+
+def inverse_frequencies(dims: int, base_or_freqs: Any) -> Array:
+    """Return RoPE's angle per position, [dims / 2], for a base or for MLX's `freqs` array as float32 bytes."""
+    if isinstance(base_or_freqs, bytes):
+        return 1 / np.frombuffer(base_or_freqs, np.float32)
+    return np.exp(np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(base_or_freqs) / (dims // 2)))
 
 
 def attention(

@@ -34,7 +34,7 @@ def is_adaptable(module: Any) -> bool:
 
 
 def attach_update(module: Any, update: LowRankUpdate) -> None:
-    """Make calls to a module include `update`. The fused CPU decoder reads it from the attribute `lora`."""
+    """Make calls to a module include `update`."""
     module.lora = update
     patches.replace_class(module, _create_adapted_subclass(module.__class__))
 

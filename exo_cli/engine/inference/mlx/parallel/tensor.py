@@ -45,13 +45,6 @@ def shard_model(model: Any, ring: Ring) -> None:
         parts.language_model.args = args
 
 
-def connect_fused_decoder(model: Any, ring: Ring) -> None:
-    """Give the fused CPU decoder a direct all-reduce, if every rank has such a decoder. All ranks must call this."""
-    decoder: Any = getattr(get_model_parts(model).backbone.layers[0], "fused_decoder", None)
-    if all_reduce := ring.open_all_reduce(decoder is not None):
-        decoder.all_reduce = all_reduce
-
-
 class Leader(LeaderRank):
     """Rank 0 of a tensor-parallel group, which also computes the embeddings and logits."""
 

@@ -1,0 +1,102 @@
+"""Turn a traced graph into a schedule of native operations."""
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+from exo_cli.engine.inference.mlx.cpu.graph.matmuls import Projection, project
+from exo_cli.engine.inference.mlx.cpu.graph.primitives import RULES
+from exo_cli.engine.inference.mlx.cpu.graph.scalar_functions import DTYPES, FLOAT_TYPES, FUNCTIONS
+from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call, Schedule
+from exo_cli.engine.inference.mlx.cpu.graph.tracing import Graph, Node, Variable
+from exo_cli.engine.inference.mlx.cpu.graph.views import Value, View
+from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, Operation
+
+
+class Lowering:
+    """The `calls` that compute a graph's `output` from its `inputs`, and update the recurrent states."""
+
+    def __init__(self, graph: Graph) -> None:
+        """Raises CaptureError if the graph has an unsupported primitive or type."""
+        self._graph, self._schedule = graph, Schedule()
+        self.calls, self.inputs = self._schedule.calls, [View.allocate(*variable[1:]) for variable in graph.inputs]
+        self._values: dict[str, Value] = {
+            name: view for (name, *_), view in zip(graph.inputs, self.inputs, strict=True)
+        }
+        results = [graph.output, *filter(None, graph.new_states)]
+        self._uses = Counter(name for name, _, _ in results)
+        self._siblings: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
+        nodes = self._drop_unused(graph.nodes)
+        self._overwritable: set[str] = set()
+        states = [new and View.allocate(*new[1:], index) for index, new in enumerate(graph.new_states)]
+        for old, view in zip(graph.old_states, states, strict=True):
+            if old and view:
+                self._values[old[0]] = view
+                self._overwritable |= {old[0]} if self._uses[old[0]] == 1 else set()
+        self._state_names = {new[0] for new in graph.new_states if new}
+        for node in nodes:
+            if node.outputs[0][0] not in self._values:
+                self._lower(node)
+        self.output = self._detach(self._get(graph.output))
+        stores = [(self._get(new), view) for new, view in zip(graph.new_states, states, strict=True) if new and view]
+        for source, target in [(self._detach(source), target) for source, target in stores if source != target]:
+            self._schedule.store(source, target)
+
+    def _drop_unused(self, nodes: Sequence[Node]) -> list[Node]:
+        """Return the nodes that matter. Count the uses of each array, and group the matmuls by their inputs."""
+        kept = []
+        for node in reversed(nodes):
+            has_effects = node.cache_index is not None or (node.operation and node.operation.is_collective)
+            if has_effects or any(name in self._uses for name, _, _ in node.outputs):
+                kept.append(node)
+                self._uses.update([name for name, _, _ in node.inputs])
+                if isinstance(node.operation, Projection):
+                    self._siblings[tuple(node.inputs)].insert(0, node)
+        return kept[::-1]
+
+    def _get(self, variable: Variable) -> Value:
+        name, shape, dtype = variable
+        if name not in self._values:
+            array = self._graph.constants[name]
+            is_literal = array.size == 1 and not shape and dtype in FLOAT_TYPES
+            self._values[name] = (
+                self._schedule.constant(float(array), dtype, shape) if is_literal else View.of_constant(array)
+            )
+        return self._schedule.latest(self._values[name])
+
+    def _detach(self, value: Value) -> View:
+        """Return a value in a temporary of its own, which no update of a state can change."""
+        is_detached = isinstance(value, View) and value.buffer.is_temporary and value.fills_buffer
+        return self._schedule.evaluate(value) if is_detached else self._schedule.copy(value)
+
+    def _lower(self, node: Node) -> None:
+        inputs, outputs = [self._get(variable) for variable in node.inputs], node.outputs
+        if not DTYPES.issuperset(dtype for _, _, dtype in (*node.inputs, *outputs)):
+            raise CaptureError(f"{node.name} has an unsupported type")
+        results: Sequence[Value]
+        if isinstance(node.operation, Projection):
+            siblings = self._siblings[tuple(node.inputs)]
+            outputs = [sibling.outputs[0] for sibling in siblings]
+            results = project(self._schedule, [sibling.operation for sibling in siblings], *inputs)
+        elif node.operation is not None:
+            results = self._call(node, node.operation, inputs)
+        elif node.name in RULES:
+            result = RULES[node.name](self._schedule, node, *inputs)
+            results = result if isinstance(result, list) else [result]
+        elif node.name in FUNCTIONS and not any(node.arguments if node.name == "Equal" else ()):
+            results = [self._schedule.apply(node.name, outputs[0][2], *inputs)]
+        else:
+            raise CaptureError(f"{node.name} is not supported")
+        for (name, shape, dtype), value in zip(outputs, results, strict=True):
+            if (value.shape, value.dtype) != (shape, dtype):
+                raise CaptureError(f"{node.name} gives {value.dtype} {value.shape}, not {dtype} {shape}")
+            is_in_place = isinstance(value, View) and value.buffer.state_index is not None and value.fills_buffer
+            self._values[name] = self._detach(value) if name in self._state_names and not is_in_place else value
+
+    def _call(self, node: Node, operation: Operation, values: Sequence[Value]) -> list[View]:
+        inputs = [self._schedule.contiguous(value, only_rows=operation.accepts_strides) for value in values]
+        outputs = [View.allocate(shape, dtype) for _, shape, dtype in node.outputs]
+        for target, source in operation.in_place.items():
+            if node.inputs[source][0] in self._overwritable and node.inputs[source][1:] == node.outputs[target][1:]:
+                outputs[target] = inputs[source]
+        self.calls.append(Call(operation, inputs, outputs, node.cache_index))
+        return outputs

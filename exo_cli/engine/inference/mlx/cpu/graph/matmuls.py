@@ -1,0 +1,110 @@
+"""The weight matmuls and embedding lookups of a program. Matmuls on the same input share their rounds of tasks."""
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn
+
+from exo_cli.engine.inference.mlx.cpu import grouped_matmul, matmul
+from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call, Schedule
+from exo_cli.engine.inference.mlx.cpu.graph.views import Expression, Value, View
+from exo_cli.engine.inference.mlx.cpu.jit import Array
+from exo_cli.engine.inference.mlx.cpu.matmul import WeightMatrix
+from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, apply
+
+nn: Any = mlx.nn  # mlx.nn has no type annotations.
+
+
+class Projection(Operation):
+    """Multiplies x [P, I] by `matrices`, or with indices [P, top_k] by their experts. `project` allocates for it."""
+
+    def __init__(self, *matrices: WeightMatrix) -> None:
+        self.matrices = matrices
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        addresses = [array.ctypes.data for array in (*inputs, *outputs)]
+        if len(inputs) == 1:
+            return [*matmul.plan_matmul(self.matrices, len(inputs[0]), *addresses)]
+        return [*grouped_matmul.plan_gather_matmul(self.matrices, *inputs[1].shape, *addresses)]
+
+
+class _Lookup(Operation):
+    def __init__(self, matrix: WeightMatrix) -> None:
+        self._matrix = matrix
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        indices, out = inputs[0].reshape(-1), outputs[0].reshape(-1, self._matrix.columns)
+        return [lambda: out.__setitem__(..., self._matrix.dequantize_rows(indices))]
+
+
+def record_matmul(module: Any, x: mx.array, indices: mx.array | None = None) -> mx.array:
+    """Record x [..., I] times the matrix, or x [..., 1, I] times the experts that `indices` [...] select."""
+    matrix = module.matrix
+    if indices is None:
+        return apply(Projection(matrix), [x], [((*x.shape[:-1], matrix.rows), mx.float32)])[0]
+    shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2], matrix.rows)
+    return apply(Projection(matrix), [x, indices], [(shape, mx.float32)])[0]
+
+
+def record_lookup(module: Any, indices: mx.array) -> mx.array:
+    """Record a lookup of the rows at `indices`."""
+    return apply(_Lookup(module.matrix), [indices], [((*indices.shape, module.matrix.columns), mx.float32)])[0]
+
+
+def project(schedule: Schedule, operations: Sequence[Any], x: Value, indices: Value | None = None) -> list[View]:
+    """Schedule projections of one input as a single operation, and return each one's result."""
+    merged = Projection(*(matrix for operation in operations for matrix in operation.matrices))
+    bounds = list(itertools.accumulate((matrix.rows for matrix in merged.matrices), initial=0))
+    x = x if x.dtype == mx.float32 else schedule.apply("AsType", mx.float32, x)
+    if indices is None:
+        out = _project_dense(schedule, merged, x, bounds[-1])
+    else:
+        out = _project_experts(schedule, merged, x, indices, bounds[-1])
+    return [out.narrow(len(out.shape) - 1, start, end - start) for start, end in itertools.pairwise(bounds)]
+
+
+def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: int) -> View:
+    positions, columns = math.prod(x.shape[:-1]), x.shape[-1]
+    source = schedule.evaluate(x)
+    if not (source.buffer.is_temporary and source.fills_buffer):
+        source = schedule.copy(source)
+    source.buffer.padding_bytes = 4 * matmul.input_floats(positions, columns) - source.buffer.size_bytes
+    out = View.allocate((*x.shape[:-1], width), mx.float32)
+    out.buffer.padding_bytes = 4 * (matmul.padded_positions(positions) - positions) * width
+    schedule.calls.append(Call(operation, [source.reshape((positions, columns))], [out]))
+    return out
+
+
+def _project_experts(schedule: Schedule, operation: Projection, x: Value, indices: Value, width: int) -> View:
+    shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
+    # The experts of one position share its input.
+    top_k = shape[-2] if x.shape[-3:-1] == (1, 1) else 1
+    x = schedule.broadcast(x, (*shape[:-2], shape[-2] // top_k, *x.shape[-2:]))
+    indices = schedule.broadcast(schedule.reshape(indices, (*indices.shape, 1)), shape)
+    indices = indices if indices.dtype == mx.uint32 else schedule.apply("AsType", mx.uint32, indices)
+    positions = math.prod(shape) // top_k
+    inputs = [
+        schedule.contiguous(value).reshape((positions, size)) for value, size in ((x, x.shape[-1]), (indices, top_k))
+    ]
+    scratch = View.allocate((grouped_matmul.gather_scratch_bytes(operation.matrices, positions, top_k),), mx.uint8)
+    out = View.allocate((*shape, width), mx.float32)
+    schedule.calls.append(Call(operation, inputs, [out, scratch]))
+    return out
+
+
+def project_constant(schedule: Schedule, x: Value, weights: Value) -> View | None:
+    """Schedule `x @ weights` if they are a transposed parameter that the kernels support, as in routers and LoRA."""
+    if isinstance(weights, Expression) and weights.name == "AsType":
+        weights = weights.operands[0]
+    if not isinstance(weights, View) or weights.buffer.source is None or x.dtype != mx.float32:
+        return None
+    module = nn.Module()
+    module.weight = weight = weights.buffer.source
+    is_transposed = weights.shape[-2:] == weight.shape[::-1] and weights.strides[-2:] == (1, weights.shape[-2])
+    is_float = mx.issubdtype(weight.dtype, mx.floating)
+    if not (is_transposed and is_float and matmul.supports_module(module)):
+        return None
+    return project(schedule, [Projection(WeightMatrix(module))], x)[0]

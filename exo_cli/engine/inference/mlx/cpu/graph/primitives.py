@@ -1,0 +1,193 @@
+"""Each supported MLX primitive, other than the elementwise ones, in terms of a `Schedule`.
+
+A rule takes the schedule, the node and its input values. The node's arguments are in the order of MLX's export.
+"""
+
+import itertools
+import math
+from collections.abc import Callable
+from functools import reduce
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.graph.matmuls import project_constant
+from exo_cli.engine.inference.mlx.cpu.graph.schedule import Schedule
+from exo_cli.engine.inference.mlx.cpu.graph.tracing import Node
+from exo_cli.engine.inference.mlx.cpu.graph.views import Value, View, map_views
+from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
+
+RESHAPES = ("ExpandDims", "Flatten", "Reshape", "Squeeze", "Unflatten")
+_REDUCTIONS = {2: "Add", 3: "Multiply", 4: "Minimum", 5: "Maximum"}
+_LOGARITHMS = ("Log2", "Log10", "Log")
+_SCATTER_ASSIGN, _SLICE_ASSIGN, _ARGMAX = 1, 4, 1
+_MAX_SCATTER_INDICES = 32
+
+
+def _reshape(schedule: Schedule, node: Node, x: Value) -> Value:
+    return schedule.reshape(x, node.outputs[0][1])
+
+
+def _slice(_schedule: Schedule, node: Node, x: Value) -> Value:
+    (starts, _, steps), shape = node.arguments, node.outputs[0][1]
+    if not math.prod(shape):
+        return View.allocate(shape, x.dtype)
+    return map_views(x, shape, lambda view: view.slice(starts, shape, steps))
+
+
+def _split(schedule: Schedule, node: Node, x: Value) -> list[Value]:
+    axis = node.arguments[1] % len(x.shape)
+    sizes = [shape[axis] for _, shape, _ in node.outputs]
+    starts = itertools.accumulate(sizes, initial=0)
+    return [schedule.narrow(x, axis, start, size) for start, size in zip(starts, sizes, strict=False)]
+
+
+def _concatenate(schedule: Schedule, node: Node, *parts: Value) -> Value:
+    out, axis, start = View.allocate(*node.outputs[0][1:]), node.arguments[0], 0
+    for part in parts:
+        schedule.store(part, out.narrow(axis, start, part.shape[axis]))
+        start += part.shape[axis]
+    return out
+
+
+def _pad(schedule: Schedule, node: Node, x: Value, fill: Value) -> Value:
+    out = schedule.copy(schedule.broadcast(fill, node.outputs[0][1]))
+    starts = {axis % len(x.shape): start for axis, start in zip(*node.arguments[:2], strict=True)}
+    schedule.store(x, out.slice([starts.get(axis, 0) for axis in range(len(x.shape))], x.shape))
+    return out
+
+
+def _update_slice(schedule: Schedule, node: Node, x: Value, update: Value) -> Value:
+    mode, starts, _, steps = node.arguments
+    if mode != _SLICE_ASSIGN:
+        raise CaptureError("a slice is updated by a reduction")
+    out = schedule.copy(x)
+    schedule.store(update, out.slice(starts, update.shape, steps))
+    return out
+
+
+def _arange(_schedule: Schedule, node: Node) -> Value:
+    (start, _, step), (_, shape, dtype) = node.arguments, node.outputs[0]
+    return View.of_constant(mx.array(start + step * np.arange(shape[0]), dtype))
+
+
+def _reduce(schedule: Schedule, node: Node, x: Value) -> Value:
+    kind, axes = node.arguments
+    for axis in reversed(axes):
+        x = schedule.reduce(_REDUCTIONS[kind], x, axis)
+    return x
+
+
+def _softmax(schedule: Schedule, _node: Node, x: Value) -> Value:
+    def reduce_rows(reduction: str, rows: Value) -> Value:
+        return schedule.broadcast(schedule.reduce(reduction, rows, len(x.shape) - 1), x.shape)
+
+    shifted = schedule.apply("Subtract", mx.float32, x, reduce_rows("Maximum", x))
+    weights = schedule.evaluate(schedule.apply("Exp", mx.float32, shifted))
+    return schedule.apply("Divide", x.dtype, weights, reduce_rows("Add", weights))
+
+
+def _argsort(schedule: Schedule, node: Node, x: Value) -> Value:
+    return schedule.argsort(x, node.arguments[-1])
+
+
+def _sort(schedule: Schedule, node: Node, x: Value) -> Value:
+    return schedule.take_along_axis(x, _argsort(schedule, node, x), node.arguments[-1])
+
+
+def _arg_reduce(schedule: Schedule, node: Node, x: Value) -> Value:
+    kind, axis = node.arguments
+    keys = schedule.apply("Negative", x.dtype, x) if kind == _ARGMAX else x
+    return schedule.narrow(schedule.argsort(keys, axis), axis, 0, 1)
+
+
+def _gather(schedule: Schedule, node: Node, x: Value, *indices: Value) -> Value:
+    """The result has the shape of the indices, followed by that of one slice."""
+    (axes, slice_shape), shape, source = node.arguments, node.outputs[0][1], schedule.evaluate(x)
+    parts = [schedule.displacement(source, axis, each) for axis, each in zip(axes, indices, strict=True)]
+    total = schedule.evaluate(reduce(lambda a, b: schedule.apply("Add", mx.int64, a, b), parts))
+    displacements = total.reshape(total.shape + (1,) * len(slice_shape)).broadcast(shape)
+    return schedule.take(source.slice([0] * len(slice_shape), tuple(slice_shape)).broadcast(shape), displacements)
+
+
+def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, updates: Value) -> Value:
+    """Compare every position with each of a few indices."""
+    mode, axis = node.arguments
+    size, count = x.shape[axis], indices.shape[axis]
+    if mode != _SCATTER_ASSIGN or count > _MAX_SCATTER_INDICES or indices.dtype != mx.uint32:
+        raise CaptureError("only a few unsigned indices are scattered")
+    positions = View.of_constant(
+        mx.array(np.arange(size, dtype=np.uint32).reshape(-1, *[1] * len(x.shape[axis + 1 :])))
+    )
+    for slot in range(count):
+        index, update = (schedule.broadcast(schedule.narrow(v, axis, slot, 1), x.shape) for v in (indices, updates))
+        is_target = schedule.apply("Equal", mx.bool_, index, positions.broadcast(x.shape))
+        x = schedule.apply("Select", x.dtype, is_target, update, x)
+    return x
+
+
+def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
+    """Use the matmul kernels for a matrix of weights, and otherwise sum the broadcast products."""
+    if (product := project_constant(schedule, a, b)) is not None:
+        return product
+    shape = (*a.shape, b.shape[-1])
+    a = schedule.broadcast(schedule.reshape(a, (*a.shape, 1)), shape)
+    b = schedule.broadcast(schedule.reshape(schedule.evaluate(b), (*b.shape[:-2], 1, *b.shape[-2:])), shape)
+    is_transposed = isinstance(b, View) and b.strides[-2] == 1
+    products, axis = schedule.apply("Multiply", mx.float32, a, b), len(shape) - 2
+    total = (
+        schedule.reduce("Add", schedule.transpose(products, [*range(axis), axis + 1, axis]), axis + 1)
+        if is_transposed
+        else schedule.reduce("Add", products, axis)
+    )
+    total = _reshape(schedule, node, total)
+    return total if a.dtype == mx.float32 else schedule.apply("AsType", a.dtype, total)
+
+
+def _add_matmul(schedule: Schedule, node: Node, a: Value, b: Value, addend: Value) -> Value:
+    if list(node.arguments) != [1, 1]:
+        raise CaptureError("addmm is scaled")
+    return schedule.apply("Add", addend.dtype, _matmul(schedule, node, a, b), addend)
+
+
+def _power(schedule: Schedule, _node: Node, x: Value, exponent: Value) -> Value:
+    if not mx.issubdtype(x.dtype, mx.floating):
+        raise CaptureError("only floats are raised to a power")
+    if (count := {"2.0": 2, "3.0": 3}.get(getattr(exponent, "name", ""))) is None:
+        return schedule.apply("Power", x.dtype, x, exponent)
+    return reduce(lambda a, b: schedule.apply("Multiply", x.dtype, a, b), [x] * count)
+
+
+def _bitwise(schedule: Schedule, node: Node, x: Value, y: Value) -> Value:
+    if x.dtype != mx.bool_:
+        raise CaptureError("bitwise functions take only booleans")
+    return schedule.apply(("LogicalAnd", "LogicalOr", "NotEqual")[node.arguments[0]], mx.bool_, x, y)
+
+
+RULES: dict[str, Callable[..., Any]] = {
+    **dict.fromkeys(RESHAPES, _reshape),
+    **dict.fromkeys(("Copy", "Depends", "Full", "StopGradient"), lambda _, node, *x: list(x[: len(node.outputs)])),
+    **dict.fromkeys(("ArgPartition", "ArgSort"), _argsort),
+    **dict.fromkeys(("Partition", "Sort"), _sort),
+    "AddMM": _add_matmul,
+    "Arange": _arange,
+    "ArgReduce": _arg_reduce,
+    "BitwiseBinary": _bitwise,
+    "Broadcast": lambda schedule, node, x: schedule.broadcast(x, node.outputs[0][1]),
+    "Concatenate": _concatenate,
+    "Gather": _gather,
+    "GatherAxis": lambda schedule, node, x, indices: schedule.take_along_axis(x, indices, node.arguments[0]),
+    "Log": lambda schedule, node, x: schedule.apply(_LOGARITHMS[node.arguments[0]], x.dtype, x),
+    "Matmul": _matmul,
+    "Pad": _pad,
+    "Power": _power,
+    "Reduce": _reduce,
+    "ScatterAxis": _scatter_axis,
+    "Slice": _slice,
+    "SliceUpdate": _update_slice,
+    "Softmax": _softmax,
+    "Split": _split,
+    "Sqrt": lambda schedule, node, x: schedule.apply("Rsqrt" if node.arguments[0] else "Sqrt", x.dtype, x),
+    "Transpose": lambda schedule, node, x: schedule.transpose(x, node.arguments[0]),
+}

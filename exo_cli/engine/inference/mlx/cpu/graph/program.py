@@ -1,0 +1,143 @@
+"""Give a lowered graph's temporaries their memory, plan its operations, and run them on the thread pool."""
+
+import bisect
+import copy
+import itertools
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.graph.lowering import Lowering
+from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers
+from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call
+from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import CacheBinding
+from exo_cli.engine.inference.mlx.cpu.graph.tracing import Graph
+from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer, View
+from exo_cli.engine.inference.mlx.cpu.jit import Array, aligned_zeros
+from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, from_numpy, numpy_view
+from exo_cli.engine.inference.mlx.cpu.thread_pool import Program, pool
+
+_ALIGNMENT_BYTES = 64
+_ARENA_SLACK_BYTES = 4096
+
+
+class Arena:
+    """The memory that programs share for their temporaries. It is replaced when a program needs more."""
+
+    def __init__(self) -> None:
+        self.memory: Array = np.empty(0, np.uint8)
+
+    def reserve(self, size_bytes: int) -> Array:
+        if size_bytes > self.memory.size:
+            # Spare room avoids a replacement for each longer prompt, and uses no physical memory until it is written.
+            self.memory = aligned_zeros(size_bytes // 2).view(np.uint8)
+        return self.memory
+
+
+class _Planned(NamedTuple):
+    operation: Operation
+    steps: list[Step]
+
+
+class _Link(NamedTuple):
+    """A runnable program. `planned` keeps alive what its tasks point to."""
+
+    planned: list[_Planned]
+    bindings: list[CacheBinding]
+    functions: list[Callable[[], None]]
+
+
+class GraphProgram:
+    """Replays one graph."""
+
+    def __init__(self, graph: Graph, arena: Arena) -> None:
+        """Raises CaptureError if the graph cannot be replayed."""
+        lowering = Lowering(graph)
+        self._calls, self._deferred = lowering.calls, graph.deferred
+        self._state_specs = tuple(state and state[1:] for state in graph.new_states)
+        offsets, size_bytes = _assign_offsets(self._calls, lowering.inputs, lowering.output)
+        self.memory = arena.reserve(size_bytes + _ARENA_SLACK_BYTES)
+        self._memories = {buffer: self.memory[offset:] for buffer, offset in offsets.items()}
+        self._inputs = [self._resolve(view, ()) for view in lowering.inputs]
+        self._output, self._dtype = self._resolve(lowering.output, ()), lowering.output.dtype
+        # Calls that touch a recurrent state are planned for each cache. Here they only show that they can be.
+        placeholders = [
+            spec and np.empty(View.allocate(*spec).buffer.size_bytes, np.uint8) for spec in self._state_specs
+        ]
+        self._planned = [self._plan(call, placeholders) for call in self._calls]
+        self._link = None if self._state_specs else self._create_link(())
+
+    def run(self, inputs: Sequence[Any], leaves: Sequence[Any], recurrent: Sequence[Any], states: Any) -> mx.array:
+        """Advance the leaf caches and return the output. `states` are the buffers of the `recurrent` ones, if any."""
+        for target, source in zip(self._inputs, inputs, strict=True):
+            target[...] = source
+        link = self._link
+        if link is None:
+            if states is None or states.specs != self._state_specs:
+                states = StateBuffers(recurrent, self._state_specs)
+            if (link := states.links.get(self)) is None:
+                link = states.links[self] = self._create_link(states.memory)
+        for index, bind in link.bindings:
+            bind(leaves[index])
+        for function in link.functions:
+            function()
+        return from_numpy(self._output, self._dtype)
+
+    def _create_link(self, states: Sequence[Any]) -> _Link:
+        planned = [
+            self._plan(call, states) if states and _touches_state(call) else each
+            for call, each in zip(self._calls, self._planned, strict=True)
+        ]
+        bindings = [
+            CacheBinding(call.cache_index, each.operation.bind)
+            for call, each in zip(self._calls, planned, strict=True)
+            if call.cache_index is not None
+        ]
+        functions: list[Any] = []
+        for is_python, group in itertools.groupby((step for each in planned for step in each.steps), callable):
+            steps: list[Any] = list(group)
+            functions += steps if is_python else [partial(pool.run_program, Program(steps))]
+        functions += [each.operation.finish for each in planned if each.operation.is_collective][-1:]
+        return _Link(planned, bindings + self._deferred, functions)
+
+    def _plan(self, call: Call, states: Sequence[Any]) -> _Planned:
+        operation = copy.copy(call.operation) if _touches_state(call) else call.operation
+        inputs, outputs = ([self._resolve(view, states) for view in views] for views in (call.inputs, call.outputs))
+        return _Planned(operation, operation.plan(inputs, outputs))
+
+    def _resolve(self, view: View, states: Sequence[Any]) -> Array:
+        buffer = view.buffer
+        if buffer.state_index is not None:
+            return view.to_numpy(states[buffer.state_index])
+        if buffer.source is not None and buffer not in self._memories:
+            self._memories[buffer] = np.ascontiguousarray(numpy_view(buffer.source))
+        return view.to_numpy(self._memories[buffer])
+
+
+def _touches_state(call: Call) -> bool:
+    return any(view.buffer.state_index is not None for view in (*call.inputs, *call.outputs))
+
+
+def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View) -> tuple[dict[Buffer, int], int]:
+    """Place each temporary in the first gap among those that are live with it. Return the offsets and the total."""
+    uses = [inputs, *([*call.inputs, *call.outputs] for call in calls), [output]]
+    last_use = {view.buffer: index for index, views in enumerate(uses) for view in views}
+    offsets: dict[Buffer, int] = {}
+    live: list[tuple[int, int, int]] = []  # start, end, last use
+    total = 0
+    for index, views in enumerate(uses):
+        live = [block for block in live if block[2] >= index]
+        for buffer in (view.buffer for view in views):
+            if buffer.is_temporary and buffer not in offsets:
+                size, start = buffer.size_bytes + buffer.padding_bytes, 0
+                for other_start, other_end, _ in live:
+                    if start + size <= other_start:
+                        break
+                    start = other_end
+                offsets[buffer], end = start, start + size + -size % _ALIGNMENT_BYTES
+                bisect.insort(live, (start, end, last_use[buffer]))
+                total = max(total, end)
+    return offsets, total

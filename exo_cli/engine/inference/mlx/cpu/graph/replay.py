@@ -1,0 +1,182 @@
+"""Replace a model's forward passes with programs, each captured at the first call with its shapes.
+
+A call that cannot be captured takes the ordinary path. So does every call of a function that fails a first comparison
+with that path.
+"""
+
+import dataclasses
+import gc
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce, all_sum
+from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
+from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
+from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, describe, get_states
+from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, trace
+from exo_cli.engine.inference.mlx.cpu.jit import host_features
+from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, numpy_view
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
+from exo_cli.engine.inference.mlx.rank_timer import rank_timer
+from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
+
+_MAX_PROGRAMS = 24
+"""Enough for every batch size and draft length, and for a few prefill lengths."""
+_MAX_STALE_ARENA_BYTES = 8 << 20
+_CHECK_LENGTHS = (4, 1, 1)
+_CHECK_TOLERANCE = 0.1
+"""The relative RMS error that rounding to int8 could explain."""
+_IMAGE_FIELDS = [field.name for field in dataclasses.fields(ImageInputs)]
+
+
+class ModelReplayer:
+    """Captures the methods of a `Stage` or `GenericModel`, in place. The model must already use the CPU kernels."""
+
+    def __init__(self, adapter: Any, model: Any, all_reduce: SocketAllReduce | None = None) -> None:
+        self._adapter, self._model, self._all_sum = adapter, model, partial(all_sum, all_reduce=all_reduce)
+        self._arena, self._is_busy, self._is_sharded = Arena(), False, False
+        self._programs: dict[tuple[Any, ...], GraphProgram | None] = {}
+        self._is_trusted: dict[Forward, bool] = {}
+        self.failures: list[str] = []
+        """Why calls take the ordinary path."""
+
+    def install(self) -> None:
+        """Replace the adapter's methods, unless this CPU cannot convert to float16."""
+        for name in ("forward_tokens", "forward_prompt", "forward_hidden"):
+            if hasattr(self._adapter, name) and not host_features().isdisjoint({"f16c", "neon"}):
+                setattr(self._adapter, name, self._wrap_layers(getattr(self._adapter, name)))
+
+    def _wrap_layers(self, method: Callable[[mx.array, PromptCache], mx.array]) -> Callable[..., mx.array]:
+        def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
+            x, *image = arrays
+            self._adapter.image_inputs = ImageInputs(*image) if image else None
+            return method(x, caches)
+
+        def call(x: mx.array, caches: PromptCache) -> mx.array:
+            if self._is_busy:  # One method calls the other.
+                return method(x, caches)
+            image = self._adapter.image_inputs
+            try:
+                return self._call(forward, [x, *(getattr(image, name) for name in _IMAGE_FIELDS if image)], caches)
+            finally:
+                self._adapter.image_inputs = None
+
+        return call
+
+    def _call(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
+        if forward not in self._is_trusted:
+            self._is_trusted[forward] = self._check(forward, arrays[0])
+            if self._is_sharded:  # The check's programs have no all-reduces.
+                self._programs.clear()
+        if self._is_trusted[forward] and (out := self._replay(forward, arrays, caches, self._all_sum)) is not None:
+            rank_timer.mark_collectives_timed()
+            return out
+        with self._running_model(self._all_sum):
+            return forward(arrays, caches)
+
+    @contextmanager
+    def _running_model(self, sum_ranks: Callable[..., mx.array]) -> Iterator[None]:
+        self._is_busy = True
+        try:
+            with patches.replace_temporarily(mx.distributed, "all_sum", sum_ranks):
+                yield
+        finally:
+            self._is_busy = False
+
+    def _replay(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any) -> mx.array | None:
+        """Run a call's program, or return None without changing the caches if it has none."""
+        leaves = list(iter_leaf_caches(caches))
+        recurrent, offsets = [], []
+        for leaf in leaves:
+            recurrent.append(leaf) if is_recurrent(leaf) else offsets.append(getattr(leaf, "offset", None))
+        states = StateBuffers.find(recurrent)
+        specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
+        key = forward, describe(arrays), tuple(map(type, leaves)), specs
+        program = (
+            self._programs.pop(key) if key in self._programs else self._capture(forward, arrays, caches, sum_ranks)
+        )
+        self._programs[key] = program
+        offset = offsets[0] if offsets else 0
+        if program is None or (isinstance(offset, int) and offsets.count(offset) != len(offsets)):
+            if states is not None:
+                states.is_private = False
+            return None
+        mx.eval(arrays, offset)  # An error during NumPy's implicit evaluation would abort the process.
+        inputs = [numpy_view(array) for array in arrays if array is not None]
+        return program.run([*inputs, np.asarray(offset)], leaves, recurrent, states)
+
+    def _capture(
+        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any
+    ) -> GraphProgram | None:
+        was_collecting = gc.isenabled()
+        gc.disable()  # A capture creates enough objects for several collections, and almost no cycles.
+        try:
+            with self._running_model(sum_ranks):
+                graph = trace(forward, arrays, caches)
+            program = GraphProgram(push_down_slice(graph), self._arena)
+        except Exception as error:  # Models fail in any way on arrays without values.
+            self._report(error)
+            program = None
+        finally:
+            if was_collecting:
+                gc.enable()
+        kept = [
+            (key, each)
+            for key, each in self._programs.items()
+            if each is None or each.memory is self._arena.memory or each.memory.size <= _MAX_STALE_ARENA_BYTES
+        ]
+        self._programs = dict(kept[1 - _MAX_PROGRAMS :])
+        return program
+
+    def _check(self, forward: Forward, example: mx.array) -> bool:
+        """Return whether programs agree with the ordinary path on a few steps. Other ranks take no part."""
+
+        def skip_sum(x: mx.array, **_options: Any) -> mx.array:
+            self._is_sharded = True
+            return x
+
+        caches, ordinary_caches = self._adapter.new_cache(), self._adapter.new_cache()
+        errors, attributes = [], []
+        for x in _create_inputs(example):
+            with self._running_model(skip_sum):
+                expected = forward([x], ordinary_caches).astype(mx.float32)
+                mx.eval(expected)  # This also evaluates constants that the model built lazily.
+            if (actual := self._replay(forward, [x], caches, skip_sum)) is None:
+                return False
+            errors.append(float(mx.linalg.norm(actual - expected) / mx.linalg.norm(expected)))
+            attributes.append(_list_attributes(self._model))
+        # A near tie in an MoE router can spoil any one step, but state that a program misses spoils all later ones.
+        if not min(errors[-2:]) <= _CHECK_TOLERANCE:
+            self._report(CaptureError(f"a program differs from the model by {errors[-1]:.0%}"))
+        elif list(map(id, attributes[-1])) != list(map(id, attributes[-2])):
+            self._report(CaptureError("the model keeps state outside its caches"))
+        else:
+            return True
+        return False
+
+    def _report(self, error: Exception) -> None:
+        reason = str(error) if isinstance(error, CaptureError) else f"{type(error).__name__}: {error}"
+        if reason not in self.failures:
+            self.failures.append(reason)
+            sys.stderr.write(f"note: a forward pass runs without graph capture: {reason}\n")
+
+
+def _create_inputs(example: mx.array) -> Iterator[mx.array]:
+    """Yield tokens [1, L] or hidden states [1, L, D], whichever the example is."""
+    random = np.random.default_rng(0)
+    for length in _CHECK_LENGTHS:
+        shape = (1, length, *example.shape[2:])
+        yield mx.array(
+            random.normal(size=shape) if example.ndim > 2 else random.integers(16, size=shape), example.dtype
+        )
+
+
+def _list_attributes(model: Any) -> list[Any]:
+    return [value for module in model.modules() for value in (*module.values(), *vars(module).values())]

@@ -1,0 +1,114 @@
+"""RMSNorm, RoPE and argsort along the last axis, each as one pass over a row."""
+
+import operator
+from collections.abc import Sequence
+from functools import cache
+
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable
+from exo_cli.engine.inference.mlx.cpu.graph.rows import (
+    Row,
+    compile_rows,
+    emit_columns,
+    plan_rows,
+    row_layout,
+    vector_lanes,
+)
+from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, Array, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step
+
+
+class RowOperation(Operation):
+    """Runs one of this module's kernels. The other inputs broadcast to the first, except in the last axis."""
+
+    accepts_strides = True
+
+    def __init__(self, kernel: CompiledKernel) -> None:
+        self._kernel = kernel
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        arrays = [*inputs, *outputs]
+        return [plan_rows(self._kernel, arrays, row_layout(arrays))]
+
+
+@cache
+def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
+    """Compile RMSNorm for float32 x, an optional weight, and the output."""
+    lanes = vector_lanes()
+
+    def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
+        x, *weights, out = (row.start.cast("float32") for row in rows)
+        squares = {count: emitter.accumulator(count) for count in (lanes, 1)}
+
+        def accumulate(index: Value, count: int) -> None:
+            values = (x + index).load(count)
+            squares[count].value = values.multiply_add(values, squares[count].value)
+
+        emit_columns(emitter, width, lanes, accumulate)
+        total = squares[lanes].value.reduce(operator.add) + squares[1].value.reduce(operator.add)
+        scale = total.like(1.0) / (total / width.convert("uitofp", FLOAT) + eps).math("sqrt")
+
+        def normalize(index: Value, count: int) -> None:
+            values = (x + index).load(count) * scale
+            (out + index).store(values * (weights[0] + index).load(count) if weights else values)
+
+        emit_columns(emitter, width, lanes, normalize)
+
+    return compile_rows(2 + has_weight, emit_row)
+
+
+@cache
+def compile_rope(dims: int, *, interleaved: bool) -> CompiledKernel:
+    """Compile RoPE on the first `dims` features, for float32 x, cosines and sines [dims / 2], and the output."""
+    lanes = vector_lanes()
+
+    def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
+        x, cosines, sines, out = (row.start.cast("float32") for row in rows)
+
+        def rotate(index: Value, count: int) -> None:
+            if interleaved:
+                first, second = ((x + index * 2).load(2 * count).shuffle(range(i, 2 * count, 2)) for i in (0, 1))
+            else:
+                first, second = (x + index).load(count), (x + index + dims // 2).load(count)
+            cos, sin = (cosines + index).load(count), (sines + index).load(count)
+            first, second = first * cos - second * sin, first * sin + second * cos
+            if interleaved:
+                (out + index * 2).store(first.shuffle([lane + i for lane in range(count) for i in (0, count)], second))
+            else:
+                (out + index).store(first)
+                (out + index + dims // 2).store(second)
+
+        def copy(index: Value, count: int) -> None:
+            (out + dims + index).store((x + dims + index).load(count))
+
+        emit_columns(emitter, width.like(dims // 2), lanes, rotate)
+        emit_columns(emitter, width - dims, lanes, copy)
+
+    return compile_rows(4, emit_row)
+
+
+@cache
+def compile_argsort() -> CompiledKernel:
+    """Compile a stable argsort of int32 keys.
+
+    It counts the keys that precede each one, which takes quadratic time but no branches, and so suits MoE routers.
+    """
+    lanes = vector_lanes()
+
+    def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
+        keys, out = (row.start.cast("int32") for row in rows)
+        with emitter.loop(width) as position:
+            key = (keys + position).load()
+            ranks = {count: Variable(emitter.constant([0] * count, INT)) for count in (lanes, 1)}
+
+            def count_below(start: Pointer, length: Value, bound: Value) -> None:
+                def accumulate(index: Value, count: int) -> None:
+                    ranks[count].value += (start + index).load(count).less_than(bound).convert("zext", INT)
+
+                emit_columns(emitter, length, lanes, accumulate)
+
+            count_below(keys, position, key + 1)
+            count_below(keys + position, width - position, key)
+            rank = ranks[lanes].value.reduce(operator.add) + ranks[1].value.reduce(operator.add)
+            (out + rank).store(position.convert("trunc", INT))
+
+    return compile_rows(2, emit_row)

@@ -1,0 +1,122 @@
+"""Kernels that process strided arrays row by row. Shapes are run-time arguments, so a new length compiles nothing."""
+
+import math
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, jit
+from exo_cli.engine.inference.mlx.cpu.graph.views import Shape
+from exo_cli.engine.inference.mlx.cpu.jit import LANES, Array, CompiledKernel, host_features
+from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
+from exo_cli.engine.inference.mlx.cpu.thread_pool import MAX_TASK_ARGS, build_tasks, pool
+
+MAX_ARRAYS = MAX_TASK_ARGS - 3
+_OUTER_AXES, _AXES = 4, 6
+"""A layout has the axes that enumerate rows, then two that the kernel loops over itself."""
+_MIN_TASK_ELEMENTS = 1 << 13
+_TASKS_PER_THREAD = 4
+_MIN_ROW_ELEMENTS = 256
+"""Shorter rows are joined if the kernel allows it. Longer ones stay apart, so that threads can share them."""
+
+
+class Row(NamedTuple):
+    """One array's part of a row, [depth, width]. The strides are in bytes."""
+
+    start: Pointer
+    depth_stride: Value
+    stride: Value
+
+    def at(self, index: Value) -> Pointer:
+        return self.start + self.stride * index
+
+
+def vector_lanes() -> int:
+    """Return the number of float32 values in this CPU's widest vector, and at least `LANES`."""
+    return 2 * LANES if "avx512bw" in host_features() else LANES
+
+
+def emit_columns(emitter: Emitter, width: Value, lanes: int, body: Callable[[Value, int], None]) -> None:
+    """Emit `body(index, lanes)` for each whole vector of a row, then with one lane for each remaining element."""
+    whole = width & -lanes if lanes > 1 else width.like(0)
+    for start, end, step in [(width.like(0), whole, lanes)] * (lanes > 1) + [(whole, width, 1)]:
+        with emitter.loop_between(start, end, step) as index:
+            body(index, step)
+
+
+def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Value, Value], None]) -> CompiledKernel:
+    """Compile a kernel for `plan_rows`. `emit_row` takes the emitter, each array's row, the depth and the width."""
+
+    @jit(n_arrays + 1, 2)
+    def kernel(emitter: Emitter) -> None:
+        (*arrays, layout), (first_row, n_rows) = emitter.pointers, emitter.integers
+        words = [(layout.cast("int64") + index).load() for index in range(_AXES * (n_arrays + 1))]
+        shape, *strides = (words[start : start + _AXES] for start in range(0, len(words), _AXES))
+        with emitter.loop(n_rows) as row:
+            starts, rest = [array.cast("int8") for array in arrays], first_row + row
+            for axis in reversed(range(_OUTER_AXES)):
+                outer = rest // shape[axis] if axis else rest.like(0)
+                index, rest = rest - outer * shape[axis], outer
+                starts = [start + index * each[axis] for start, each in zip(starts, strides, strict=True)]
+            rows = [Row(start, *each[_OUTER_AXES:]) for start, each in zip(starts, strides, strict=True)]
+            emit_row(emitter, rows, *shape[_OUTER_AXES:])
+
+    return kernel
+
+
+def plan_rows(kernel: Any, arrays: Sequence[Array], layout: Sequence[Shape]) -> Array:
+    """Return a round of tasks. `layout` is a shape [..., depth, width], then each array's strides in bytes."""
+    block, n_tasks = _plan_template(kernel, tuple(layout), pool.thread_count)
+    block = block.copy()
+    tasks = block[: n_tasks * (1 + MAX_TASK_ARGS)].reshape(n_tasks, -1)
+    tasks[:, 1 : len(arrays) + 2] = [array.ctypes.data for array in (*arrays, block[tasks.size :])]
+    return tasks
+
+
+def row_layout(arrays: Sequence[Array], depth_axis: int | None = None) -> list[Shape]:
+    """Return the layout of arrays that broadcast to the first one's shape. The depth is 1 without a `depth_axis`."""
+    shape = arrays[0].shape
+    layout = [shape]
+    for array in arrays:
+        strides = (0 if size == 1 else stride for size, stride in zip(array.shape, array.strides, strict=True))
+        layout.append((0,) * (len(shape) - array.ndim) + tuple(strides))
+    if depth_axis is None:
+        return [(*axes[:-1], int(index == 0), *axes[-1:]) for index, axes in enumerate(layout)]
+    return [(*axes[:depth_axis], *axes[depth_axis + 1 : -1], axes[depth_axis], axes[-1]) for axes in layout]
+
+
+def join_short_rows(layout: Sequence[Shape]) -> list[Shape]:
+    """Widen the rows of a kernel that treats each column alike."""
+    *outer, depth, width = zip(*layout, strict=True)
+    while outer and (width[0] < _MIN_ROW_ELEMENTS or outer[-1][0] == 1) and (joined := _join_axes(outer[-1], width)):
+        outer, width = outer[:-1], joined
+    return list(zip(*outer, depth, width, strict=True))
+
+
+def _join_axes(outer: Shape, inner: Shape) -> Shape | None:
+    """Join two axes, each a size followed by every array's stride, if they are adjacent in all arrays."""
+    if inner[0] == 1:
+        return outer
+    is_adjacent = outer[0] == 1 or all(a == b * inner[0] for a, b in zip(outer[1:], inner[1:], strict=True))
+    return (outer[0] * inner[0], *inner[1:]) if is_adjacent else None
+
+
+@lru_cache(maxsize=512)
+def _plan_template(kernel: CompiledKernel, layout: tuple[Shape, ...], threads: int) -> tuple[Array, int]:
+    """Return tasks without addresses, followed by the layout that they read, and the number of tasks."""
+    *axes, depth, width = zip(*layout, strict=True)
+    unit = (1,) + (0,) * (len(layout) - 1)
+    outer = [unit]
+    for axis in axes:
+        outer[-1:] = [joined] if (joined := _join_axes(outer[-1], axis)) else [outer[-1], axis]
+    if len(outer) > _OUTER_AXES:
+        raise CaptureError(f"an array has more than {_OUTER_AXES + 1} separate axes")
+    n_rows = math.prod(axis[0] for axis in outer)
+    most_tasks = min(n_rows, math.prod(layout[0]) // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
+    n_tasks = max(1, most_tasks) if threads > 1 else 1
+    bounds = np.arange(n_tasks + 1) * n_rows // n_tasks
+    tasks = build_tasks(kernel, *[0] * len(layout), bounds[:-1], np.diff(bounds))
+    words = np.transpose([unit] * (_OUTER_AXES - len(outer)) + [*outer, depth, width])
+    return np.concatenate([tasks.reshape(-1), words.reshape(-1)]), n_tasks

@@ -1,0 +1,145 @@
+"""Build a list of native operations on views. Elementwise functions stay unevaluated until their result is needed."""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import mlx.core as mx
+
+from exo_cli.engine.inference.mlx.cpu.graph.elementwise import Elementwise
+from exo_cli.engine.inference.mlx.cpu.graph.row_operations import RowOperation, compile_argsort
+from exo_cli.engine.inference.mlx.cpu.graph.rows import MAX_ARRAYS
+from exo_cli.engine.inference.mlx.cpu.graph.scalar_functions import FLOAT_TYPES
+from exo_cli.engine.inference.mlx.cpu.graph.views import (
+    Expression,
+    Shape,
+    Value,
+    View,
+    list_views,
+    map_views,
+    replace_axis,
+)
+from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, Operation
+
+_MAX_EXPRESSION_SIZE = 64
+_MAX_SORT_LENGTH = 2048
+
+
+class Call(NamedTuple):
+    """An operation with its arguments, and the index of the leaf cache that it advances."""
+
+    operation: Operation
+    inputs: Sequence[View]
+    outputs: Sequence[View]
+    cache_index: int | None = None
+
+
+class Schedule:
+    """Array functions that append the `calls` which compute their results."""
+
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self._evaluated: dict[int, tuple[Value, View]] = {}
+
+    def latest(self, value: Value) -> Value:
+        """Return the view that an expression has been evaluated to, if there is one."""
+        return self._evaluated.get(id(value), (value, value))[1]
+
+    def store(self, value: Value, target: View, reduction: str | None = None, axis: int | None = None) -> View:
+        if math.prod(value.shape):
+            operation = Elementwise(value, reduction, axis)
+            self.calls.append(Call(operation, operation.inputs, [target]))
+        return target
+
+    def copy(self, value: Value) -> View:
+        return self.store(value, View.allocate(value.shape, value.dtype))
+
+    def evaluate(self, value: Value) -> View:
+        if isinstance(value, View):
+            return value
+        if id(value) not in self._evaluated:
+            self._evaluated[id(value)] = value, self.copy(value)
+        return self._evaluated[id(value)][1]
+
+    def contiguous(self, value: Value, *, only_rows: bool = False) -> View:
+        view = self.evaluate(value)
+        return view if (only_rows and view.strides[-1:] == (1,)) or view.is_contiguous else self.copy(view)
+
+    def apply(self, name: str, dtype: mx.Dtype, *operands: Value) -> Expression:
+        """Apply an elementwise function to values of one shape."""
+        size = 1 + sum(operand.size for operand in operands if isinstance(operand, Expression))
+        if size > _MAX_EXPRESSION_SIZE or (2 * size >= MAX_ARRAYS - 1 and len(list_views(operands)) >= MAX_ARRAYS):
+            size, operands = 1, tuple(map(self.evaluate, operands))
+        return Expression(name, dtype, operands[0].shape, operands, size)
+
+    def rearrange(self, value: Value, shape: Shape, function: Callable[[View], View]) -> Value:
+        try:
+            return map_views(value, shape, function)
+        except ValueError:  # Only a reshape can fail.
+            return function(self.contiguous(value))
+
+    def reshape(self, value: Value, shape: Shape) -> Value:
+        if not math.prod(shape):
+            return View.allocate(shape, value.dtype)
+        return self.rearrange(value, shape, lambda view: view.reshape(shape))
+
+    def broadcast(self, value: Value, shape: Shape) -> Value:
+        """Broadcast a value, first evaluating it if that saves repeated work."""
+        is_costly = isinstance(value, Expression) and value.size > (value.name == "AsType")
+        if is_costly and math.prod(shape) > math.prod(value.shape):
+            value = self.evaluate(value)
+        return map_views(value, shape, lambda view: view.broadcast(shape))
+
+    def transpose(self, value: Value, axes: Sequence[int]) -> Value:
+        return map_views(value, tuple(value.shape[axis] for axis in axes), lambda view: view.transpose(axes))
+
+    def narrow(self, value: Value, axis: int, start: int, size: int) -> Value:
+        return map_views(value, replace_axis(value.shape, axis, size), lambda view: view.narrow(axis, start, size))
+
+    def constant(self, number: float, dtype: mx.Dtype, shape: Shape) -> Value:
+        """Return a float as a literal, but an integer as an input, since integers often follow the length."""
+        if dtype in FLOAT_TYPES:
+            return Expression(repr(float(number)), dtype, shape)
+        return View.of_constant(mx.array(number, dtype)).broadcast(shape)
+
+    def reduce(self, reduction: str, value: Value, axis: int) -> Value:
+        """Reduce an axis to size 1."""
+        if value.dtype not in FLOAT_TYPES or not value.shape[axis]:
+            raise CaptureError("only floats are reduced")
+        if value.shape[axis] == 1:
+            return value
+        value = value if list_views([value]) else self.evaluate(value)
+        return self.store(value, View.allocate(replace_axis(value.shape, axis, 1), value.dtype), reduction, axis)
+
+    def argsort(self, value: Value, axis: int) -> Value:
+        if value.dtype not in FLOAT_TYPES or value.shape[axis] > _MAX_SORT_LENGTH:
+            raise CaptureError("only short rows of floats are sorted")
+        axes = list(range(len(value.shape)))
+        axes[axis], axes[-1] = axes[-1], axes[axis]
+        keys = self.evaluate(self.apply("SortKey", mx.int32, self.transpose(value, axes)))
+        order = View.allocate(keys.shape, mx.uint32)
+        self.calls.append(Call(RowOperation(compile_argsort()), [keys], [order]))
+        return order.transpose(axes)
+
+    def displacement(self, source: View, axis: int, indices: Value) -> Value:
+        """Convert indices along an axis to bytes. Negative ones count from the end, and invalid ones are clamped."""
+
+        def combine(name: str, value: Value, number: int) -> Value:
+            return self.apply(name, mx.int64, value, self.constant(number, mx.int64, value.shape))
+
+        size = source.shape[axis]
+        if indices.dtype != mx.uint32:
+            indices = self.apply(
+                "Select", mx.int64, combine("Less", indices, 0), combine("Add", indices, size), indices
+            )
+        indices = combine("Minimum", combine("Maximum", indices, 0), size - 1)
+        return combine("Multiply", indices, source.strides[axis] * source.dtype.size)
+
+    def take(self, first: View, displacements: View) -> Expression:
+        """Read each element of a view from a displaced address."""
+        return self.apply("Take", first.dtype, first, displacements)
+
+    def take_along_axis(self, value: Value, indices: Value, axis: int) -> Value:
+        source = self.evaluate(value)
+        displacements = self.evaluate(self.displacement(source, axis, indices))
+        return self.take(source.narrow(axis, 0, 1).broadcast(indices.shape), displacements)

@@ -1,0 +1,98 @@
+"""What a model sees in place of its caches during a trace.
+
+They expose no length or position as a Python value, so no such value can end up fixed in a program. A model that needs
+one raises an exception, and keeps the ordinary path.
+"""
+
+import copy
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, NamedTuple
+
+import mlx.core as mx
+
+from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import set_states
+from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache
+
+KV_CACHE_TYPES = ("KVCache", "BatchKVCache", "RotatingKVCache", "BatchRotatingKVCache")
+
+
+@dataclass(frozen=True, slots=True)
+class CausalMask:
+    """A mask that shows each query the last `window` positions up to its own. Only attention accepts it."""
+
+    window: int | None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class CachedArray:
+    """All keys or all values of a cache, of which only the `new` ones are known. Only attention accepts it."""
+
+    cache: "TracedKVCache"
+    new: mx.array
+
+
+class CacheBinding(NamedTuple):
+    """A function to call with the leaf cache at `index` before each replay."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index
+    function: Callable[[Any], None]
+
+
+class TracedKVCache:
+    """Stands in for the KV cache at `index`. `offset` is an input of the trace."""
+
+    is_trimmable = None  # Marks a cache among a layer's arguments.
+
+    def __init__(self, real: Any, index: int, offset: mx.array) -> None:
+        self.cache_type, self.index, self.offset = type(real), index, offset
+        if self.cache_type.__name__ not in KV_CACHE_TYPES:
+            raise CaptureError(f"{self.cache_type.__name__} is not supported")
+        self.deferred: list[CacheBinding] = []
+        self.fetched: tuple[CachedArray, CachedArray] | None = None
+        self.is_bound = False
+
+    def make_mask(self, _length: int, window_size: int | None = None, **_options: Any) -> CausalMask:
+        return CausalMask(window_size)
+
+    def update_and_fetch(self, keys: mx.array, values: mx.array) -> tuple[CachedArray, CachedArray]:
+        if self.fetched is not None:
+            raise CaptureError("a cache is updated twice")
+        self.offset = self.offset + keys.shape[2]
+        self.fetched = CachedArray(self, keys), CachedArray(self, values)
+        return self.fetched
+
+    def defer(self, function: Callable[[Any], None]) -> None:
+        """Have `function` called with the real cache at each replay."""
+        self.deferred.append(CacheBinding(self.index, function))
+
+
+def create_recurrent_stand_in(real: Any, states: list[mx.array | None], on_store: Callable[[Any], None]) -> Any:
+    """Return a copy of an `ArraysCache` that holds `states`, and reports each array that the model stores in it."""
+    stand_in: Any = object.__new__(_create_reporting_subclass(real.__class__))
+    vars(stand_in).update(vars(real), on_store=on_store)
+    set_states(stand_in, states)
+    return stand_in
+
+
+@cache
+def _create_reporting_subclass(cache_type: Any) -> type:
+    def store(self: Any, index: int, state: Any) -> None:
+        self.on_store(state)
+        cache_type.__setitem__(self, index, state)
+
+    return type(cache_type.__name__, (cache_type,), {"__setitem__": store})
+
+
+def replace_leaves(caches: PromptCache, leaves: Iterator[Any]) -> PromptCache:
+    """Return caches with the same nesting, whose members are `leaves`."""
+    result = []
+    for layer_cache in caches:
+        if hasattr(layer_cache, "caches"):
+            result.append(copy.copy(layer_cache))
+            result[-1].caches = replace_leaves(layer_cache.caches, leaves)
+        else:
+            result.append(next(leaves))
+    return result

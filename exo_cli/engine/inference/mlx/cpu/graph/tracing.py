@@ -1,0 +1,225 @@
+"""Record the MLX primitives and native operations of one forward pass, with `mx.export_function`.
+
+A native operation appears in the graph as a `Depends` primitive whose outputs are placeholders. Its inputs are those
+placeholders, the operation's number, the operation's inputs, and arrays that must be computed before it.
+"""
+
+import itertools
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import lru_cache, partial
+from typing import Any, NamedTuple
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.cached_attention import cached_attention
+from exo_cli.engine.inference.mlx.cpu.graph.matmuls import record_lookup, record_matmul
+from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateSpec, describe, get_states
+from exo_cli.engine.inference.mlx.cpu.graph.row_operations import RowOperation, compile_rms_norm, compile_rope
+from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import (
+    CacheBinding,
+    CachedArray,
+    CausalMask,
+    TracedKVCache,
+    create_recurrent_stand_in,
+    replace_leaves,
+)
+from exo_cli.engine.inference.mlx.cpu.linear import ModuleMatmul
+from exo_cli.engine.inference.mlx.cpu.operation import ArraySpec, CaptureError, Operation, apply, capture
+from exo_cli.engine.inference.mlx.cpu.ops import inverse_frequencies
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+Forward = Callable[[Sequence[Any], PromptCache], mx.array]
+"""A function of some arrays, which may be None, and of the caches that it advances."""
+Variable = tuple[str, tuple[int, ...], mx.Dtype]
+"""An array's name, shape and type."""
+
+
+class Node(NamedTuple):
+    """An MLX primitive, or a native `operation` on the leaf cache at `cache_index`."""
+
+    name: str
+    arguments: Sequence[Any]
+    inputs: Sequence[Variable]
+    outputs: Sequence[Variable]
+    operation: Operation | None = None
+    cache_index: int | None = None
+
+
+class Graph(NamedTuple):
+    """A forward pass. Its `inputs` are the arrays that were not None, then the offset of the KV caches."""
+
+    nodes: list[Node]
+    constants: dict[str, mx.array]
+    inputs: Sequence[Variable]
+    output: Variable
+    old_states: Sequence[Variable | None]
+    new_states: Sequence[Variable | None]
+    deferred: list[CacheBinding]
+
+
+def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCache) -> Graph:
+    """Trace a call without changing the caches. Raises whatever the model raises on arrays without values."""
+    leaves = list(iter_leaf_caches(caches))
+    states = [state for leaf in leaves if is_recurrent(leaf) for state in get_states(leaf)]
+    offset = next((leaf.offset for leaf in leaves if not is_recurrent(leaf)), 0)
+    specs = (*describe(arrays), (getattr(offset, "shape", ()), mx.int32), *describe(states))
+    recorder, events = _Recorder(), list[dict[str, Any]]()
+
+    def run(*inputs: mx.array) -> list[mx.array]:
+        traced = _fill(specs, inputs)
+        return recorder.run(forward, traced[: len(arrays)], caches, traced[len(arrays)], traced[len(arrays) + 1 :])
+
+    with ExitStack() as stack:
+        for owner, name, replacement in _list_hooks():
+            stack.enter_context(patches.replace_temporarily(owner, name, replacement))
+        stack.callback(setattr, capture, "record", None)
+        capture.record = recorder.record
+        mx.export_function(events.append, run, *(mx.zeros(*spec) for spec in specs if spec))
+    header = {event["type"]: event.get(event["type"], ()) for event in events if event["type"] != "primitive"}
+    constants, inputs, (output, *others) = dict(header["constants"]), header["inputs"], header["outputs"]
+    nodes = [recorder.parse(event, constants) for event in events if event["type"] == "primitive"]
+    n_inputs, old_specs = len(inputs) - sum(state is not None for state in states), describe(states)
+    if any(old not in (None, new) for old, new in zip(old_specs, recorder.state_specs, strict=True)):
+        raise CaptureError("a recurrent state changes its shape or type")
+    old_states, new_states = _fill(old_specs, inputs[n_inputs:]), _fill(recorder.state_specs, others)
+    return Graph(nodes, constants, inputs[:n_inputs], output, old_states, new_states, recorder.deferred)
+
+
+def _fill(specs: Sequence[StateSpec], items: Sequence[Any]) -> list[Any]:
+    """Return the items in the places of the specs that are not None."""
+    remaining = iter(items)
+    return [spec and next(remaining) for spec in specs]
+
+
+class _Recorder:
+    """Runs the model on stand-in caches, and numbers the native operations that it applies."""
+
+    def __init__(self) -> None:
+        self._operations: list[tuple[Operation, int, int | None]] = []
+        self._last_effect: list[mx.array] = []
+        self._stored_states: list[mx.array] = []
+        self.state_specs: tuple[StateSpec, ...] = ()
+        self.deferred: list[CacheBinding] = []
+
+    def run(
+        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, offset: mx.array, states: Sequence[Any]
+    ) -> list[mx.array]:
+        """Return the output, the new recurrent states, and the last operation that must run even if it is unused."""
+        remaining = iter(states)
+        leaves = [
+            create_recurrent_stand_in(leaf, [next(remaining) for _ in get_states(leaf)], self._stored_states.append)
+            if is_recurrent(leaf)
+            else TracedKVCache(leaf, index, offset)
+            for index, leaf in enumerate(iter_leaf_caches(caches))
+        ]
+        output = forward(arrays, replace_leaves(caches, iter(leaves)))
+        for leaf in itertools.filterfalse(is_recurrent, leaves):
+            if leaf.fetched is not None and not leaf.is_bound:
+                raise CaptureError("a cache is updated outside attention")
+            self.deferred += leaf.deferred
+        new_states = [state for leaf in leaves if is_recurrent(leaf) for state in get_states(leaf)]
+        self.state_specs = describe(new_states)
+        return [output, *(state for state in new_states if state is not None), *self._last_effect]
+
+    def record(
+        self, operation: Operation, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], cache: Any
+    ) -> list[mx.array]:
+        has_effects = cache is not None or operation.is_collective
+        # Effects keep their order. A state is computed early, because it may be a slice of a large array.
+        earlier = [*self._last_effect * has_effects, *self._stored_states]
+        placeholders = [mx.broadcast_to(_zero(dtype), shape) for shape, dtype in outputs]
+        results: list[mx.array] = mx.depends(placeholders, [_number(len(self._operations)), *inputs, *earlier])
+        self._operations.append((operation, len(inputs), None if cache is None else cache.index))
+        self._stored_states.clear()
+        if has_effects:
+            self._last_effect = results[:1]
+        if cache is not None:
+            cache.is_bound = True
+        return results
+
+    def parse(self, event: dict[str, Any], constants: dict[str, mx.array]) -> Node:
+        inputs, outputs = event["inputs"], event["outputs"]
+        if event["name"] != "Depends" or inputs[len(outputs)][2] != mx.uint64:
+            return Node(event["name"], event["arguments"], inputs, outputs)
+        number, *inputs = inputs[len(outputs) :]
+        operation, n_inputs, cache_index = self._operations[int(constants[number[0]])]
+        return Node("Operation", (), inputs[:n_inputs], outputs, operation, cache_index)
+
+
+@lru_cache
+def _zero(dtype: mx.Dtype) -> mx.array:
+    return mx.array(0, dtype)
+
+
+def _number(index: int) -> mx.array:
+    return mx.array(index, mx.uint64)
+
+
+def _list_hooks() -> list[tuple[object, str, Callable[..., Any]]]:
+    switch_layers = import_model_module("switch_layers")
+    return [
+        (mx, "contiguous", lambda x, **_options: x),  # The export rejects it, and programs choose their own layouts.
+        (mx, "sigmoid", patches.get_original(mx, "sigmoid")),
+        (import_model_module("activations"), "swiglu", lambda gate, x: gate * mx.sigmoid(gate) * x),
+        (mx.fast, "rms_norm", _rms_norm),
+        (mx.fast, "rope", partial(_rope, {})),
+        (mx.fast, "scaled_dot_product_attention", _attention),
+        (ModuleMatmul, "__call__", record_matmul),
+        (ModuleMatmul, "gather_matmul", record_matmul),
+        (ModuleMatmul, "gather_rows", record_lookup),
+        # The expert kernels group the positions themselves.
+        (switch_layers, "_gather_sort", lambda x, indices: (x, indices, None)),
+        (switch_layers, "_scatter_unsort", lambda x, *_args: x),
+    ]
+
+
+def _rms_norm(x: mx.array, weight: mx.array | None, eps: float) -> Any:
+    if x.dtype != mx.float32:
+        return patches.get_original(mx.fast, "rms_norm")(x, weight, eps)
+    inputs = [x] if weight is None else [x, weight.astype(mx.float32)]
+    return apply(RowOperation(compile_rms_norm(eps, has_weight=weight is not None)), inputs, [(x.shape, x.dtype)])[0]
+
+
+def _rope(
+    rotations: dict[object, Any],
+    x: mx.array,
+    dims: int,
+    *,
+    traditional: bool,
+    base: float | None,
+    scale: float,
+    offset: Any,
+    freqs: Any = None,
+) -> mx.array:
+    """Apply RoPE to x [B, ..., L, D]. Layers share their cosines and sines through `rotations`."""
+    base_or_freqs = base if freqs is None else np.asarray(freqs.astype(mx.float32)).tobytes()
+    key = id(offset), x.ndim, x.shape[-2], dims, scale, base_or_freqs
+    if key not in rotations:
+        rotations[key] = offset, _compute_rotations(offset, *key[1:])  # Holding the offset keeps its ID unique.
+    inputs = [x.astype(mx.float32), *rotations[key][1]]
+    [out] = apply(RowOperation(compile_rope(dims, interleaved=traditional)), inputs, [(x.shape, mx.float32)])
+    return out.astype(x.dtype)
+
+
+def _compute_rotations(
+    offset: Any, ndim: int, length: int, dims: int, scale: float, base_or_freqs: Any
+) -> tuple[mx.array, mx.array]:
+    starts = mx.array(offset).astype(mx.float32).reshape(-1, *[1] * (ndim - 1))
+    positions = starts + mx.arange(length, dtype=mx.float32)[:, None]
+    angles = positions * scale * mx.array(inverse_frequencies(dims, base_or_freqs))
+    return mx.cos(angles), mx.sin(angles)
+
+
+def _attention(
+    queries: mx.array, keys: Any, values: Any, *, scale: float, mask: Any = None, sinks: mx.array | None = None
+) -> mx.array:
+    if not isinstance(keys, CachedArray) or keys.cache.fetched != (keys, values) or not isinstance(mask, CausalMask):
+        raise CaptureError("attention does not take its keys, values and mask straight from a cache")
+    cache, window = keys.cache, mask.window
+    return cached_attention(
+        queries, keys.new, values.new, cache, scale=scale, window=window, sinks=sinks, is_shared=cache.is_bound
+    )

@@ -1,0 +1,105 @@
+"""Captured array functions against NumPy. Rows of 37 elements cover both the vector loop and its remainder."""
+
+import math
+
+import mlx.core as mx
+import numpy as np
+import pytest
+
+pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
+from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
+from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
+from exo_cli.engine.inference.mlx.cpu.graph.tracing import trace
+from tests.support.tiers import sample
+
+RANDOM = np.random.default_rng(0)
+X, Y = (4 * RANDOM.standard_normal((2, 3, 37), np.float32) for _ in range(2))
+EXTREMES = np.resize(np.float32([0, -0.0, 1e-6, -1e-3, 0.2, 30, -30, 80, -100, 1e4, np.inf, -np.inf, np.nan]), X.shape)
+INDICES = RANDOM.integers(-37, 37, (2, 3, 5), np.int32)
+
+
+def replay(function, *arrays):
+    graph = push_down_slice(trace(lambda inputs, _: function(*inputs), [mx.array(array) for array in arrays], []))
+    program = GraphProgram(graph, Arena())
+    return np.array(program.run([*arrays, 0], [], [], None)), program
+
+
+def softmax(x):
+    weights = np.exp(x - x.max(-1, keepdims=True))
+    return weights / weights.sum(-1, keepdims=True)
+
+
+def assign(x, y):
+    x = x + 0
+    x[:, 1:, 2:20:3] = y[:, :2, :6]
+    return x
+
+
+def scatter(x, indices):
+    np.put_along_axis(x := x.copy(), indices % 37, 7, -1)
+    return x
+
+
+FUNCTIONS = {
+    "exp": np.exp, "tanh": np.tanh, "log1p": np.log1p, "log": np.log, "log2": np.log2, "sqrt": np.sqrt, "sin": np.sin,
+    "abs": np.abs, "floor": np.floor, "round": np.round, "erf": np.vectorize(math.erf),
+    "sigmoid": lambda x: 1 / (1 + np.exp(-x)), "rsqrt": lambda x: 1 / np.sqrt(x),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", sample(FUNCTIONS, "exp", "tanh"))
+def test_functions_match_numpy_at_the_extremes(name):
+    for x in (X, EXTREMES):
+        with np.errstate(all="ignore"):
+            expected = FUNCTIONS[name](x.astype(np.float64))
+        np.testing.assert_allclose(replay(getattr(mx, name), x)[0], expected, rtol=1e-5, atol=4e-7)
+
+
+SHARED = {
+    "arithmetic": lambda m, x, y, _: (x - y[0, :, :1]) * 2 / (1 + y**2) + m.maximum(x, 0) ** 1.5,
+    "softplus": lambda m, x, *_: m.logaddexp(x * 30, 0),
+    "logic": lambda m, x, y, i: m.where(((x > y) & (x <= 3)) | ~(i[..., :1] != 4), x, -y),
+    "integers": lambda m, _x, _y, i: (i // 7) * 100 + i % 7 + m.arange(5),
+    "strides": lambda m, x, y, _: x.transpose(2, 0, 1).reshape(6, 37)[::-2, 1::3] + y[0, :, :12],
+    "join": lambda m, x, y, _: m.concatenate([*m.split(x * 2, [5], -1)[::-1], m.pad(y, [(0, 0), (0, 0), (1, 2)])], -1),
+    "assign": lambda m, x, y, _: assign(x, y),
+    "reduce": lambda m, x, y, _: (x * y).sum(-1, keepdims=True) + x.max(1, keepdims=True) - y.min((0, 2))[:, None],
+    "matmul": lambda m, x, y, _: (x @ y.swapaxes(1, 2)) @ y,
+    "sort": lambda m, x, *_: m.sort(x, -1) + m.sort(x, 1) + m.argmax(m.round(x), -1, keepdims=True),
+    "gather": lambda m, x, y, i: x.transpose(2, 0, 1)[i].sum((-1, -2)) + m.take_along_axis(y, i, -1) + x[1, 2][i],
+    "many inputs": lambda m, x, y, _: sum(x[..., k : k + 20] * y[..., k : k + 20] for k in range(17)),
+    "last position": lambda m, x, y, _: (x * x.sum(1, keepdims=True) + m.sort(y, -1) - y[:, ::-1])[:, -1:],
+}
+CASES = {name: (lambda *a, f=f: f(mx, *a), lambda *a, f=f: f(np, *a)) for name, f in SHARED.items()} | {
+    "softmax": (lambda x, *_: mx.softmax(x, -1), lambda x, *_: softmax(x)),
+    "top k": (lambda x, *_: mx.topk(x, 4).sum(-1), lambda x, *_: np.sort(x)[..., -4:].sum(-1)),
+    "scatter": (
+        lambda x, _, i: mx.put_along_axis(x, (i % 37).astype(mx.uint32), mx.array(7.0), -1),
+        lambda x, _, i: scatter(x, i),
+    ),
+    "norm": (
+        lambda x, y, _: mx.fast.rms_norm(x, y[0, 0], 0),
+        lambda x, y, _: x / np.sqrt((x * x).mean(-1))[..., None] * y[0, 0],
+    ),
+    "casts": (
+        lambda x, y, _: x.astype(mx.bfloat16).astype(mx.float32) + y.astype(mx.float16) + (x * 9).astype(mx.int8),
+        lambda x, y, _: np.array(mx.array(x).astype(mx.bfloat16).astype(mx.float32)) + np.float16(y) + np.int8(x * 9),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", sample(CASES, "gather", "reduce"))
+def test_primitives_match_numpy(name):
+    function, reference = CASES[name]
+    np.testing.assert_allclose(replay(function, X, Y, INDICES)[0], reference(X, Y, INDICES), rtol=1e-5, atol=2e-4)
+
+
+def test_a_router_selects_valid_experts_whatever_its_scores():
+    order, _ = replay(lambda x: mx.argpartition(x, 4, -1), EXTREMES)
+    assert (np.sort(order) == np.arange(37)).all()
+
+
+def test_only_the_last_position_is_computed_if_the_rest_is_discarded():
+    out, program = replay(lambda x: mx.softmax(x, -1)[:, -1:], X)
+    np.testing.assert_allclose(out, softmax(X)[:, -1:], atol=1e-6)
+    assert {call.outputs[0].shape[1] for call in program._calls} == {1}

@@ -1,0 +1,228 @@
+"""Captured models against unmodified mlx-lm. Inputs have at most 16 positions, which needs no OpenBLAS."""
+
+import copy
+from contextlib import ExitStack
+
+import mlx.core as mx
+import numpy as np
+import pytest
+
+pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu import recurrence
+from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
+from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, quantize_kv_cache
+from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
+from exo_cli.engine.inference.mlx.model_runner import GenericModel, Stage, StageSpec, prune_to_stage
+from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from tests.engine.inference.tiny_models import LAYERS
+from tests.support.tiers import sample
+from tests.support.tiny_architectures import ALL_CONFIGS, build_tiny_model
+
+CACHE = import_model_module("cache")
+SCALING = {"factor": 4.0, "original_max_position_embeddings": 32}
+LLAMA, DEEPSEEK = ALL_CONFIGS["llama"], ALL_CONFIGS["deepseek_v3"]
+CONFIGS = ALL_CONFIGS | {
+    "gguf": LLAMA | {"rope_traditional": True},
+    "biases": LLAMA | {"attention_bias": True, "mlp_bias": True},
+    "llama3": LLAMA | {"rope_scaling": SCALING | {"rope_type": "llama3"}},
+    "linear": LLAMA | {"rope_scaling": SCALING | {"rope_type": "linear"}},
+    "qwen2-yarn": LLAMA | {"model_type": "qwen2", "rope_scaling": SCALING | {"type": "yarn"}},
+    "expert-groups": DEEPSEEK | {"n_routed_experts": 8, "n_group": 4, "topk_group": 2},
+}
+UNCAPTURED = {"deepseek_v32", "glm_moe_dsa"}
+"""Their sparse attention scores every cached position in Python."""
+
+
+@pytest.fixture(autouse=True)
+def recurrence_kernels(monkeypatch):
+    with ExitStack() as stack:
+        replace = patches.replace_function
+        monkeypatch.setattr(patches, "replace_function", lambda *args: hooks.append(args))
+        hooks = []
+        recurrence.install_recurrence_kernels()
+        monkeypatch.setattr(patches, "replace_function", replace)
+        for hook in hooks:
+            stack.enter_context(patches.replace_temporarily(*hook))
+        yield
+
+
+def capture(model, stage_spec=None):
+    mx.eval(model.parameters())
+    absorb_latent_attention(model, has_kernels=True)
+    use_float16_caches(model)
+    install_matmul_kernels(model, 1)
+    adapter = Stage(model, stage_spec) if stage_spec else GenericModel(model, CACHE.make_prompt_cache)
+    adapter.replayer = ModelReplayer(adapter, model)
+    adapter.replayer.install()
+    return adapter
+
+
+def make_adapters(name, change=lambda model: None):
+    reference = build_tiny_model(CONFIGS[name])
+    change(reference)
+    captured = capture(copy.deepcopy(reference))
+    use_float16_caches(reference)
+    return captured, GenericModel(reference, CACHE.make_prompt_cache)
+
+
+def make_tokens(length, rows=1, seed=0):
+    return mx.array(np.random.default_rng([seed, length]).integers(64, size=(rows, length)), mx.int32)
+
+
+def step(adapter, cache, *args, **options):
+    return np.array(adapter.forward_tokens(make_tokens(*args, **options), cache))
+
+
+def assert_same(scenario, name, change=lambda model: None, failure=None):
+    adapters = make_adapters(name, change)
+    actual, expected = (list(scenario(adapter, adapter.new_cache())) for adapter in adapters)
+    for index, pair in enumerate(zip(actual, expected, strict=True)):
+        np.testing.assert_allclose(*pair, atol=0.02, equal_nan=False, err_msg=f"step {index}")
+    failures = adapters[0].replayer.failures
+    assert failure in failures[0] if failure else not failures
+
+
+def chat(adapter, cache):
+    yield np.array(adapter.forward_prompt(make_tokens(13), cache))
+    yield from (step(adapter, cache, length, seed=seed) for seed, length in enumerate((15, 1, 1, 4, 1)))
+
+
+def batch(adapter, _cache):
+    store = KVCacheStore(adapter.new_cache)
+    for rows, length in enumerate((15, 4, 15), 1):
+        store.fork(1, 0, 0)
+        yield step(adapter, store.get(1), length, seed=rows)
+        store.add_to_batch(1, 1, 0)
+        yield from (step(adapter, store.batch_cache(0), 1, rows, seed) for seed in range(2))
+    for rows in (2, 1):
+        store.remove_from_batch(0, 1, 0)
+        yield step(adapter, store.batch_cache(0), 1, rows)
+        yield step(adapter, store.get(1), 1)
+
+
+@pytest.mark.parametrize(
+    "name", sample([name for name in CONFIGS if name not in UNCAPTURED], "qwen3_moe", rest=pytest.mark.accept)
+)
+def test_every_architecture_is_captured_and_matches_mlx_lm(name):
+    assert_same(lambda *args: [*chat(*args), *batch(*args)], name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss"])
+def test_forks_do_not_overwrite_each_other(name):
+    def scenario(adapter, cache):
+        caches, rng = [cache], np.random.default_rng(0)
+        yield step(adapter, cache, 4)
+        for seed in range(30):
+            cache = caches[rng.integers(len(caches))]
+            if rng.random() < 0.3:
+                caches = [*caches[-2:], copy.deepcopy(cache)]
+            yield step(adapter, cache, int(rng.choice([1, 4])), seed=seed)
+
+    assert_same(scenario, name)
+
+
+def test_a_draft_has_the_same_bits_as_single_steps_and_can_be_trimmed():
+    adapter, _ = make_adapters("llama")
+    cache, tokens = adapter.new_cache(), make_tokens(4)
+    step(adapter, cache, 4, seed=1)
+    together = np.array(adapter.forward_tokens(tokens, cache))
+    CACHE.trim_prompt_cache(cache, 4)
+    apart = [adapter.forward_tokens(tokens[:, index : index + 1], cache) for index in range(4)]
+    np.testing.assert_array_equal(together, np.concatenate(apart, axis=1))
+
+
+@pytest.mark.parametrize("name", sample(["llama", "qwen3_5", "gpt_oss", "glm4_moe_lite"], "qwen3_5"))
+def test_pipeline_stages_have_the_same_bits_as_the_whole_model(name):
+    def create_stage(layers):
+        model, spec = build_tiny_model(CONFIGS[name]), StageSpec(layers, is_first_rank=layers.start == 0)
+        prune_to_stage(model, spec)
+        return capture(model, spec)
+
+    whole, first, last = stages = [create_stage(layers) for layers in (range(LAYERS), range(3), range(3, LAYERS))]
+    caches = [stage.new_cache() for stage in stages]
+    for seed, length in enumerate((4, 1, 1, 4)):
+        tokens = make_tokens(length, seed=seed)
+        split = last.forward_hidden(first.forward_tokens(tokens, caches[1]), caches[2])
+        np.testing.assert_array_equal(split, whole.forward_tokens(tokens, caches[0]))
+    assert not any(stage.replayer.failures for stage in stages)
+
+
+@pytest.mark.long
+def test_image_positions_are_inputs_of_a_program():
+    spec = StageSpec(range(LAYERS))
+    stages = capture(build_tiny_model(LLAMA), spec), Stage(build_tiny_model(LLAMA), spec)
+    caches = [stage.new_cache() for stage in stages]
+    for position in (5, 90, 17):
+        for stage in stages:
+            stage.image_inputs = ImageInputs(positions=mx.full((1, 1, 1), position, mx.float32))
+        np.testing.assert_allclose(*map(lambda *args: step(*args, 1, seed=position), stages, caches), atol=0.02)
+    assert not stages[0].replayer.failures
+
+
+def branch_on_data(layer, x, cache):
+    return x * 2 if x[0, -1, 0] > 0 else x
+
+
+def branch_on_offset(layer, x, cache):
+    return x * 2 if cache.offset > 20 else x
+
+
+def count_in_module(layer, x, cache):
+    layer.count = getattr(layer, "count", 0) + 1
+    return x * 2 if layer.count > 4 else x
+
+
+def use_unsupported_primitive(layer, x, cache):
+    return mx.cumsum(x, axis=-1)
+
+
+def insert(function):
+    def change(model):
+        layer_type = type(model.layers[0])
+
+        def forward(self, x, mask=None, cache=None):
+            return layer_type.__call__(self, function(self, x, cache), mask, cache)
+
+        model.layers[0].__class__ = type("Changed", (layer_type,), {"__call__": forward})
+
+    return change
+
+
+@pytest.mark.parametrize(
+    ("change", "failure"),
+    [
+        (insert(branch_on_data), "eval an array"),
+        (insert(branch_on_offset), "eval an array"),
+        (insert(use_unsupported_primitive), "Scan is not supported"),
+    ],
+)
+def test_what_cannot_be_captured_takes_the_ordinary_path(change, failure):
+    assert_same(chat, "llama", change, failure)
+
+
+def test_a_quantized_cache_takes_the_ordinary_path():
+    adapter, _ = make_adapters("llama")
+    quantize_kv_cache(adapter._model, 8, 32)
+    step(adapter, cache := adapter.new_cache(), 3)
+    assert (cache[0].offset, adapter.replayer.failures) == (3, ["QuantizedKVCache is not supported"])
+
+
+@pytest.mark.parametrize("is_in_module", [True, False])
+def test_a_model_with_state_in_python_is_never_replayed(is_in_module):
+    calls = []
+
+    def count_elsewhere(layer, x, cache):
+        calls.append(x)
+        return x + mx.sin(len(calls) * mx.arange(x.shape[-1]))
+
+    adapter, _ = make_adapters("llama", insert(count_in_module if is_in_module else count_elsewhere))
+    step(adapter, adapter.new_cache(), 1)
+    assert len(adapter.replayer.failures) == 1
+    calls.clear()
+    step(adapter, adapter.new_cache(), 1)
+    assert is_in_module or len(calls) == 1
