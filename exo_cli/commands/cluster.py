@@ -30,6 +30,7 @@ from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
+from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.system.cluster_files import archive_cluster_files, generate_secret, read_secret, write_secret
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import HomeLock, Paths, PidLock
@@ -62,7 +63,8 @@ def issue_invitation(host: Host, client: Client) -> None:
     reply = client.call(rpc.invite())
     item = reply["item"]
     # Quote the address: zsh treats [fd00::1] as a glob.
-    command = f"exo cluster join {quote(item['code'] + '@' + item['address'].removesuffix(f':{PAIRING_PORT}'))}"
+    hosts = (address.removesuffix(f":{PAIRING_PORT}") for address in item.get("addresses") or [item["address"]])
+    command = f"exo cluster join {quote(item['code'] + '@' + ','.join(hosts))}"
     if not host.allows_summary:
         host.show_item(INVITATION, {**reply, "item": {**item, "command": command}})
         return
@@ -334,7 +336,7 @@ def join(
     """Join this machine to a cluster.
 
     Get a code by running exo cluster invite on a member. The code is single-use, so it is safe for it to appear in the
-    process list.
+    process list. HOST may be a comma-separated list of the member's addresses, which are tried in order.
     """
     host = Host.of(ctx)
     if (invitation is None) == (secret_file is None) or (secret_file is None) != (not peer):
@@ -344,11 +346,11 @@ def join(
     with lock_membership(host, "join"):
         build_node_options(listen)
         if secret_file is None:
-            code, address = parse_invitation(_read_first_line() if invitation == "-" else invitation or "")
+            code, addresses = parse_invitation(_read_first_line() if invitation == "-" else invitation or "")
             _check_can_join(host.paths)
             if listen is not None:
                 check_can_listen(listen)
-            secret, peers = _redeem_join_code(code, *address)
+            secret, peers = _redeem_join_code(code, addresses)
         else:
             peers = tuple(peer or ())
             secret = _load_secret_file(secret_file, peers)
@@ -371,18 +373,22 @@ def _read_first_line() -> str:
     return next((line for _, line in iter_lines("-", "")), "")
 
 
-def parse_invitation(text: str) -> tuple[JoinCode, tuple[str, int]]:
-    """Parse CODE@HOST[:PORT] into the code and the pairing address. Raises UsageError without revealing the code."""
+def parse_invitation(text: str) -> tuple[JoinCode, list[tuple[str, int]]]:
+    """Parse CODE@HOST[:PORT][,...] into the code and pairing addresses. A UsageError does not reveal the code."""
+    code, _, addresses = text.strip().rpartition("@")
+    try:
+        return parse_join_code(code), list(dict.fromkeys(map(_parse_pairing_address, addresses.split(","))))
+    except ValueError as error:
+        raise UsageError(f"invalid CODE@HOST: {error}", _JOIN_EXAMPLE) from None
+
+
+def _parse_pairing_address(address: str) -> tuple[str, int]:
     from exo_cli.engine.net.addresses import split_address
 
-    code, _, address = text.strip().rpartition("@")
     if address.count(":") > 1 and not address.startswith("["):
         address = f"[{address}]"  # bare IPv6 address
     has_port = address.rpartition("]")[2].count(":") == 1
-    try:
-        return parse_join_code(code), split_address(address if has_port else f"{address}:{PAIRING_PORT}")
-    except ValueError as error:
-        raise UsageError(f"invalid CODE@HOST: {error}", _JOIN_EXAMPLE) from None
+    return split_address(address if has_port else f"{address}:{PAIRING_PORT}")
 
 
 def _check_can_join(paths: Paths) -> None:
@@ -407,12 +413,12 @@ def _count_logged_peers(log: Path) -> int:
     return max(0, len(fold.state.nodes) - 1)
 
 
-def _redeem_join_code(code: JoinCode, host: str, port: int) -> tuple[Secret, tuple[str, ...]]:
+def _redeem_join_code(code: JoinCode, addresses: list[tuple[str, int]]) -> tuple[Secret, tuple[str, ...]]:
     """Exchange a join code for the cluster secret and the peer addresses, with the inviting node first."""
-    from exo_cli.engine.client.pairing import redeem_join_code
+    from exo_cli.engine.client.pairing import redeem_at_any
     from exo_cli.engine.net.addresses import join_address
 
-    grant = redeem_join_code(host, port, code)
+    host, grant = redeem_at_any(addresses, code)
     return parse_secret(grant.secret), tuple(dict.fromkeys((join_address(host, grant.port), *grant.addresses)))
 
 
@@ -544,6 +550,10 @@ def topology(
             lambda event: host.console.progress(f"measuring the links of {sanitize(str(event.get('name')))}"),
         )
     host.show_list(LINK, reply, "no links: the cluster has one node")
+    for name in dict.fromkeys(link["sink_name"] for link in reply["items"] if link["state"] == "blocked"):
+        host.console.info(
+            f"split models need TCP {RING_PORTS[0]}-{RING_PORTS[-1]}: check the firewall on {sanitize(name)}"
+        )
     if silent := reply.get("silent"):
         host.console.info(f"measurement did not finish on {sanitize(', '.join(silent))}")
     elif not measure and any(link.get("state") == "unmeasured" for link in reply["items"]):

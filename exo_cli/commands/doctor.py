@@ -111,31 +111,75 @@ def network(
     output: OutputOption = None,
     headers: HeadersOption = True,
 ) -> None:
-    """Check connectivity to each port of the other nodes.
+    """Check connectivity to each port of the other nodes, on every link.
 
-    Also tests multicast discovery by checking that this machine receives its own beacon.
+    Includes the ring ports of split models, and the failed links of other nodes. Also tests multicast discovery by
+    checking that this machine receives its own beacon.
     """
     from exo_cli.engine.system.cluster_files import read_secret
 
     host = Host.of(ctx)
     addresses = [_parse_peer_address(address) for address in peer] if peer else known_node_addresses(host)
-    items = [*probe_peers(host, addresses), *_probe_multicast(read_secret(host.paths.secret) is not None)]
+    own_links, failed_links = ([], []) if peer else _inspect_links(host)
+    addresses = _valid_addresses([*addresses, *own_links])
+    items = [
+        *probe_peers(host, addresses, with_ring=True),
+        *failed_links,
+        *_probe_multicast(read_secret(host.paths.secret) is not None),
+    ]
     host.show_list(PORT_PROBE, {"items": items})
     if not addresses:
         host.console.info("no known peers; check one with: exo doctor network HOST:PORT")
     if failures := [item for item in items if item["status"] not in {OK, "off"}]:
         problems = dict.fromkeys(f"{item['peer']}: {item['status']}" for item in failures)
-        raise FailedError("network checks failed: " + ", ".join(problems), "exo doctor network -o wide", code="network")
+        firewalls = dict.fromkeys(f"\n  {item['detail']}" for item in failures if item["status"] == "blocked")
+        message = "network checks failed: " + ", ".join(problems) + "".join(firewalls)
+        raise FailedError(message, "exo doctor network -o wide", code="network")
 
 
-def probe_peers(host: Host, addresses: list[str]) -> list["PortProbe"]:
+def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) -> list["PortProbe"]:
     """Probe every port of each node, with nodes in parallel. Raises ExoError if the secret is unreadable."""
-    from exo_cli.engine.client.port_probe import probe_node_ports
+    from exo_cli.engine.client.port_probe import probe_node_ports, probe_ring_port
     from exo_cli.engine.system.cluster_files import read_secret
 
     secret = read_secret(host.paths.secret)
+
+    def probe(address: str) -> list["PortProbe"]:
+        items = probe_node_ports(address, secret)
+        return [*items, probe_ring_port(address, secret)] if with_ring and items[-1]["status"] == OK else items
+
     with ThreadPoolExecutor(MAX_CONCURRENT_PROBES) as pool:
-        return [item for results in pool.map(partial(probe_node_ports, secret=secret), addresses) for item in results]
+        return [item for results in pool.map(probe, addresses) for item in results]
+
+
+def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
+    """Return the addresses that the local node dials, and the failed links of other nodes, which it cannot probe."""
+    from exo_cli.engine.client.port_probe import describe_ring_firewall
+    from exo_cli.engine.core.topology import RING_PORTS
+
+    try:
+        with host.connect() as client:
+            node_id, links = client.hello.get("node_id"), host.follow(client.stream(rpc.topology()))["items"]
+    except ExoError:
+        return [], []
+    dialed, failed = list[str](), list["PortProbe"]()
+    for link in links:
+        is_ring, sink = link["state"] == "blocked", link["sink_name"]
+        if link["source"] == node_id:
+            dialed += [] if link["state"] in {"unreachable", "unmeasured"} else [link["address"]]
+        elif link["state"] in {"blocked", "broken", "one-way"} and _valid_addresses([link["address"]]):
+            reason = describe_ring_firewall(sink) if is_ring else f"check the link and the firewall on {sink}"
+            failed.append(
+                {
+                    "peer": link["address"],
+                    "port": RING_PORTS[0] if is_ring else int(link["address"].rpartition(":")[2]),
+                    "service": "ring" if is_ring else "control",
+                    "status": "unreachable" if link["state"] == "broken" else "blocked",
+                    "round_trip_ms": None,
+                    "detail": f"from {link['source_name']}: {reason}",
+                }
+            )
+    return dialed, failed
 
 
 def _parse_peer_address(text: str) -> str:
@@ -314,8 +358,8 @@ def check_models(host: Host) -> Iterator[CheckResult]:
 def check_ports(*, node_running: bool) -> Iterator[CheckResult]:
     """Check that the node and ring ports are free. Raises ConflictError if a new node would find no ports."""
     from exo_cli.engine.core.errors import ConflictError
+    from exo_cli.engine.core.topology import RING_PORTS
     from exo_cli.engine.net.addresses import PORTS_PER_NODE, find_free_base_port
-    from exo_cli.engine.node.node import RING_PORTS
 
     if not node_running:
         first = find_free_base_port()

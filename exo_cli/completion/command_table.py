@@ -1052,7 +1052,7 @@ TABLE: "dict[str, Any]" = {
    'options': {
     '--follow': ('Stream new events until interrupted', None),
     '-f': ('Stream new events until interrupted', None),
-    '--type': ('Filter by event type; repeatable', ('InstanceCreated', 'InstanceDeleted', 'KeepAliveChanged', 'PlacementAdopted', 'PlacementBlocked', 'PlacementRestored', 'PlacementDeleted', 'RunnerStatusUpdated', 'TaskCreated', 'TaskStatusUpdated', 'TaskDeleted', 'NodeDownloadProgress', 'NodeJoined', 'NodeGatheredInfo', 'NodeTimedOut', 'NodeCordoned', 'NodeUncordoned', 'TopologyEdgeCreated', 'TopologyEdgeDeleted', 'TermStarted', 'VotersChanged', 'SuccessorNamed', 'MajorityRequired')),
+    '--type': ('Filter by event type; repeatable', ('InstanceCreated', 'InstanceDeleted', 'KeepAliveChanged', 'PlacementAdopted', 'PlacementBlocked', 'PlacementRestored', 'PlacementDeleted', 'RunnerStatusUpdated', 'TaskCreated', 'TaskStatusUpdated', 'TaskDeleted', 'NodeDownloadProgress', 'NodeJoined', 'NodeGatheredInfo', 'NodeTimedOut', 'NodeRefused', 'NodeCordoned', 'NodeUncordoned', 'TopologyEdgeCreated', 'TopologyEdgeDeleted', 'TermStarted', 'VotersChanged', 'SuccessorNamed', 'MajorityRequired')),
     '--after': ('Start after this log index', 'number'),
     '--exec': ('Pipe each event to COMMAND instead of printing it', ''),
     '--reconnect-timeout': ('How long to retry after losing the connection to the node', 'time'),
@@ -1128,7 +1128,7 @@ TABLE: "dict[str, Any]" = {
    'help': 'Diagnose problems with this machine and the cluster',
    'commands': {
     'network': {
-     'help': 'Check connectivity to each port of the other nodes',
+     'help': 'Check connectivity to each port of the other nodes, on every link',
      'commands': {},
      'options': {
       '--output': ('Output format: table, plain, wide, json, jsonl, name or value=PATH', ('table', 'plain', 'wide', 'json', 'jsonl', 'name', 'value=')),

@@ -82,8 +82,9 @@ def test_join_rejects_world_readable_secret_file(exo, tmp_path):
 
 
 def test_invitation_accepts_ipv6_with_or_without_brackets():
-    assert parse_invitation("k7mr-3xwt@::1")[1] == ("::1", 7100)
-    assert parse_invitation("k7mr-3xwt@[::1]:7190")[1] == ("::1", 7190)
+    assert parse_invitation("k7mr-3xwt@::1")[1] == [("::1", 7100)]
+    assert parse_invitation("k7mr-3xwt@[::1]:7190")[1] == [("::1", 7190)]
+    assert parse_invitation("k7mr-3xwt@desk,169.254.0.1:7190")[1] == [("desk", 7100), ("169.254.0.1", 7190)]
 
 
 def test_join_checks_listen_address_before_using_join_code(exo, closed_address):

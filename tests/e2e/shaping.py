@@ -41,11 +41,11 @@ def add_latency(machine: Machine, one_way_seconds: float) -> Iterator[None]:
 
 
 class Cable:
-    """A direct link between two machines, at 10.78.NUMBER.1 and .2."""
+    """A direct link between two machines, at SUBNET.NUMBER.1 and .2."""
 
-    def __init__(self, first: Machine, second: Machine, number: int = 0) -> None:
+    def __init__(self, first: Machine, second: Machine, number: int = 0, subnet: str = "10.78") -> None:
         self.device, self._switch = f"cable{number}", first.switch
-        self.ips = (f"10.78.{number}.1", f"10.78.{number}.2")
+        self.ips = (f"{subnet}.{number}.1", f"{subnet}.{number}.2")
         run_ip("-n", self._switch, "link", "add", self.device, "up", "type", "bridge")
         for end, machine in enumerate((first, second)):
             port = f"link add {self.device}-{end} up master {self.device} type veth"

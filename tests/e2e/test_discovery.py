@@ -50,15 +50,17 @@ def test_nodes_sharing_secret_discover_each_other_and_ignore_forged_beacons(new_
     before = first.show()
     now = time_ns() / 1e9
     key, address = derive_beacon_key(secret), f"127.0.0.1:{free_port()}"
-    expired = encode_beacon(key, f"b-old {address}", now - 2 * MAX_CLOCK_SKEW_SECONDS)
+    skewed = encode_beacon(key, f"b-late {address}", now - 3 * MAX_CLOCK_SKEW_SECONDS)
     forged = encode_beacon(derive_beacon_key(generate_secret()), f"b-x {address}", now)
-    send_beacons(expired, forged, b"garbage", encode_beacon(key, "no address", now))
+    send_beacons(forged, b"garbage", encode_beacon(key, "no address", now))
     dropped = wait_until(
         lambda: (counts := first.call("status")["item"]["dropped"]).get("beacon_malformed", 0) >= 2 and counts, "drops"
     )
-    assert {"beacon_old", "beacon_other_cluster"} <= dropped.keys()
+    assert "beacon_other_cluster" in dropped
     assert first.show()["beacon"] == before["beacon"]
     assert address not in json.dumps(first.show())
+    send_beacons(skewed)
+    wait_until(lambda: address in first.show()["beacon"]["peers"], "a peer whose clock is three hours late")
 
 
 @pytest.mark.long

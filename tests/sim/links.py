@@ -1,23 +1,36 @@
-"""Simulated link probing. `n0` and `n1` share a cable; the real `LinkTracker` decides what to probe and report."""
+"""Simulated networks and link probing. The real `LinkTracker` decides what to probe and report.
+
+All nodes are on the LAN, and optionally on a slow VPN. `n0` and `n1` also share a cable.
+"""
+
+from functools import partial
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.links import best_address
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, ProbeStatus, TrackedLink
-from exo_cli.engine.core.topology import Endpoint, address_host
+from exo_cli.engine.core.topology import RING_PORTS, Endpoint, address_host
 from exo_cli.engine.node.link_prober import POLL_SECONDS
 from tests.sim.node import SimNode
 from tests.sim.world import World
 
 CABLED = frozenset({"n0", "n1"})
+BYTES_PER_SECOND = {"cable": 1e9, "lan": 1e6, "vpn": 1e5}
+
+
+def network_of(address: str) -> str:
+    return address_host(address).partition(".")[2] or "lan"
 
 
 class Links:
     """Runs a prober on every node. `cable` is "up", "dropping" or "pulled", which also removes its addresses."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, has_vpn: bool = False) -> None:
         self.world, self.cable, self.probes = world, "up", 0
+        self.is_router_up, self.has_vpn, world.links = True, has_vpn, self
+        self.firewalled: set[str] = set()
+        """Nodes whose ring ports are blocked."""
         self.preferred_hosts: set[str] = set()
         self.undocked: set[str] = set()
         """Nodes that have lost their end of the cable, while the other end keeps its address."""
@@ -32,13 +45,39 @@ class Links:
                 self._run_prober(node)
         self.world.call_later(POLL_SECONDS, self._tick)
 
+    def addresses(self, node: SimNode) -> dict[str, str]:
+        """Return a node's addresses by network, starting with the advertised one."""
+        has_cable = node.name in CABLED and node.name not in self.undocked and self.cable != "pulled"
+        others = ("cable",) * has_cable + ("vpn",) * self.has_vpn
+        return {network_of(node.address): node.address} | {name: f"{node.name}.{name}:7101" for name in others}
+
+    def networks_between(self, source: str, target: str) -> list[str]:
+        """Return the networks that carry packets between two nodes, partitions aside."""
+        has_cable = source in CABLED and target in CABLED and self.cable == "up" and not self.undocked
+        return ["lan"] * self.is_router_up + ["cable"] * has_cable + ["vpn"] * self.has_vpn
+
+    def has_route(self, source: str, target: str, address: str) -> bool:
+        return source == target or network_of(address) in self.networks_between(source, target)
+
+    def schedule_faults(self, until: float) -> None:
+        """Change the cable and switch the router off at random times. The router is back at `until`."""
+        world = self.world
+        for _ in range(world.rng.randint(0, 4)):
+            cable = world.rng.choice(["up", "up", "dropping", "pulled"])
+            world.call_later(world.rng.uniform(0, until), partial(self._change, "cable", cable))
+        for _ in range(world.rng.randint(0, 2)):
+            start, seconds = world.rng.uniform(0, until), world.rng.choice([2.0, 8.0, 25.0])
+            world.call_later(start, partial(self._change, "is_router_up", False))
+            world.call_later(min(until, start + seconds), partial(self._change, "is_router_up", True))
+
+    def _change(self, name: str, value: object) -> None:
+        self.world.log_trace("", name, value)
+        setattr(self, name, value)
+
     def _publish_endpoints(self, node: SimNode) -> None:
-        addresses = {"lan": node.address}
-        if node.name in CABLED - self.undocked and self.cable != "pulled":
-            addresses["cable"] = f"{node.name}.cable:7101"
         endpoints = tuple(
             Endpoint(address=address, interface=name, is_preferred=address_host(address) in self.preferred_hosts)
-            for name, address in addresses.items()
+            for name, address in self.addresses(node).items()
         )
         if endpoints != node.replica.facts.endpoints:
             node.facts = node.facts.model_copy(update={"endpoints": endpoints})
@@ -56,9 +95,8 @@ class Links:
 
     def _probe(self, node: SimNode, link: TrackedLink) -> Measurement | ProbeStatus:
         self.probes += 1
-        sink, is_cable = self.world.nodes[link.sink], ".cable" in link.address
-        has_cable = node.name in CABLED and self.cable == "up" and not self.undocked
-        has_route = has_cable if is_cable else link.address == sink.address
+        sink, network = self.world.nodes[link.sink], network_of(link.address)
+        has_route = link.address in self.addresses(sink).values() and self.has_route(node.name, sink.name, link.address)
         if not has_route or not sink.is_alive or self.world.is_partitioned(node.name, sink.name):
             return ProbeStatus.FAILED
         if sink.is_frozen or self.world.chance(self.busy_probability):
@@ -66,7 +104,9 @@ class Links:
         if not link.needs_measurement:
             return ProbeStatus.OK
         noise = self.world.rng.uniform(0.85, 1.15)
-        return Measurement(0.001 * noise, int((1e9 if is_cable else 1e6) * noise), "cable" if is_cable else "lan")
+        if sink.name in self.firewalled:
+            return Measurement(0.001 * noise, None, network, RING_PORTS[0])
+        return Measurement(0.001 * noise, int(BYTES_PER_SECOND[network] * noise), network)
 
     def check_converged(self) -> None:
         """Check that every pair, and every hop of a ready ring, uses the cable exactly if it can."""

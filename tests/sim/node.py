@@ -112,8 +112,7 @@ class SimNode:
         self.world.log_trace(self.name, "is killed")
         self.is_alive = False
         self.disk.crash()
-        for subscribers in self.world.subscribers.values():
-            subscribers.discard(self.name)
+        self.world.disconnect(self)
 
     def sleep(self, seconds: float) -> None:
         """Like `freeze`, but the monotonic clock stops too, as it does when a machine sleeps."""
@@ -250,8 +249,7 @@ class SimNode:
                     send = replace(send, message=build_snapshot_request(self.disk))
                 self.world.send_request(self, send)
             case Subscribe():
-                subscribers = self.world.subscribers.setdefault((send.address, send.topic), set())
-                (subscribers.add if send.enabled else subscribers.discard)(self.name)
+                self.world.subscribe(self, send)
             case SendResponse():
                 reply_target, message = send.reply_to, send.message
                 assert isinstance(reply_target, PeerReplyTarget)
@@ -265,8 +263,10 @@ class SimNode:
 
     # Inbound calls
 
-    def receive_message(self, payload: bytes) -> None:
-        self.deliver(MessageReceived(decode_envelope(payload)))
+    def receive_message(self, payload: bytes, topic: str, address: str) -> None:
+        envelope = decode_envelope(payload)
+        if self.is_alive and self.world.routes(self).accept(envelope, topic, address, self.world.now):
+            self.deliver(MessageReceived(envelope))
 
     def receive_request(self, payload: bytes, respond: Callable[[Message], None]) -> None:
         envelope = decode_envelope(payload)

@@ -9,6 +9,7 @@ from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.protocol.commands import RestartInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from tests.sim.invariants import check_all, get_pending_proposals
+from tests.sim.links import Links
 from tests.sim.node import SimNode
 from tests.sim.workload import Clients, FaultInjector
 from tests.sim.world import InvariantViolationError, World
@@ -46,8 +47,10 @@ def enable_placements(world: World) -> None:
         node.facts = node.facts.model_copy(update={"protocol": PROTOCOL_VERSION})
 
 
-def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool = False) -> World:
+def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool = False, links: bool = False) -> World:
     """Simulate one seed, recording every node incarnation in `recording_dir` if given.
+
+    With `links`, pairs of nodes have up to three links, which fail independently.
 
     Raises:
         InvariantViolationError: An invariant failed or the simulated code raised.
@@ -57,6 +60,8 @@ def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool 
     if admin_operations:
         enable_admin_operations(world)
         enable_placements(world)
+    if links:
+        Links(world, has_vpn=world.chance(0.5)).schedule_faults(FAULTS_SECONDS)
     try:
         run_faults_then_recovery(world)
     except InvariantViolationError as error:

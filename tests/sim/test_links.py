@@ -5,8 +5,9 @@ from itertools import permutations
 import pytest
 
 from exo_cli.engine.core.links import best_address
+from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.feasibility import find_broken_links
-from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
+from exo_cli.engine.core.protocol.commands import CordonNode, SetKeepAlive, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.protocol.link_json import link_items, link_problem_items
 from exo_cli.engine.core.scheduler.link_tracker import ProbeStatus
@@ -14,6 +15,7 @@ from exo_cli.engine.core.topology import Edge, Endpoint, address_host
 from tests.sim.links import Links
 from tests.sim.scenario import FAULTS_SECONDS, enable_placements, make_world, run_faults_then_recovery
 from tests.sim.test_placements import Cluster
+from tests.support.builders import make_card, make_place_command
 
 
 def start(n_nodes):
@@ -47,6 +49,57 @@ def test_ring_leaves_a_cut_cable_and_returns(fault):
     links.cable = "up"
     cluster.settle()
     assert (ring_hosts(cluster), problems(cluster)) == ({"n0.cable", "n1.cable"}, [])
+
+
+def attempts(cluster):
+    return [{key: runner.attempt for key, runner in node.replica.state.runners.items()} for node in cluster.nodes]
+
+
+@pytest.mark.parametrize("without_lease", [(), (0,), (1,), (0, 1)])
+def test_router_outage_leaves_a_ring_on_the_cable_alone(without_lease):
+    cluster, links = start(2)
+    before, term = attempts(cluster), cluster.nodes[0].replica.state.term
+    links.is_router_up = False
+    for index in without_lease:
+        cluster.nodes[index].change_address(f"n{index}.cable:7101")
+    for _ in range(30):
+        cluster.run(0.5)
+        for node, peer in permutations(cluster.nodes):
+            assert node.replica.membership.is_alive(peer.name, node.now().seconds)
+    [instance_id] = cluster.nodes[0].replica.state.instances
+    cluster.submit(SetKeepAlive(instance_id=instance_id, keep_alive_seconds=86400), via=1)
+    for node in cluster.nodes:
+        assert (node.replica.state.instances[instance_id].keep_alive_seconds, node.replica.state.term) == (86400, term)
+    assert attempts(cluster) == before
+
+
+@pytest.mark.parametrize("restarted", [0, 1])
+def test_lost_node_rejoins_over_the_cable(restarted):
+    cluster, links = start(2)
+    links.is_router_up = False
+    cluster.nodes[restarted].kill()
+    cluster.run(15)
+    cluster.nodes[restarted].start()
+    assert len(cluster.settle()) == 1
+    assert ring_hosts(cluster) == {"n0.cable", "n1.cable"}
+
+
+def test_blocked_ring_ports_are_named_until_they_open():
+    cluster = Cluster(2)
+    links = Links(cluster.world)
+    links.cable, links.firewalled = "pulled", {"n1"}
+    cluster.run(10)
+    reason = "cannot connect to ring port 7110 of n1 (n1): a firewall on n1 probably blocks TCP 7110-7129"
+    assert problems(cluster) == [f"(n0) {reason}"]
+    assert (
+        reason in choose_plan(cluster.nodes[0].replica.state, make_place_command(make_card("good"), min_nodes=2)).reason
+    )
+    records = len(cluster.world.log_lines)
+    cluster.run(25)
+    assert len(cluster.world.log_lines) == records
+    links.firewalled = set()
+    cluster.run(15)
+    assert problems(cluster) == []
 
 
 def test_undocked_laptop_is_not_a_broken_link():
@@ -95,7 +148,7 @@ def test_one_way_link_is_reported_until_it_heals():
     cluster, _ = start(3)
     cluster.world.partitions.add(("n1", "n2"))
     cluster.run(10)
-    assert problems(cluster) == ["(n1) cannot reach n2 at n2:7101: one-way link"]
+    assert problems(cluster) == ["(n1) cannot reach n2 at n2:7101: one-way link (check the firewall on n2)"]
     cluster.settle()
     assert problems(cluster) == []
 
@@ -175,16 +228,12 @@ def test_links_converge_after_random_faults(seed):
     enable_placements(world)
     links = Links(world)
 
-    def change_cable():
-        links.cable = world.rng.choice(["up", "up", "dropping", "pulled"])
-
     def break_one_link():
         pairs = set(permutations(world.rng.sample(sorted(world.nodes), 2)))
         world.partitions |= pairs
         world.call_later(12, lambda: world.partitions.difference_update(pairs))
 
-    for _ in range(4):
-        world.call_later(world.rng.uniform(0, FAULTS_SECONDS), change_cable)
+    links.schedule_faults(FAULTS_SECONDS)
     world.call_later(world.rng.uniform(0, FAULTS_SECONDS - 12), break_one_link)
     run_faults_then_recovery(world)
     links.check_converged()

@@ -11,6 +11,7 @@ from exo_cli.engine.core.consensus.effects import Effects, MessageReceived, Subs
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.handlers import PeerRequestHandler
 from exo_cli.engine.core.consensus.identity import IdentityGuard
+from exo_cli.engine.core.consensus.routes import RouteTable
 from exo_cli.engine.core.protocol.messages import (
     ErrorResponse,
     GetLogTail,
@@ -137,6 +138,7 @@ def ignore_addresses_while_masterless(patch):
         return response
 
     patch.setattr(PeerRequestHandler, "_handle_hello", handle_hello)
+    patch.setattr(RouteTable, "learn", lambda *_: None)
 
 
 MUTATIONS = {

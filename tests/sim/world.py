@@ -1,24 +1,29 @@
 """Discrete-event simulator with a network that drops, delays, duplicates and partitions messages.
 
-Messages are opaque here. All randomness is drawn from `rng` in event order, so the seed determines the whole run.
+Nodes route with the real `RouteTable`, over the LAN and any networks that `Links` adds.
+All randomness is drawn from `rng` in event order, so the seed determines the whole run.
 """
 
 import heapq
 import json
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
 
-from exo_cli.engine.core.consensus.effects import Publish, SendRequest
-from exo_cli.engine.core.protocol.messages import Message, encode_envelope
+from exo_cli.engine.core.consensus.effects import Publish, SendRequest, Subscribe
+from exo_cli.engine.core.consensus.routes import RouteTable
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.protocol.messages import ErrorResponse, Message, decode_envelope, encode_envelope
 from exo_cli.engine.node.recorder import Recorder
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.consensus.replica import Replica
+    from tests.sim.links import Links
     from tests.sim.node import SimNode
 
 
@@ -35,6 +40,9 @@ class World:
         self.trace: deque[tuple[float, str, tuple[object, ...]]] = deque(maxlen=20000)
         self.nodes: dict[str, SimNode] = {}
         self.subscribers: dict[tuple[str, str], set[str]] = {}
+        self.links: Links | None = None
+        self._routes: dict[str, RouteTable] = {}
+        self._published = 0
         self.partitions: set[tuple[str, str]] = set()
         self.drop_probability = self.duplicate_probability = self.slow_probability = 0.0
         self.delay_seconds = 0.02
@@ -99,59 +107,113 @@ class World:
 
     def is_partitioned(self, source: str, target: str) -> bool:
         """Return whether messages from `source` to `target` are blocked. Partitions can be one-way."""
-        return source != target and (source, target) in self.partitions
+        is_cut = (source, target) in self.partitions or (self.links and not self.links.networks_between(source, target))
+        return source != target and bool(is_cut)
+
+    def _is_passable(self, source: "SimNode", target: "SimNode", address: str) -> bool:
+        """Return whether packets get from `source` to `target` on the network of `address`."""
+        has_link = self.links is None or self.links.has_route(source.name, target.name, address)
+        return has_link and not self.is_partitioned(source.name, target.name)
 
     def _sample_delay(self) -> float:
         if self.chance(self.slow_probability):
             return self.rng.uniform(0.5, 7.0)
         return self.rng.uniform(0.0005, self.delay_seconds)
 
+    def _addresses(self, node: "SimNode") -> list[str]:
+        return list(self.links.addresses(node).values()) if self.links else [node.address]
+
     def find_node(self, address: str) -> "SimNode | None":
-        return next((node for node in self.nodes.values() if node.address == address), None)
+        return next((node for node in self.nodes.values() if address in self._addresses(node)), None)
+
+    def routes(self, node: "SimNode") -> RouteTable:
+        """Return a running node's route table, with its subscriptions up to date."""
+        if node.name not in self._routes:
+            self._routes[node.name] = RouteTable()
+        routes = self._routes[node.name]
+        for change in routes.sync(node.replica.state, node.name, node.replica.facts):
+            subscribers = self.subscribers.setdefault((change.address, change.topic), set())
+            (subscribers.add if change.enabled else subscribers.discard)(node.name)
+        return routes
+
+    def subscribe(self, node: "SimNode", subscription: Subscribe) -> None:
+        self.routes(node).set_subscription(subscription)
+        self.routes(node)
+
+    def disconnect(self, node: "SimNode") -> None:
+        self._routes.pop(node.name, None)
+        for subscribers in self.subscribers.values():
+            subscribers.discard(node.name)
 
     def publish(self, source: "SimNode", publish: Publish) -> None:
-        """Send a message to every subscriber, with independent loss, delay and duplication."""
-        payload = encode_envelope(source.replica.build_envelope(publish.message))
-        for name in sorted(self.subscribers.get((source.address, publish.topic), ())):
-            target = self.nodes[name]
-            copies = 2 if self.chance(self.duplicate_probability) else 1
-            for _ in range(copies):
-                if not self.chance(self.drop_probability):
-                    self.call_later(
-                        self._sample_delay(), lambda target=target: self._deliver_published(source, target, payload)
-                    )
+        """Send a message to every subscriber on every link, with independent loss, delay and duplication."""
+        self.routes(source)
+        self._published += 1
+        envelope = copy_with(source.replica.build_envelope(publish.message), {"sequence": self._published})
+        payload = encode_envelope(envelope)
 
-    def _deliver_published(self, source: "SimNode", target: "SimNode", payload: bytes) -> None:
-        if not self.is_partitioned(source.name, target.name):
-            target.receive_message(payload)
+        def deliver(target: "SimNode", address: str) -> None:
+            if self._is_passable(source, target, address):
+                target.receive_message(payload, publish.topic, address)
+
+        for address in self._addresses(source):
+            for name in sorted(self.subscribers.get((address, publish.topic), ())):
+                copies = 2 if self.chance(self.duplicate_probability) else 1
+                for _ in range(copies):
+                    if not self.chance(self.drop_probability):
+                        self.call_later(self._sample_delay(), partial(deliver, self.nodes[name], address))
 
     def send_request(self, source: "SimNode", request: SendRequest) -> None:
-        """Send a request. The sender receives exactly one response or error."""
-        incarnation, payload = source.incarnation, encode_envelope(source.replica.build_envelope(request.message))
-        target = self.find_node(request.address)
-        self.call_later(
-            request.timeout_seconds, lambda: source.receive_response(incarnation, request.request_id, None, "timeout")
-        )
-        if target is None or not target.is_alive or self.chance(self.drop_probability / 2):
-            self.call_later(
-                0.01, lambda: source.receive_response(incarnation, request.request_id, None, "connection refused")
-            )
-            return
+        """Send a request, hedged like `PeerNetwork.request`. The sender receives exactly one response or error."""
+        routes, envelope = self.routes(source), source.replica.build_envelope(request.message)
+        candidates = routes.candidates(source.replica.state, source.name, request.address, request.message)
+        incarnation, owner, failed, started = source.incarnation, routes.owner(request.address), set(), set()
+        is_done = False
 
-        def respond(message: Message) -> None:
-            response = encode_envelope(target.replica.build_envelope(message))
-            if not self.chance(self.drop_probability):
-                self.call_later(self._sample_delay(), lambda: deliver_response(response))
+        def finish(response: bytes | None, error: str) -> None:
+            nonlocal is_done
+            if not is_done and response:
+                routes.learn(decode_envelope(response), source.name)
+            is_done = True
+            source.receive_response(incarnation, request.request_id, response, error)
 
-        def deliver_response(response: bytes) -> None:
-            if not self.is_partitioned(target.name, source.name):
-                source.receive_response(incarnation, request.request_id, response, "")
+        def start_attempts() -> None:
+            if is_done or not source.is_alive or source.incarnation != incarnation:
+                return
+            for address in routes.select(request.address, candidates, self.now, failed):
+                if address not in started:
+                    started.add(address)
+                    attempt(address)
+            if not routes.select(request.address, candidates, self.now, failed):
+                self.call_later(0.01, lambda: finish(None, "connection refused"))
+            elif len(started) < len(candidates):
+                self.call_later(0.25, start_attempts)
 
-        def deliver_request() -> None:
-            if not self.is_partitioned(source.name, target.name):
-                target.receive_request(payload, respond)
+        def attempt(address: str) -> None:
+            target = self.find_node(address)
+            if target is None or not target.is_alive or self.chance(self.drop_probability / 2):
+                failed.add(address)
+                return
 
-        self.call_later(self._sample_delay(), deliver_request)
+            def respond(message: Message) -> None:
+                if not (isinstance(message, ErrorResponse) and message.code == "duplicate_id"):
+                    self.routes(target).learn(envelope, target.name)
+                response = encode_envelope(target.replica.build_envelope(message))
+                if not self.chance(self.drop_probability):
+                    self.call_later(self._sample_delay(), lambda: deliver_response(response))
+
+            def deliver_response(response: bytes) -> None:
+                if self._is_passable(target, source, address) and (address == request.address or target.name == owner):
+                    finish(response, "")
+
+            def deliver_request() -> None:
+                if self._is_passable(source, target, address):
+                    target.receive_request(encode_envelope(envelope), respond)
+
+            self.call_later(self._sample_delay(), deliver_request)
+
+        self.call_later(request.timeout_seconds, lambda: finish(None, "timeout"))
+        start_attempts()
 
 
 def _format_trace_value(value: object) -> str:

@@ -3,6 +3,7 @@
 import json
 import socket
 import time
+from collections.abc import Sequence
 from typing import TypeVar
 
 from exo_cli.engine.core.errors import AuthError, UnavailableError
@@ -16,10 +17,11 @@ from exo_cli.engine.core.protocol.invitation import (
     PairingRejection,
     PairingRequest,
 )
-from exo_cli.engine.net.addresses import join_address
+from exo_cli.engine.net.addresses import is_local_ip, join_address
+from exo_cli.engine.net.local_network import describe_network_error
 from exo_cli.engine.net.pake import KeyExchange
 
-CONNECT_TIMEOUT_SECONDS = 5.0
+CONNECT_TIMEOUT_SECONDS = 4.0
 PAIRING_TIMEOUT_SECONDS = 15.0
 _MAX_LINE_BYTES = 1 << 16
 _INVITE_HINT = "exo cluster invite  # on the machine that issued the code"
@@ -29,6 +31,21 @@ _REJECTION_MESSAGES = {
     "closed": "the join code was revoked after too many failed attempts",
 }
 _MessageT = TypeVar("_MessageT", bound=FrozenModel)
+
+
+def redeem_at_any(addresses: Sequence[tuple[str, int]], code: JoinCode) -> tuple[str, ClusterCredentials]:
+    """Redeem a join code at the first of the inviter's addresses that answers. Return that host and the credentials.
+
+    Raises the errors of `redeem_join_code`. An address that this machine has too, such as a VPN's, is skipped unless
+    the inviter runs here.
+    """
+    failures = list[str]()
+    for host, port in [address for address in addresses if not is_local_ip(address[0])] or addresses:
+        try:
+            return host, redeem_join_code(host, port, code)
+        except UnavailableError as error:
+            failures.append(error.message)
+    raise UnavailableError("\n  ".join(failures), _INVITE_HINT)
 
 
 def redeem_join_code(host: str, port: int, code: JoinCode) -> ClusterCredentials:
@@ -52,7 +69,8 @@ def redeem_join_code(host: str, port: int, code: JoinCode) -> ClusterCredentials
             channel.send(KeyConfirmation(proof=key.proof))
             encrypted = channel.receive(EncryptedCredentials)
     except OSError as error:
-        reason = "timed out" if isinstance(error, TimeoutError) else error.strerror or str(error)
+        timed_out = f"timed out (the host is on another network, or its firewall blocks TCP {port})"
+        reason = timed_out if isinstance(error, TimeoutError) else describe_network_error(error)
         raise UnavailableError(f"cannot reach a pairing server at {address}: {reason}", _INVITE_HINT) from None
     try:
         return ClusterCredentials.model_validate_json(key.decrypt(encrypted.sealed))

@@ -3,17 +3,19 @@
 import os
 import socket
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TypedDict
 
 from exo_cli import __version__
 from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.net.addresses import CONTROL_PORT_OFFSET, DATA_PORT_OFFSET, PUBLISH_PORT_OFFSET, split_address
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 from exo_cli.engine.net.local_network import describe_network_error
 
 TCP_CONNECT_SECONDS = 3.0
+_OFFER_SECONDS = 8.0  # the node first finishes any bandwidth test
 PORT_HEALTHY = "ok"
 PORT_ROLES = ((CONTROL_PORT_OFFSET, "control"), (PUBLISH_PORT_OFFSET, "events"), (DATA_PORT_OFFSET, "data"))
 _PROBE_REQUESTS: dict[int, tuple[messages.Message, type]] = {
@@ -54,6 +56,45 @@ def probe_node_ports(address: str, secret: Secret | None) -> list[PortProbe]:
     return items
 
 
+def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
+    """Have a node listen on one of its ring ports, as for a bandwidth test, and connect to it."""
+    host, _ = split_address(address)
+    item: PortProbe = {
+        "peer": address,
+        "port": RING_PORTS[0],
+        "service": "ring",
+        "status": "off",
+        "round_trip_ms": None,
+        "detail": "not tested: the node offered no ring port",
+    }
+    with suppress(OSError, WrongSecretError, ValueError), closing(BlockingRequester(address, secret)) as requester:
+
+        def request(message: messages.Message, cluster: str = "") -> messages.Envelope:
+            return messages.decode_peer_envelope(requester.request(_encode(message, cluster), _OFFER_SECONDS, True))
+
+        cluster = request(_PROBE_REQUESTS[DATA_PORT_OFFSET][0]).cluster
+        if isinstance(
+            offer := request(messages.LinkProbe(bandwidth_host=host), cluster).body, messages.BandwidthTestOffer
+        ):
+            status, _, seconds = _probe_tcp(host, offer.port, 0)
+            item["port"], item["status"] = offer.port, status if status == PORT_HEALTHY else "blocked"
+            item["round_trip_ms"] = None if seconds is None else round(seconds * 1000, 2)
+            item["detail"] = None if status == PORT_HEALTHY else describe_ring_firewall(host)
+    return item
+
+
+def describe_ring_firewall(host: str) -> str:
+    """Name the likely cause of a ring port that does not answer while the node's own ports do."""
+    return f"a firewall on {host} probably blocks TCP {RING_PORTS[0]}-{RING_PORTS[-1]}, which split models need"
+
+
+def _encode(message: messages.Message, cluster: str = "") -> bytes:
+    source = f"command-{os.getpid()}"
+    return messages.encode_envelope(
+        messages.Envelope(cluster=cluster, source=source, version=__version__, body=message)
+    )
+
+
 def diagnose_address(address: str) -> str:
     """Return the reason a TCP connection to a node's control port fails, or "" if it succeeds."""
     try:
@@ -81,9 +122,7 @@ def _probe_tcp(host: str, port: int, port_offset: int) -> tuple[str, str | None,
 
 def _probe_protocol(address: str, port_offset: int, secret: Secret | None) -> tuple[str, str | None, float | None]:
     message, response_type = _PROBE_REQUESTS[port_offset]
-    request = messages.encode_envelope(
-        messages.Envelope(source=f"command-{os.getpid()}", version=__version__, body=message)
-    )
+    request = _encode(message)
     try:
         with closing(BlockingRequester(address, secret)) as requester:
             response = messages.decode_peer_envelope(

@@ -212,6 +212,15 @@ class NodeTimedOut(FrozenModel):
     reason: str = Field(default="silent", max_length=64)
 
 
+class NodeRefused(FrozenModel):
+    """The record's author, which uses `own_protocol`, ignores a node of another `protocol`. The state is unchanged."""
+
+    type: Literal["NodeRefused"] = "NodeRefused"
+    node_id: Identifier
+    protocol: int
+    own_protocol: int
+
+
 class NodeCordoned(FrozenModel):
     """A node was cordoned: it receives no new instances, and existing ones migrate to other nodes.
 
@@ -288,6 +297,7 @@ Event = Annotated[
     | NodeJoined
     | NodeGatheredInfo
     | NodeTimedOut
+    | NodeRefused
     | NodeCordoned
     | NodeUncordoned
     | TopologyEdgeCreated

@@ -4,9 +4,11 @@ A pair of nodes has one edge per direction and address. A pair without edges is 
 connected at the advertised address.
 """
 
+from collections.abc import Iterable
+
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import Edge, Endpoint, address_host, edge_key
+from exo_cli.engine.core.topology import RING_PORTS, Edge, Endpoint, address_host, edge_key
 
 _REFERENCE_BYTES = 256 << 10  # between the activations of a decode step and those of a prefill chunk
 _RESTART_SPEEDUP = 3.0  # moving a ring reloads the model, so the gain must be far above measurement noise
@@ -17,8 +19,8 @@ def _transfer_seconds(edge: Edge) -> float:
     return (edge.rtt_seconds or 0.0) / 2 + _REFERENCE_BYTES / (edge.bytes_per_second or 1.0)
 
 
-def _sort_key(edge: Edge) -> tuple[bool, bool, float, str]:
-    return edge.is_broken, not edge.is_preferred, _transfer_seconds(edge), edge.address
+def _sort_key(edge: Edge) -> tuple[bool, bool, bool, float, str]:
+    return edge.is_broken, not edge.carries_ring, not edge.is_preferred, _transfer_seconds(edge), edge.address
 
 
 def best_link(state: State, source: str, sink: str) -> Edge | None:
@@ -45,13 +47,58 @@ def best_address(state: State, source: str, sink: str) -> str | None:
     return edge.address if edge and not edge.is_broken else next(iter(node.facts.addresses), None)
 
 
+def rank_addresses(state: State, source: str, sink: str, addresses: Iterable[str]) -> list[str]:
+    """Order addresses of `sink`: working links from best to worst, then unmeasured ones, then broken ones."""
+    edges = {address: state.edges.get(edge_key(source, sink, address)) for address in addresses}
+    measured = sorted(filter(None, edges.values()), key=_sort_key)
+    return [
+        *(edge.address for edge in measured if not edge.is_broken),
+        *(address for address, edge in edges.items() if edge is None),
+        *(edge.address for edge in measured if edge.is_broken),
+    ]
+
+
+def find_better_address(state: State, node_id: str) -> str | None:
+    """Return an address of a node that all its peers reach, if one of them never reached the advertised one."""
+    working = [edge for edge in state.edges.values() if edge.sink == node_id and not edge.is_broken]
+    if not working or node_id not in state.nodes or not (addresses := state.nodes[node_id].facts.all_addresses):
+        return None
+
+    def never_reached(source: str) -> bool:
+        edge = state.edges.get(edge_key(source, node_id, addresses[0]))
+        is_shared = source in state.nodes and addresses[0] in state.nodes[source].facts.all_addresses[1:]
+        return is_shared or (edge is not None and edge.is_broken and edge.rtt_seconds is None)
+
+    sources = {edge.source for edge in working}
+    common = (new for new in addresses[1:] if sources == {edge.source for edge in working if edge.address == new})
+    return next(common, None) if any(map(never_reached, sources)) else None
+
+
+def describe_blocked_port(state: State, edge: Edge) -> str:
+    """Name the host, port and likely firewall of an edge with a `blocked_port`."""
+    source, sink = (state.nodes[key].facts.name if key in state.nodes else key for key in (edge.source, edge.sink))
+    return (
+        f"{source} cannot connect to ring port {edge.blocked_port} of {sink} ({address_host(edge.address)}): "
+        f"a firewall on {sink} probably blocks TCP {RING_PORTS[0]}-{RING_PORTS[-1]}"
+    )
+
+
+def find_blocked_hop(state: State, instance: Instance) -> Edge | None:
+    """Return the best link of a ring hop whose every working link has blocked ring ports."""
+    edges = (ring_link(state, instance, rank) for rank in range(len(instance.shards)))
+    return next((edge for edge in edges if edge and edge.blocked_port), None)
+
+
 def candidate_endpoints(state: State, source: str, sink: str) -> list[Endpoint]:
-    """Return the endpoints of `sink`, except extra ones whose IP `source` has too, such as a container bridge's."""
+    """Return the endpoints of `sink`, except those that lead back to `source`, such as a container bridge's."""
     if source == sink or source not in state.nodes or sink not in state.nodes:
         return []
-    own_hosts = {endpoint.host for endpoint in state.nodes[source].facts.endpoints}
-    endpoints = state.nodes[sink].facts.endpoints
-    return [*endpoints[:1], *(endpoint for endpoint in endpoints[1:] if endpoint.host not in own_hosts)]
+    own, endpoints = state.nodes[source].facts.endpoints, state.nodes[sink].facts.endpoints
+    own_hosts, own_addresses = {entry.host for entry in own}, {entry.address for entry in own}
+    return [
+        *(endpoint for endpoint in endpoints[:1] if endpoint.address not in own_addresses),  # may share the machine
+        *(endpoint for endpoint in endpoints[1:] if endpoint.host not in own_hosts),
+    ]
 
 
 def ring_link(state: State, instance: Instance, rank: int) -> Edge | None:
@@ -77,4 +124,5 @@ def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint:
     if (current := state.edges.get(edge_key(best.source, best.sink, address))) is None:
         return False
     is_much_faster = _transfer_seconds(current) > _RESTART_SPEEDUP * _transfer_seconds(best) + _RESTART_GAIN_SECONDS
-    return current.is_broken or (is_idle and (is_much_faster or best.is_preferred > current.is_preferred))
+    is_unusable = current.is_broken or best.carries_ring > current.carries_ring
+    return is_unusable or (is_idle and (is_much_faster or best.is_preferred > current.is_preferred))

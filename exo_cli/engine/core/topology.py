@@ -8,6 +8,9 @@ from pydantic import Field
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
+MAX_ENDPOINTS = 16
+RING_PORTS = range(7110, 7130)
+
 
 def address_host(address: str) -> str:
     """Return the host of `host:port`, without brackets."""
@@ -103,6 +106,11 @@ class NodeFacts(FrozenModel):
     rdma: RdmaFacts | None = Field(default=None, exclude_if=lambda value: value is None)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
 
+    @property
+    def all_addresses(self) -> tuple[str, ...]:
+        """The addresses that the node listens on, starting with the advertised one."""
+        return tuple(dict.fromkeys((*self.addresses, *(endpoint.address for endpoint in self.endpoints))))
+
 
 class Edge(FrozenModel):
     """The link from `source` to `sink` at `address` (`host:port`). Upstream exo logs have no measurements.
@@ -112,6 +120,7 @@ class Edge(FrozenModel):
         rtt_seconds: The shortest round-trip time.
         bytes_per_second: The plain TCP throughput from `source` to `sink`. Null if the ring ports are blocked.
         is_broken: Whether `source` cannot connect, although `sink` is alive.
+        blocked_port: A ring port of `sink` that `source` cannot connect to, although the node's own ports answer.
         is_preferred: Whether either node named its end with `--prefer-link`.
     """
 
@@ -123,6 +132,11 @@ class Edge(FrozenModel):
     bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60, exclude_if=lambda value: value is None)
     is_broken: bool = Field(default=False, exclude_if=lambda value: not value)
     is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
+    blocked_port: int | None = Field(default=None, ge=1, le=65535, exclude_if=lambda value: value is None)
+
+    @property
+    def carries_ring(self) -> bool:
+        return not self.is_broken and self.blocked_port is None
 
 
 _MEMORY_FIELDS = ("memory_available_bytes", "model_memory_bytes")

@@ -114,6 +114,12 @@ def is_local_ip(host: str) -> bool:
     return False
 
 
+def leads_to_self(address: str, own_address: str) -> bool:
+    """Return whether dialing `address` reaches a node that listens on all interfaces at the port of `own_address`."""
+    host, _, port = address.rpartition(":")
+    return port == own_address.rpartition(":")[2] and is_local_ip(host.strip("[]"))
+
+
 def peer_requires_tls(host: str, port: int, timeout_seconds: float) -> bool:
     """Probe whether a listener speaks TLS, as nodes with a secret do. Raises OSError if it is unreachable."""
     import ssl  # 20 ms, only needed to diagnose a failed connection

@@ -45,8 +45,8 @@ class BandwidthServer:
                 offer = BandwidthTestOffer(port=reservation.getsockname()[1], token=secrets.token_hex(16))
                 [listener] = await trio.open_tcp_listeners(offer.port, host=host)
                 task_status.started(offer)
-                with suppress(OSError, trio.BrokenResourceError), trio.move_on_after(TEST_SECONDS):
-                    with listener.socket:
+                with suppress(OSError, trio.BrokenResourceError, trio.TooSlowError), trio.move_on_after(TEST_SECONDS):
+                    with listener.socket, trio.fail_after(_CONNECT_SECONDS + 1):
                         stream = await listener.accept()
                     async with stream:
                         await _discard_blocks(stream, offer.token.encode())

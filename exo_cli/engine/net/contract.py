@@ -23,7 +23,17 @@ SECRET_MISMATCH = "cluster secret mismatch"
 FAILED_RESPONSE = b""
 
 Handler = Callable[[bytes], Awaitable[bytes]]
-TopicMessage = tuple[str, bytes]
+
+
+class TopicMessage(tuple[str, bytes]):
+    """A published `(topic, payload)`. `address` is the subscribed address that it came from, or "" if unknown."""
+
+    address: str
+
+    def __new__(cls, topic: str, payload: bytes, address: str = "") -> "TopicMessage":
+        message = super().__new__(cls, (topic, payload))
+        message.address = address
+        return message
 
 
 class Transport(Protocol):

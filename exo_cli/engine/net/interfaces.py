@@ -1,13 +1,17 @@
 """Enumeration of the network interfaces available for discovery and peer traffic."""
 
 import ipaddress
+import re
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from exo_cli.engine.core.topology import Endpoint, address_host
+from exo_cli.engine.core.topology import MAX_ENDPOINTS, Endpoint, address_host
+from exo_cli.engine.net.addresses import default_route_ip
 
-MAX_ENDPOINTS = 16
+_TUNNEL_NAME = re.compile(r"u?tun|tap|wg|ppp|ipsec|tailscale|zt|nordlynx|proton|CloudflareWARP")
+_VIRTUAL_BRIDGE_NAME = re.compile(r"docker|br-[0-9a-f]{12}|virbr|cni|podman|lx[cd]br|vmnet|vboxnet|bridge1\d\d")
+_PHYSICAL, _LINK_LOCAL, _TUNNEL, _VIRTUAL_BRIDGE = range(4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +58,36 @@ def list_interfaces(selectors: Collection[str] = ()) -> list[Interface]:
             except OSError:
                 continue  # the interface was just removed
     return result
+
+
+def _classify_hosts() -> dict[str, int]:
+    """Map this machine's IP addresses to their kind, guessed from the interface name. Lower kinds reach more peers."""
+    kinds = dict[str, int]()
+    for interface in list_interfaces():
+        for host in (*interface.ipv4, *interface.ipv6):
+            kind = _LINK_LOCAL if ipaddress.ip_address(host).is_link_local else _PHYSICAL
+            kind = _TUNNEL if _TUNNEL_NAME.match(interface.name) else kind
+            kinds[host] = _VIRTUAL_BRIDGE if _VIRTUAL_BRIDGE_NAME.match(interface.name) else kind
+    return kinds
+
+
+def sort_hosts(hosts: Iterable[str]) -> list[str]:
+    """Order local IP addresses: LAN, link-local cable, VPN, container bridge, interface that is down."""
+    kinds = _classify_hosts()
+    return sorted(dict.fromkeys(hosts), key=lambda host: kinds.get(host, _VIRTUAL_BRIDGE + 1))
+
+
+def list_usable_hosts() -> list[str]:
+    """List the IPv4 addresses, and that of the default route, at which other machines may reach this one."""
+    kinds, default = _classify_hosts(), default_route_ip()
+    hosts = (default, *(host for host in kinds if ":" not in host))
+    usable = (host for host in hosts if kinds.get(host, _VIRTUAL_BRIDGE) < _VIRTUAL_BRIDGE)
+    return sort_hosts(host for host in usable if not ipaddress.ip_address(host).is_loopback)[:MAX_ENDPOINTS]
+
+
+def default_host() -> str:
+    """Return the IP address to advertise while no peer is known."""
+    return next(iter(list_usable_hosts()), None) or default_route_ip()
 
 
 def list_endpoints(address: str, preferred: Collection[str], *, listens_on_all: bool) -> tuple[Endpoint, ...]:

@@ -78,7 +78,7 @@ class MemoryNetwork:
             if is_cut or not transport.is_subscribed(source, topic):
                 continue
             if not self.sampler.should_inject(self.faults.drop):
-                transport.deliver(source, (topic, payload), self.sampler.sample_delay(self.faults))
+                transport.deliver(source, TopicMessage(topic, payload, source), self.sampler.sample_delay(self.faults))
 
     async def simulate_transit(self, source: str, target: str) -> None:
         """Sleep for the one-way delay from `source` to `target`, or forever if the link is cut."""

@@ -30,6 +30,7 @@ from exo_cli.engine.core.desired_state import PAUSE_SECONDS
 from exo_cli.engine.core.errors import AuthError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, join_address, port_in_use_error, split_address
+from exo_cli.engine.net.contract import TopicMessage
 from exo_cli.engine.net.nng_patches import (
     BLOCKING_GRACE_SECONDS,
     GRACE_SECONDS,
@@ -348,21 +349,23 @@ class Subscriber:
         self.unsubscribe(address)
         self.subscribe(address)
 
-    def receive_ready(self) -> list[tuple[str, bytes]]:
+    def receive_ready(self) -> list[TopicMessage]:
         """Return a bounded batch of queued messages without blocking."""
-        messages: list[tuple[str, bytes]] = []
+        messages: list[TopicMessage] = []
         with _translate_to_trio_errors(), contextlib.suppress(pynng.TryAgain):
             while len(messages) < _MAX_RECEIVE_BATCH:
-                messages.append(self._split_topic(self._socket.recv(block=False)))
+                messages.append(self._split_topic(self._socket.recv_msg(block=False)))
         return messages
 
-    async def receive_one(self) -> tuple[str, bytes]:
+    async def receive_one(self) -> TopicMessage:
         """Wait for one message. Cancellation loses no messages."""
         with _translate_to_trio_errors():
-            return self._split_topic(await self._socket.arecv())
+            return self._split_topic(await self._socket.arecv_msg())
 
-    def _split_topic(self, message: bytes) -> tuple[str, bytes]:
-        return self._topic, message[len(self._topic) + 1 :]
+    def _split_topic(self, message: pynng.Message) -> TopicMessage:
+        dialer_id = pynng.lib.nng_dialer_id(pynng.lib.nng_pipe_dialer(message.pipe.pipe)) if message.pipe else None
+        address = next((address for address, dialer in self._dialers.items() if dialer.id == dialer_id), "")
+        return TopicMessage(self._topic, message.bytes[len(self._topic) + 1 :], address)
 
     def close(self) -> None:
         close_socket(self._socket)

@@ -20,7 +20,6 @@ from exo_cli.engine.net.addresses import (
     DATA_PORT_OFFSET,
     PORTS_PER_NODE,
     PUBLISH_PORT_OFFSET,
-    default_route_ip,
     is_loopback,
     is_unspecified,
     join_address,
@@ -38,6 +37,7 @@ from exo_cli.engine.net.contract import (
     invoke_handler,
 )
 from exo_cli.engine.net.handshakes import HandshakeReaper
+from exo_cli.engine.net.interfaces import default_host
 from exo_cli.engine.net.nng import (
     WRONG_SECRET,
     NngSocket,
@@ -294,7 +294,7 @@ class NngTransport:
             FailedError: the installed pynng does not support TLS-PSK.
         """
         ip = await _resolve_bind_ip(host, port, secret)
-        address = advertised or join_address(default_route_ip() if is_unspecified(ip) else ip, port)
+        address = advertised or join_address(default_host() if is_unspecified(ip) else ip, port)
         transport = cls(ip, port, address, limits or TransportLimits(), secret, wait_readable)
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(transport._close)

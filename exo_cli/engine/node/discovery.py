@@ -15,7 +15,7 @@ from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError, ExoError, NotFoundError
 from exo_cli.engine.core.events import NodeTimedOut
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.beacon import decode_beacon, derive_beacon_key, encode_beacon
+from exo_cli.engine.core.protocol.beacon import MAX_CLOCK_SKEW_SECONDS, derive_beacon_key, encode_beacon, read_beacon
 from exo_cli.engine.core.protocol.messages import InvalidMessageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import is_local_ip, split_address
@@ -109,9 +109,15 @@ class MulticastDiscovery:
             self.active_interfaces = [
                 interface for interface in available if interface.is_loopback == is_loopback_address(address)
             ]
-            datagram = encode_beacon(self._key, f"{self._boot_id} {address}", self._event_loop.now().at.timestamp())
-            await beacon.send(datagram, self.active_interfaces)
-            self.interface_errors = beacon.send_errors
+            # Each network hears the address that it can reach.
+            endpoints = self._event_loop.replica.facts.endpoints
+            errors = dict[str, str]()
+            for interface in self.active_interfaces:
+                local = next((entry.address for entry in endpoints if entry.interface == interface.name), address)
+                datagram = encode_beacon(self._key, f"{self._boot_id} {local}", self._event_loop.now().at.timestamp())
+                await beacon.send(datagram, [interface])
+                errors |= beacon.send_errors
+            self.interface_errors = errors
             with trio.move_on_after(self._interval_seconds * uniform(0.8, 1.2)):
                 await self._reply_due.wait()
                 await trio.sleep(uniform(0.0, MIN_BEACON_SECONDS))  # jitter, since other nodes reply too
@@ -122,15 +128,22 @@ class MulticastDiscovery:
         """Authenticate an untrusted datagram and record the address it announces."""
         event_loop = self._event_loop
         try:
-            boot_id, _, address = decode_beacon(self._key, datagram, event_loop.now().at.timestamp()).partition(" ")
+            text, sent_at = read_beacon(self._key, datagram)
+            boot_id, _, address = text.partition(" ")
             split_address(address)
         except ValueError as error:
             reason = error.reason if isinstance(error, InvalidMessageError) else "beacon_malformed"
             event_loop.diagnostics.count_dropped(reason)
             return
-        is_own = boot_id in {self._boot_id, self._former_boot_id}
+        is_own = boot_id in {self._boot_id, self._former_boot_id} or address in event_loop.replica.facts.all_addresses
         if is_own or is_loopback_address(address) != is_loopback_address(event_loop.replica.address):
             return
+        if not abs(skew := sent_at - event_loop.now().at.timestamp()) <= MAX_CLOCK_SKEW_SECONDS:
+            if address not in self._peers and len(self._peers) >= MAX_DISCOVERED_PEERS:
+                event_loop.diagnostics.count_dropped("beacon_old")  # a replay must not displace a live peer
+                return
+            if address not in self._peers:
+                _LOG.warning("the clock of the node at %s differs from this one by %+.1f hours", address, skew / 3600)
         if self._peers.get(address, ("", 0.0))[0] != boot_id:
             self._peers.pop(address, None)
             self._peers_changed.set()
@@ -292,7 +305,9 @@ class Discovery:
     @property
     def peer_addresses(self) -> tuple[str, ...]:
         """The known, configured and discovered peer addresses."""
-        return (*self.known_peers.addresses, *self._options.peers, *self._multicast.peer_addresses)
+        members = (node for node_id, node in self._replica.state.nodes.items() if node_id != self._replica.node_id)
+        logged = (address for node in members for address in node.facts.all_addresses)
+        return (*self.known_peers.addresses, *self._options.peers, *self._multicast.peer_addresses, *logged)
 
     def isolation_problem(self) -> str:
         """Return why this node appears to be cut off from its cluster, or "" if it does not.
@@ -358,7 +373,8 @@ class Discovery:
             results.append(f"{address}: {reason or link.peer_errors.get(address, 'reachable')}")
 
         async with trio.open_nursery() as nursery:
-            for address in list(dict.fromkeys(addresses))[:MAX_PROBED_ADDRESSES]:
+            others = [each for each in dict.fromkeys(addresses) if each not in self._replica.facts.all_addresses]
+            for address in others[:MAX_PROBED_ADDRESSES]:
                 nursery.start_soon(probe, address)
         return sorted(results)
 

@@ -68,6 +68,8 @@ class RequestDispatcher:
         except UsageError as error:
             response = ErrorResponse(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
         except InvalidMessageError as error:
+            if error.sender:
+                self._event_loop.network.record_refusal(*error.sender)
             response = self._reject(error.reason, str(error)[:2000])
         # An older node reads a response, and so shows its reason, only if it has that node's version.
         return encode_envelope(copy_with(self._event_loop.replica.build_envelope(response), {"v": version}))
@@ -80,6 +82,7 @@ class RequestDispatcher:
             f"upgrade exo on {older} and restart its node"
         )
         if hello:
+            self._event_loop.network.record_refusal(envelope.source, envelope.v)
             self._event_loop.diagnostics.record(
                 JournalEntry("hello refused", {"address": hello.address, "why": reason})
             )

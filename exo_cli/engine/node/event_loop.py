@@ -38,14 +38,13 @@ from exo_cli.engine.core.protocol.messages import (
     ErrorResponse,
     GetLogTail,
     GetSnapshot,
+    Hello,
     InvalidMessageError,
     LogRepair,
     LogTail,
     Message,
     Snapshot,
     Vote,
-    decode_peer_envelope,
-    encode_envelope,
 )
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.reconciler import EndTask
@@ -53,6 +52,7 @@ from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request, verify_repair
 from exo_cli.engine.net.contract import Transport
+from exo_cli.engine.node.peer_network import PeerNetwork
 from exo_cli.engine.node.recorder import Recorder
 
 # Journal entry kinds that are also logged as warnings. `{address}` and `{why}` are fields of the entry.
@@ -157,6 +157,7 @@ class EventLoop:
         """
         self._state_machine = recorder or replica
         self.replica, self.log, self.diagnostics, self.transport = replica, log, diagnostics, transport
+        self.network = PeerNetwork(replica, transport)
         self.write_error = ""
         self._pending_reset: SegmentHeader | None = None
         self._pending_repair: LogRepair | None = None
@@ -227,6 +228,7 @@ class EventLoop:
                 response.reply_to.set_result(response.result)
             if effects.stop is not None:
                 self._on_stop(effects.stop)
+        self.network.sync()
         rotation_due = self.log.is_full and trio.current_time() >= self._next_rotation
         if rotation_due and self.replica.state.index == self.log.last_index:
             await self._rotate()
@@ -292,15 +294,14 @@ class EventLoop:
     def _send(self, message: Publish | SendRequest | SendResponse | Subscribe) -> None:
         match message:
             case Publish():
-                self.transport.publish(message.topic, encode_envelope(self.replica.build_envelope(message.message)))
+                self.network.publish(message)
             case SendRequest():
                 self._nursery.start_soon(self._send_request, self._complete_request(message))
             case SendResponse():
                 assert isinstance(message.reply_to, ResponseFuture), "reply_to must be a future"
                 message.reply_to.set_result(self._complete_response(message))
             case Subscribe():
-                set_subscription = self.transport.subscribe if message.enabled else self.transport.unsubscribe
-                set_subscription(message.address, message.topic)
+                self.network.subscribe(message)
 
     async def _send_request(self, request: SendRequest) -> None:
         try:
@@ -311,14 +312,8 @@ class EventLoop:
             await self.enqueue(ResponseReceived(request.request_id, envelope))
 
     async def request(self, address: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
-        """Send a request to a peer and return its response.
-
-        Raises:
-            trio.BrokenResourceError, trio.TooSlowError: see `Transport.request`.
-            InvalidMessageError: the response is malformed or uses another protocol.
-        """
-        payload = encode_envelope(self.replica.build_envelope(message))
-        return decode_peer_envelope(await self.transport.request(address, payload, timeout_seconds=seconds, data=data))
+        """Send a request to the peer that advertises `address`. See `PeerNetwork.request`."""
+        return await self.network.request(address, message, seconds, data=data)
 
     def _complete_request(self, request: SendRequest) -> SendRequest:
         """Describe the local log in a `GetSnapshot` request; return any other request unchanged."""
@@ -353,13 +348,14 @@ class EventLoop:
     async def listen(self) -> None:
         """Queue the messages that peers publish, until cancelled."""
         while True:
-            for _topic, payload in await self.transport.receive():
+            for message in await self.transport.receive():
                 try:
-                    envelope = decode_peer_envelope(payload)
+                    envelope = self.network.accept(message)
                 except InvalidMessageError as error:
                     self.diagnostics.count_dropped(error.reason)
                 else:
-                    await self.enqueue(MessageReceived(envelope))
+                    if envelope is not None:
+                        await self.enqueue(MessageReceived(envelope))
 
     async def handle_peer_request(self, envelope: Envelope) -> Message:
         """Pass a peer's request to the replica and return its response, or a rejection on timeout."""
@@ -369,4 +365,7 @@ class EventLoop:
             await future.done.wait()
         if isinstance(future.result, CommandResult) or future.result is None:
             return ErrorResponse(code="timeout", reason="request timed out")
+        is_duplicate = isinstance(future.result, ErrorResponse) and future.result.code == "duplicate_id"
+        if isinstance(envelope.body, Hello) and not is_duplicate:
+            self.network.learn(envelope)
         return future.result

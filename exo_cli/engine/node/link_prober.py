@@ -1,4 +1,4 @@
-"""Measurement of this node's links to its peers, and routing of data requests over the best one."""
+"""Measurement of this node's links to its peers."""
 
 import errno
 import socket
@@ -10,19 +10,8 @@ from typing import NamedTuple
 import trio
 
 from exo_cli.engine.core.events import By
-from exo_cli.engine.core.links import best_address
-from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import (
-    Ack,
-    BandwidthTestOffer,
-    CancelGeneration,
-    CommandResult,
-    InvalidMessageError,
-    LinkProbe,
-    Message,
-    ModelRequest,
-    PollRequest,
-)
+from exo_cli.engine.core.protocol.commands import Command, ReportRefusal, Submission
+from exo_cli.engine.core.protocol.messages import Ack, BandwidthTestOffer, CommandResult, LinkProbe, Message
 from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, ProbeStatus, TrackedLink
 from exo_cli.engine.net.addresses import DATA_PORT_OFFSET, split_address
 from exo_cli.engine.net.bandwidth import TEST_SECONDS, measure_bandwidth
@@ -60,13 +49,14 @@ def _time_handshakes(address: str, count: int) -> _Handshake:
 
 
 class LinkProber:
-    """Runs the probes that `LinkTracker` schedules, and submits its reports."""
+    """Runs the probes that `LinkTracker` schedules, and submits its reports and the refused peers."""
 
     def __init__(self, event_loop: EventLoop, submit: Callable[[Submission], Awaitable[CommandResult]]) -> None:
         self._event_loop, self._replica, self._submit = event_loop, event_loop.replica, submit
         self._tracker = LinkTracker(self._replica.node_id)
         self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
         self._settled = trio.Event()
+        self._logged_refusals: set[ReportRefusal] = set()
 
     async def run(self) -> None:
         replica, tracker = self._replica, self._tracker
@@ -77,12 +67,22 @@ class LinkProber:
                     continue
                 for link in tracker.take_due(replica.state, trio.current_time()):
                     nursery.start_soon(self._update, link)
+                await self._report_refusals()
                 if report := tracker.pending_report(replica.state):
-                    await self._submit(
-                        Submission(command_id=random_id("x"), by=By(node=replica.node_id), command=report)
-                    )
+                    await self._report(report)
                 elif tracker.is_settled:
                     self._settled.set()
+
+    async def _report(self, command: Command) -> CommandResult:
+        by = By(node=self._replica.node_id)
+        return await self._submit(Submission(command_id=random_id("x"), by=by, command=command))
+
+    async def _report_refusals(self) -> None:
+        refusals = {*self._event_loop.network.refusals.values()}
+        self._logged_refusals &= refusals
+        for refusal in refusals - self._logged_refusals:
+            if (await self._report(refusal)).status == "committed":
+                self._logged_refusals.add(refusal)
 
     async def measure_all(self) -> None:
         """Measure every link again, and wait until the state reflects the results."""
@@ -127,38 +127,14 @@ class LinkProber:
             handshake = min(first, await self._connect(link, _RTT_SAMPLES))
         endpoints = self._replica.facts.endpoints
         interface = next((entry.interface for entry in endpoints if entry.host == handshake.local_host), None)
-        return Measurement(round(handshake.seconds, 6), bytes_per_second, interface)
+        blocked_port = None if bytes_per_second else offer.port
+        return Measurement(round(handshake.seconds, 6), bytes_per_second, interface, blocked_port)
 
     async def _connect(self, link: TrackedLink, count: int = 1) -> _Handshake:
         return await trio.to_thread.run_sync(_time_handshakes, link.address, count, abandon_on_cancel=True)
 
     async def _request(self, link: TrackedLink, probe: LinkProbe, seconds: float = TEST_SECONDS) -> Message:
-        response = await self._event_loop.request(link.address, probe, seconds, data=True)
+        response = await self._event_loop.network.request_at(link.address, probe, seconds, data=True)
         if response.source != link.sink or not isinstance(response.body, Ack | BandwidthTestOffer):
             raise _WrongPeerError
         return response.body
-
-
-async def request_over_best_link(event_loop: EventLoop, address: str, message: Message, seconds: float) -> Message:
-    """Send a data request to the node that advertises `address`. Raises the errors of `Transport.request`.
-
-    An idempotent request falls back to `address`, so streams and transfers survive until a broken link is detected.
-    """
-
-    async def send(target: str) -> Message:
-        try:
-            return (await event_loop.request(target, message, seconds, data=True)).body
-        except InvalidMessageError as error:
-            raise trio.BrokenResourceError(str(error)) from None
-
-    state = event_loop.replica.state
-    sinks = [node_id for node_id, node in state.nodes.items() if address in node.facts.addresses]
-    # A lost node's address may already belong to another member.
-    best = best_address(state, event_loop.replica.node_id, sinks[0]) if len(sinks) == 1 else None
-    if best and best != address:
-        try:
-            return await send(best)
-        except _TRANSPORT_ERRORS:
-            if not isinstance(message, PollRequest | CancelGeneration | ModelRequest):
-                raise
-    return await send(address)

@@ -140,7 +140,7 @@ class ModelServer:
         local_node = self._state().nodes.get(self._node_id)
         edge = best_link(self._state(), source, self._node_id)
         if local_node and edge and not edge.is_broken and edge.address not in local_node.facts.addresses:
-            return FileChunk(content=content)  # this link carries no heartbeats
+            return FileChunk(content=content)  # heartbeats have another link
         if local_node and (megabits := local_node.facts.link_megabits):
             bytes_per_second = megabits * 1e6 / 8 * MAX_LINK_FRACTION
             self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / bytes_per_second

@@ -8,15 +8,17 @@ import trio
 
 from exo_cli.engine.core.consensus.effects import AddressChanged
 from exo_cli.engine.core.consensus.election import has_slept
+from exo_cli.engine.core.links import find_better_address
 from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.net.addresses import (
-    default_route_ip,
     is_local_ip,
     is_loopback,
     join_address,
+    leads_to_self,
     source_ip,
     split_address,
 )
+from exo_cli.engine.net.interfaces import default_host, sort_hosts
 from exo_cli.engine.node.discovery import Discovery
 from exo_cli.engine.node.event_loop import EventLoop
 
@@ -29,7 +31,7 @@ _LOG = logging.getLogger(__name__)
 def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: bool) -> str:
     """Return the IP address that a node listening on all interfaces should advertise.
 
-    A working address is kept, because a change restarts split models. Otherwise, the route to a known peer takes
+    A working address is kept, because a change can restart split models. Otherwise, the route to a known peer takes
     precedence over the default route, which may lead into a VPN.
     """
     if not is_isolated and not is_loopback(current) and is_local_ip(current):
@@ -39,7 +41,7 @@ def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: boo
         return bool(ip) and not is_loopback(ip) and (":" in current or ":" not in ip)
 
     routes = [ip for address in peer_addresses if is_usable(ip := source_ip(address_host(address)))]
-    candidates = routes or list(filter(is_usable, [default_route_ip()]))
+    candidates = sort_hosts(routes) or list(filter(is_usable, [default_host()]))
     return current if current in candidates or not candidates else candidates[0]
 
 
@@ -50,6 +52,7 @@ class NetworkMonitor:
         """The address is fixed unless `follows_address` is set."""
         self._event_loop, self._discovery, self._follows_address = event_loop, discovery, follows_address
         self._address = event_loop.replica.address
+        self._announced_addresses = event_loop.replica.facts.all_addresses
         self._isolated_polls = 0
 
     async def run(self) -> None:
@@ -59,6 +62,9 @@ class NetworkMonitor:
             if has_slept(before, self._event_loop.now()):
                 _LOG.info("reconnecting after a suspend")
                 self._reconnect()
+            if (addresses := self._event_loop.replica.facts.all_addresses) != self._announced_addresses:
+                self._announced_addresses = addresses
+                self._discovery.restart_beacons()
             if self._follows_address:
                 with suppress(OSError):  # e.g. too many open files
                     await self._check_address()
@@ -72,10 +78,19 @@ class NetworkMonitor:
         is_isolated = self._isolated_polls == ISOLATED_POLLS
         self._isolated_polls %= ISOLATED_POLLS
         current, port = split_address(self._address)
-        if (host := choose_host(current, self._discovery.peer_addresses, is_isolated=is_isolated)) != current:
+        peers = [address for address in self._discovery.peer_addresses if not leads_to_self(address, self._address)]
+        if (host := self._find_better_host() or choose_host(current, peers, is_isolated=is_isolated)) != current:
             self._address = join_address(host, port)
             self._reconnect()
             await self._event_loop.enqueue(AddressChanged(self._address))
+
+    def _find_better_host(self) -> str | None:
+        """Return a local IP that all peers reach, if the measured links show that the advertised one is useless."""
+        state, node_id = self._event_loop.replica.state, self._event_loop.replica.node_id
+        better = find_better_address(state, node_id)
+        if better is None or self._address not in state.nodes[node_id].facts.addresses:
+            return None
+        return host if is_local_ip(host := address_host(better)) else None
 
     def _reconnect(self) -> None:
         self._event_loop.transport.reconnect()

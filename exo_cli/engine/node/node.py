@@ -20,12 +20,18 @@ from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION, CommandResult, Envelope, Message
+from exo_cli.engine.core.protocol.messages import (
+    PROTOCOL_VERSION,
+    CommandResult,
+    Envelope,
+    InvalidMessageError,
+    Message,
+)
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import Endpoint, NodeFacts
+from exo_cli.engine.core.topology import RING_PORTS, Endpoint, NodeFacts
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
@@ -50,7 +56,7 @@ from exo_cli.engine.node.dispatcher import RequestDispatcher
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.node.event_loop import Diagnostics, EventLoop, ResponseFuture
 from exo_cli.engine.node.executor import ActionExecutor
-from exo_cli.engine.node.link_prober import LinkProber, request_over_best_link
+from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
 from exo_cli.engine.node.recorder import Recorder
@@ -75,7 +81,6 @@ INTERFACE_POLL_SECONDS = 1.0
 SUBMIT_TIMEOUT_SECONDS = 10.0
 STOP_TIMEOUT_SECONDS = 12.0
 SOLO_GRACE_SECONDS = 30.0
-RING_PORTS = range(7110, 7130)
 _LOG = logging.getLogger(__name__)
 
 
@@ -355,7 +360,10 @@ class Node:
     # Peers
 
     async def _request_data(self, address: str, message: Message, seconds: float) -> Message:
-        return await request_over_best_link(self.event_loop, address, message, seconds)
+        try:
+            return (await self.event_loop.request(address, message, seconds, data=True)).body
+        except InvalidMessageError as error:
+            raise trio.BrokenResourceError(str(error)) from None
 
     async def measure_links(self) -> None:
         await self._link_prober.measure_all()

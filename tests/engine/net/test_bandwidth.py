@@ -25,9 +25,9 @@ async def test_wrong_token_is_rejected_and_frees_the_server(nursery):
 async def test_unused_offer_blocks_others_until_it_expires(nursery, autojump_clock):
     server = BandwidthServer(nursery, PORTS)
     assert await server.offer(HOST)
-    assert await server.offer(HOST) is None
-    await trio.sleep(1)
-    assert await server.offer(HOST)
+    offered_at = trio.current_time()
+    assert await server.offer(HOST)  # the retest of a blocked port must get an offer
+    assert trio.current_time() - offered_at >= 3
 
 
 async def test_no_offer_without_a_free_port(nursery):

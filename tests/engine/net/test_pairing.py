@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 import pytest
 import trio
 
-from exo_cli.engine.client.pairing import redeem_join_code
+from exo_cli.engine.client.pairing import redeem_at_any, redeem_join_code
 from exo_cli.engine.core.errors import AuthError, UnavailableError
 from exo_cli.engine.core.protocol.invitation import ClusterCredentials, JoinCode, KeyConfirmation, PairingRequest
 from exo_cli.engine.net.pairing import MAX_IDLE_CONNECTIONS, PairingServer
@@ -69,6 +69,14 @@ async def test_correct_code_returns_credentials_only_once(server, rejections, ca
         "admitted the machine at 127.0.0.1 to the cluster",
         "rejected a join request from 127.0.0.1: used code",
     ]
+
+
+async def test_joiner_tries_each_address_and_names_those_that_fail(server):
+    with closing(socket.create_server((HOST, 0))) as listener:
+        closed = listener.getsockname()
+    with pytest.raises(UnavailableError, match=f"{HOST}:{closed[1]}: Connection refused"):
+        await trio.to_thread.run_sync(redeem_at_any, [closed], CODE)
+    assert await trio.to_thread.run_sync(redeem_at_any, [closed, (HOST, server.port)], CODE) == (HOST, CREDENTIALS)
 
 
 async def test_three_failed_attempts_revoke_code(server, rejections, caplog):

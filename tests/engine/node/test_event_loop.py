@@ -1,7 +1,5 @@
 """The event loop when the disk is full."""
 
-from types import SimpleNamespace
-
 import trio
 
 from exo_cli.engine.core.consensus.effects import (
@@ -19,11 +17,12 @@ from exo_cli.engine.core.events import TaskDeleted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Ack, CommandResult, Vote
 from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.state import State
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.node.event_loop import ROTATE_RETRY_SECONDS, EventLoop, ResponseFuture
-from tests.support.builders import make_record
+from tests.support.builders import make_node_facts, make_record
 
 
 def make_header(index):
@@ -36,7 +35,8 @@ class FakeReplica:
     """Return fixed effects from `start` and record all later inputs."""
 
     def __init__(self, start_effects):
-        self._start_effects, self.state, self.inputs = start_effects, SimpleNamespace(index=-1), []
+        self._start_effects, self.state, self.inputs = start_effects, State(), []
+        self.node_id, self.facts = "a", make_node_facts("a")
 
     def start(self, _now):
         return self._start_effects

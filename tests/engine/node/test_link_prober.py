@@ -1,17 +1,12 @@
-"""Address publication and the routing of data requests."""
-
-from types import SimpleNamespace
+"""Address publication and the choice among links."""
 
 import pytest
-import trio
 
-from exo_cli.engine.core.links import candidate_endpoints
-from exo_cli.engine.core.protocol.messages import Ack, AdmitTask, PollRequest
+from exo_cli.engine.core.links import candidate_endpoints, find_better_address
 from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator, PeerInventory
 from exo_cli.engine.core.state import Node, State
-from exo_cli.engine.core.topology import Edge
+from exo_cli.engine.core.topology import Edge, edge_key
 from exo_cli.engine.net import interfaces
-from exo_cli.engine.node.link_prober import request_over_best_link
 from tests.support.builders import make_node_facts
 
 LAN, CABLE = "10.0.0.2:7101", "10.1.0.2:7101"
@@ -38,20 +33,28 @@ def test_only_usable_addresses_are_probed(state):
     assert [entry.address for entry in interfaces.list_endpoints(LAN, (), listens_on_all=False)] == [LAN]
 
 
-async def test_only_idempotent_requests_fall_back(state):
-    dialed = []
+def test_address_that_a_peer_never_reached_is_replaced(state):
+    def better(**advertised_edge):
+        edges = (Edge(source="a", sink="b", address=LAN, **advertised_edge), Edge(source="a", sink="b", address=CABLE))
+        state.edges = {edge_key("a", "b", edge.address): edge for edge in edges}
+        return find_better_address(state, "b")
 
-    async def request(address, *_, **__):
-        dialed.append(address)
-        if address == CABLE:
-            raise trio.TooSlowError
-        return SimpleNamespace(body=Ack())
+    assert (better(), better(is_broken=True, rtt_seconds=0.001), better(is_broken=True)) == (None, None, CABLE)
 
-    event_loop = SimpleNamespace(replica=SimpleNamespace(state=state, node_id="a"), request=request)
-    assert await request_over_best_link(event_loop, LAN, PollRequest(after={}), 1) == Ack()
-    with pytest.raises(trio.TooSlowError):
-        await request_over_best_link(event_loop, LAN, AdmitTask(task_id="t", instance_id="i"), 1)
-    assert dialed == [CABLE, LAN, CABLE]
+
+def test_lan_and_cable_come_before_a_vpn_with_the_default_route(monkeypatch):
+    hosts = {
+        "lo": "127.0.0.1",
+        "docker0": "172.17.0.1",
+        "utun3": "10.8.0.2",
+        "bridge0": "169.254.3.4",
+        "en0": "10.0.0.2",
+    }
+    found = [interfaces.Interface(device, 1, (host,), ()) for device, host in hosts.items()]
+    monkeypatch.setattr(interfaces, "list_interfaces", found.copy)
+    monkeypatch.setattr(interfaces, "default_route_ip", lambda: "10.8.0.2")
+    assert interfaces.list_usable_hosts() == ["10.0.0.2", "169.254.3.4", "10.8.0.2"]
+    assert interfaces.default_host() == "10.0.0.2"
 
 
 def test_files_come_from_the_peers_with_fast_links():

@@ -24,7 +24,7 @@ OLD, NEW, VPN, BRIDGE, LOOPBACK = "10.0.0.2", "10.0.0.22", "100.64.0.1", "172.17
 def test_choose_host(monkeypatch, current, is_assigned, is_isolated, peer_route, default_route, expected):
     monkeypatch.setattr(network_monitor, "is_local_ip", lambda _ip: is_assigned)
     monkeypatch.setattr(network_monitor, "source_ip", {"10.0.0.1": peer_route}.get)
-    monkeypatch.setattr(network_monitor, "default_route_ip", lambda: default_route)
+    monkeypatch.setattr(network_monitor, "default_host", lambda: default_route)
     assert network_monitor.choose_host(current, ["10.0.0.1:7101"], is_isolated=is_isolated) == expected
 
 

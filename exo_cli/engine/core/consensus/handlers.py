@@ -392,6 +392,8 @@ class PeerRequestHandler:
         }
         if context.is_master and not is_other_cluster_master:
             context.membership.record_contact(source, request.envelope.incarnation, hello.address, now.seconds)
+        members = context.state.nodes.items() if context.protocol_version >= 4 else ()
+        endpoints = {node_id: node.facts.all_addresses for node_id, node in members if len(node.facts.endpoints) > 1}
         return Welcome(
             cluster_id=context.cluster_id,
             master=context.node_id if context.is_master else link.master,
@@ -399,5 +401,6 @@ class PeerRequestHandler:
             term=context.log.term,
             head=context.state.index,
             peers=peers,
+            endpoints=endpoints or None,
             stays=(not self._merger.can_merge_with(hello.address) or None) if is_other_cluster_master else None,
         )

@@ -26,6 +26,7 @@ from exo_cli.engine.core.protocol.commands import (
     ReportLinks,
     ReportNode,
     ReportNodeLost,
+    ReportRefusal,
     ReportRunner,
     ReportTask,
     Submission,
@@ -328,6 +329,7 @@ _IDEMPOTENT_COMMANDS = (
     | ReportRunner
     | ReportDownload
     | ReportLinks
+    | ReportRefusal
     | UnloadInstance
     | MoveInstance
     | ReconcilePlacement

@@ -9,8 +9,9 @@ from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Su
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.protocol.messages import AddressUpdate, Envelope
 from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.core.tasks import Shutdown
-from exo_cli.engine.core.topology import Endpoint, NodeFacts
+from exo_cli.engine.core.topology import Endpoint, NodeFacts, address_host
 
 ANNOUNCE_INTERVAL_SECONDS = 1.0
 
@@ -22,20 +23,24 @@ class AddressAnnouncer:
         """Stay idle until the first address change."""
         self._context, self._master_role = context, master_role
         self._next_announce_at = float("inf")
+        self._interface: str | None = None  # of the advertised address, remembered after the address is gone
+        self.with_current_address(context.facts)
 
     def change_address(self, address: str, now: Now, effects: Effects) -> None:
         context = self._context
         effects.journal.append(JournalEntry("address changed", {"address": address, "why": f"was {context.address}"}))
+        self._restart_rings(effects)
         context.set_address(address)
         context.set_facts(self.with_current_address(context.facts))
         # A peer may have had this address before.
         effects.messages += [Subscribe(address, topic, enabled=False) for topic in ("events", "gossip")]
-        self._restart_rings(effects)
         self._announce(now, effects, to_all=True)
 
     def with_current_address(self, facts: NodeFacts) -> NodeFacts:
         """Correct facts that were probed before the last address change."""
         context = self._context
+        named = (entry.interface for entry in facts.endpoints if entry.address == context.address and entry.interface)
+        self._interface = next(named, self._interface)
         if not context.former_addresses:
             return facts
         endpoints = facts.endpoints
@@ -51,12 +56,26 @@ class AddressAnnouncer:
             self._announce(now, effects, to_all=False)
 
     def _restart_rings(self, effects: Effects) -> None:
-        """Stop the runners of split models, whose ring sockets use the old address. The planner restarts them."""
+        """Stop the runners of split models whose ring sockets use the old address. The planner restarts them."""
         for runner in self._context.reconciler.local.runners.values():
             is_exiting = runner.pending_command == "Shutdown" or isinstance(runner.status, RunnerFailed)
-            if runner.shard.world_size > 1 and not is_exiting:
+            if runner.shard.world_size > 1 and not is_exiting and not self._avoids_advertised_address(runner):
                 runner.pending_command = "Shutdown"
                 effects.actions.append(Shutdown(instance_id=runner.instance.instance_id, runner_id=runner.runner_id))
+
+    def _avoids_advertised_address(self, runner: LocalRunner) -> bool:
+        """Return whether both ring connections of a runner are known to use other interfaces."""
+        context, shards, rank = self._context, runner.instance.shards, runner.shard.rank
+        following = shards[(rank + 1) % len(shards)]
+        logged = (context.state.runners.get(shard.runner_id) for shard in (runner.shard, following))
+        own_host, next_host = (address_host(entry.ring_endpoint or "") if entry else "" for entry in logged)
+        if context.protocol_version < 4 or not self._interface or own_host in {"", address_host(context.address)}:
+            return False
+        return any(
+            (edge.source, edge.sink, address_host(edge.address)) == (context.node_id, following.node_id, next_host)
+            and edge.interface not in {None, self._interface}
+            for edge in context.state.edges.values()
+        )
 
     def _announce(self, now: Now, effects: Effects, *, to_all: bool) -> None:
         context, follower = self._context, self._context.follower

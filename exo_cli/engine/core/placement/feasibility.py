@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.instance import Precision, StrategyName
-from exo_cli.engine.core.links import best_links
+from exo_cli.engine.core.links import best_link, best_links, describe_blocked_port
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.adapter import estimate_adapter_bytes
@@ -90,11 +90,11 @@ def _measures_links(state: State) -> bool:
 
 
 def find_broken_links(state: State, node_ids: Collection[str]) -> list[tuple[str, str]]:
-    """Return the (source, sink) pairs among `node_ids` whose every address is unreachable."""
+    """Return the (source, sink) pairs among `node_ids` whose every address is unreachable or has blocked ring ports."""
     members, edges = {*node_ids}, state.edges.values()
-    broken = {(edge.source, edge.sink) for edge in edges if edge.is_broken}
+    broken = {(edge.source, edge.sink) for edge in edges if not edge.carries_ring}
     if broken:
-        broken.difference_update((edge.source, edge.sink) for edge in edges if not edge.is_broken)
+        broken.difference_update((edge.source, edge.sink) for edge in edges if edge.carries_ring)
     return sorted(pair for pair in broken if members.issuperset(pair) and _has_advertised_edge(state, *pair))
 
 
@@ -127,13 +127,15 @@ def _mesh_without(node_ids: Sequence[str], broken: Sequence[tuple[str, str]]) ->
 def format_broken_link_suffix(state: State, node_ids: Collection[str]) -> str:
     """Return a suffix for a rejection that names a broken link among `node_ids`; empty if there is none."""
     broken = find_broken_links(state, node_ids)
+    if broken and (edge := best_link(state, *broken[0])) and not edge.is_broken:
+        return f"; {describe_blocked_port(state, edge)}"
     return f"; node {broken[0][0]} cannot reach {broken[0][1]}" if broken else ""
 
 
 def reject_unreachable(state: State, node_ids: Collection[str], reason: str) -> Rejection:
     """Build a rejection for nodes that are not connected."""
     suffix = format_broken_link_suffix(state, node_ids)
-    return reject_infeasible(reason + suffix, "exo cluster topology" if suffix else "exo node list")
+    return reject_infeasible(reason + suffix, "exo cluster topology --measure" if suffix else "exo node list")
 
 
 def mutual_neighbors(state: State, node_ids: Sequence[str]) -> Adjacency:

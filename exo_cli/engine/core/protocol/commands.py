@@ -181,6 +181,15 @@ class ReportLinks(FrozenModel):
     edges: tuple[Edge, ...]
 
 
+class ReportRefusal(FrozenModel):
+    """Report that the peer `node_id` uses another protocol version than the reporting node."""
+
+    type: Literal["ReportRefusal"] = "ReportRefusal"
+    node_id: Identifier
+    protocol: int = Field(ge=0, lt=1 << 31)
+    own_protocol: int = Field(ge=0, lt=1 << 31)
+
+
 class ReportTask(FrozenModel):
     """Report the start (`begins`), the end (`ends`) or both of a task admitted by rank 0's node."""
 
@@ -208,6 +217,7 @@ Command = Annotated[
     | ReportRunner
     | ReportDownload
     | ReportLinks
+    | ReportRefusal
     | ReportTask,
     Field(discriminator="type"),
 ]

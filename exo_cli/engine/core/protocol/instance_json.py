@@ -7,6 +7,7 @@ from exo_cli.engine.core.desired_state import describe_pending, desired_instance
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance, display_value
+from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
@@ -174,6 +175,8 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
     for runner in runners:
         if runner is not None and isinstance(runner.status, RunnerLoading):
             return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
+    if edge := find_blocked_hop(state, instance):
+        return "loading", describe_blocked_port(state, edge)
     rank_statuses = [
         f"rank {rank} {_STATUS_DESCRIPTIONS[runner.status.type]}"
         for rank, runner in enumerate(runners)

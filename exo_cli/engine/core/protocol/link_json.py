@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from itertools import permutations
 
-from exo_cli.engine.core.links import best_links, candidate_endpoints
+from exo_cli.engine.core.links import best_links, candidate_endpoints, describe_blocked_port
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge, Endpoint, edge_key
@@ -38,7 +38,7 @@ def link_items(state: State) -> list[rpc.Link]:
 def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
     """Classify an edge. `unreachable` is normal: an extra address on a network that the source is not attached to."""
     if not edge.is_broken:
-        return "up"
+        return "blocked" if edge.blocked_port else "up"
     source, sink = state.nodes[edge.source].facts, state.nodes[edge.sink].facts
     is_advertised = edge.address in sink.addresses
     if not is_advertised and edge.interface not in {None, *(own.interface for own in source.endpoints)}:
@@ -57,19 +57,22 @@ def _working_edge(state: State, source: str, sink: str, endpoint: Endpoint) -> E
 
 
 def link_problem_items(state: State) -> Iterator[rpc.BrokenLink]:
-    """Describe each broken or one-way link. `fallback` is the address used instead, or None if there is none."""
-    if not any(edge.is_broken for edge in state.edges.values()):
+    """Describe each broken, one-way or blocked link. `fallback` is the address that requests use, if any works."""
+    if all(edge.carries_ring for edge in state.edges.values()):
         return
     links = link_items(state)
     selected = {(link["source"], link["sink"]): link["address"] for link in links if link["selected"]}
     for link in links:
-        if link["state"] in {"broken", "one-way"}:
-            fallback = selected.get((link["source"], link["sink"]))
+        fallback = selected.get((link["source"], link["sink"]))
+        if link["state"] == "blocked":
+            edge = state.edges[edge_key(link["source"], link["sink"], link["address"])]
+            what = describe_blocked_port(state, edge).replace(link["source_name"], f"({link['source_name']})", 1)
+        elif link["state"] in {"broken", "one-way"}:
             what = (
                 f"({link['source_name']}) cannot reach {link['sink_name']} at {link['address']}: {link['state']} link"
             )
-            yield {
-                "id": link["source"],
-                "what": f"{what}, using {fallback}" if fallback else what,
-                "fallback": fallback,
-            }
+            what += f" (check the firewall on {link['sink_name']})" if link["state"] == "one-way" else ""
+        else:
+            continue
+        what += f", using {fallback}" if fallback not in {None, link["address"]} else ""
+        yield {"id": link["source"], "what": what, "fallback": fallback}

@@ -46,7 +46,10 @@ class Hello(FrozenModel):
 
 
 class Welcome(FrozenModel):
-    """The response to `Hello`: the current master, its address and the known peers (node ID -> address)."""
+    """The response to `Hello`: the current master, its address and the known peers (node ID -> address).
+
+    `endpoints` has all addresses of the members that have several, starting with the advertised one.
+    """
 
     type: Literal["Welcome"] = "Welcome"
     cluster_id: Identifier
@@ -56,6 +59,7 @@ class Welcome(FrozenModel):
     head: int
     peers: dict[str, str] = Field(default_factory=dict)
     stays: bool | None = None  # tells another cluster's master that this cluster will not merge into it
+    endpoints: dict[str, tuple[str, ...]] | None = None
 
 
 class AddressUpdate(FrozenModel):
@@ -435,22 +439,29 @@ Message = Annotated[
 
 
 class Envelope(FrozenModel):
-    """A peer message with its sender's identity. `cluster` is empty only in a new node's `Hello` and its responses."""
+    """A peer message with its sender's identity. `cluster` is empty only in a new node's `Hello` and its responses.
+
+    `sequence` numbers the published messages of an incarnation, which arrive once per link.
+    """
 
     v: int = PROTOCOL_VERSION
     cluster: str = Field(default="", max_length=64)
     source: Identifier
     incarnation: int = 0
     version: str = Field(default="", max_length=64)
+    sequence: int | None = None
     body: Message
 
 
 class InvalidMessageError(ValueError):
-    """A received message must be dropped. `reason` is the name of the drop counter."""
+    """A received message must be dropped. `reason` is the name of the drop counter.
 
-    def __init__(self, reason: str, detail: str = "") -> None:
+    `sender` is the node ID and protocol version of a node that uses another protocol.
+    """
+
+    def __init__(self, reason: str, detail: str = "", sender: tuple[str, int] | None = None) -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
-        self.reason = reason
+        self.reason, self.sender = reason, sender
 
 
 def encode_envelope(envelope: Envelope) -> bytes:
@@ -475,7 +486,7 @@ def decode_envelope(payload: bytes) -> Envelope:
     except (ValueError, RecursionError) as error:
         raise InvalidMessageError("malformed", str(error)[:200]) from None
     if not CLIENT_PROTOCOL_VERSION <= envelope.v <= PROTOCOL_VERSION:
-        raise _protocol_mismatch_error(envelope.v)
+        raise _protocol_mismatch_error(envelope.v, envelope.source, envelope.incarnation)
     if isinstance(envelope.body, FileChunk) != bool(separator):
         raise InvalidMessageError("malformed", "unexpected or missing binary payload")
     return copy_with(envelope, {"body": copy_with(envelope.body, {"content": content})}) if separator else envelope
@@ -485,7 +496,7 @@ def decode_peer_envelope(payload: bytes) -> Envelope:
     """Like `decode_envelope`, for a message from another node, which must use the current protocol."""
     envelope = decode_envelope(payload)
     if envelope.v != PROTOCOL_VERSION:
-        raise _protocol_mismatch_error(envelope.v)
+        raise _protocol_mismatch_error(envelope.v, envelope.source, envelope.incarnation)
     return envelope
 
 
@@ -495,12 +506,15 @@ def describe_protocol(version: object) -> str:
     return f"protocol {version!a:.40}" + (f" (exo {release})" if release else "")
 
 
-def _protocol_mismatch_error(peer_version: object) -> InvalidMessageError:
+def _protocol_mismatch_error(peer_version: object, source: object, incarnation: object) -> InvalidMessageError:
     is_older = isinstance(peer_version, int) and peer_version < PROTOCOL_VERSION
     remedy = f"upgrade exo on {'the peer' if is_older else 'this machine'} and restart its node"
-    return InvalidMessageError(
-        "protocol", f"peer uses {describe_protocol(peer_version)}, this node uses {PROTOCOL_VERSION}; {remedy}"
+    detail = f"peer uses {describe_protocol(peer_version)}, this node uses {PROTOCOL_VERSION}; {remedy}"
+    # A client has no incarnation.
+    sender = (
+        (source, peer_version) if incarnation and isinstance(source, str) and isinstance(peer_version, int) else None
     )
+    return InvalidMessageError("protocol", detail, sender)
 
 
 def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMessageError:
@@ -510,5 +524,5 @@ def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMes
         return InvalidMessageError("malformed", "invalid JSON")
     peer_version = document.get("v", PROTOCOL_VERSION) if isinstance(document, dict) else PROTOCOL_VERSION
     if peer_version != PROTOCOL_VERSION:
-        return _protocol_mismatch_error(peer_version)
+        return _protocol_mismatch_error(peer_version, document.get("source"), document.get("incarnation"))
     return InvalidMessageError("malformed", format_validation_error(error))

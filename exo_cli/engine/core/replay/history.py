@@ -20,6 +20,7 @@ from exo_cli.engine.core.events import (
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeJoined,
+    NodeRefused,
     NodeTimedOut,
     NodeUncordoned,
     PlacementAdopted,
@@ -48,7 +49,9 @@ from exo_cli.engine.core.tasks import get_task_runner_id
 MAX_HISTORY_ROWS = 1000
 
 EntityKey = tuple[str, str]
-_ClusterEvent = NodeCordoned | NodeUncordoned | TermStarted | VotersChanged | SuccessorNamed | MajorityRequired
+_ClusterEvent = (
+    NodeRefused | NodeCordoned | NodeUncordoned | TermStarted | VotersChanged | SuccessorNamed | MajorityRequired
+)
 UNKNOWN_AUTHOR = By(node="unknown")
 UNKNOWN_TIME = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -107,7 +110,7 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield "download", progress.name
             yield "node", progress.node_id
             yield "model", progress.model_id
-        case NodeJoined() | NodeGatheredInfo() | NodeCordoned() | NodeUncordoned() | SuccessorNamed():
+        case NodeJoined() | NodeGatheredInfo() | NodeRefused() | NodeCordoned() | NodeUncordoned() | SuccessorNamed():
             yield "node", event.node_id
         case NodeTimedOut():
             yield "node", event.node_id
@@ -199,6 +202,7 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             return f"node {event.node_id} lost: {event.reason}{runners_note}"
         case TopologyEdgeCreated(edge=edge):
             rate = f" ({format_bit_rate(edge.bytes_per_second)})" if edge.bytes_per_second else ""
+            rate = f" (ring port {edge.blocked_port} is blocked)" if edge.blocked_port else rate
             verb, note = ("cannot reach", "") if edge.is_broken else ("reaches", rate)
             return f"{edge.source} {verb} {edge.sink} at {edge.address}{note}"
         case TopologyEdgeDeleted(edge=edge):
@@ -225,6 +229,8 @@ def _describe_cluster_event(event: _ClusterEvent) -> str:
         case NodeCordoned(ends_after_seconds=seconds):
             deadline_note = "" if seconds is None else f", with a deadline of {seconds:g} s"
             return f"node {event.node_id} cordoned: draining its instances{deadline_note}"
+        case NodeRefused():
+            return f"node {event.node_id} refused: it uses protocol {event.protocol}, not {event.own_protocol}"
         case NodeUncordoned():
             return f"node {event.node_id} uncordoned"
         case TermStarted():

@@ -15,6 +15,7 @@ from exo_cli.engine.core.events import (
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeJoined,
+    NodeRefused,
     NodeTimedOut,
     RunnerStatusUpdated,
     SuccessorNamed,
@@ -36,6 +37,7 @@ from exo_cli.engine.core.protocol.commands import (
     ReportLinks,
     ReportNode,
     ReportNodeLost,
+    ReportRefusal,
     ReportRunner,
     ReportTask,
     RestartInstance,
@@ -110,6 +112,8 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
             return _decide_download_report(state, command)
         case ReportLinks():
             return link_tracker.decide_link_report(state, command)
+        case ReportRefusal():
+            return (NodeRefused(node_id=command.node_id, protocol=command.protocol, own_protocol=command.own_protocol),)
         case ReportTask():
             return _decide_task_report(state, command)
         case _:

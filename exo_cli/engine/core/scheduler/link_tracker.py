@@ -15,6 +15,8 @@ MAX_PINGS_PER_SECOND = 0.75  # about 1.5 kB/s, with the pings that the node answ
 MAX_BACKOFF_SECONDS = 30.0
 BROKEN_AFTER_FAILURES = 3
 BROKEN_AFTER_SECONDS = 4.0  # longer than a stopped peer still counts as alive
+BLOCKED_RETEST_SECONDS = 10.0
+STALLED_RING_SECONDS = 3.0
 _MATERIAL_RATIO = 1.5
 _RTT_NOISE_SECONDS = 0.0002
 
@@ -34,11 +36,15 @@ class Measurement:
     rtt_seconds: float
     bytes_per_second: int | None
     interface: str | None = None
+    blocked_port: int | None = None
 
 
 @dataclass(slots=True)
 class TrackedLink:
-    """The probing state of one peer address. `edge` is None until there is a verdict."""
+    """The probing state of one peer address. `edge` is None until there is a verdict.
+
+    `blocked_tests` counts the consecutive measurements that could not connect to a ring port.
+    """
 
     sink: str
     address: str
@@ -46,6 +52,7 @@ class TrackedLink:
     needs_measurement: bool = True
     next_probe_at: float = float("-inf")
     failures: int = 0
+    blocked_tests: int = 0
     failing_since: float = 0.0
     backoff_seconds: float = MIN_INTERVAL_SECONDS / 2
 
@@ -58,11 +65,14 @@ class LinkTracker:
         self._links: dict[tuple[str, int, str], TrackedLink] = {}
         self._includes_loopback = False
         self._own_addresses: set[str] = set()
+        self._connecting_since: dict[tuple[str, int | None], float] = {}
 
     @property
     def is_settled(self) -> bool:
         """Whether every link is measured or has failed its latest probe."""
-        return all(link.failures or not link.needs_measurement for link in self._links.values())
+        return all(
+            link.failures or link.blocked_tests > 1 or not link.needs_measurement for link in self._links.values()
+        )
 
     def invalidate(self) -> None:
         """Measure all links again, including those over loopback, which are otherwise skipped."""
@@ -75,10 +85,27 @@ class LinkTracker:
         if addresses != self._own_addresses:  # the routes may have changed too
             self._links, self._own_addresses = {}, addresses
         self._links = {key: self._links.get(key) or TrackedLink(key[0], key[2]) for key in self._targets(state)}
+        self._retest_stalled_rings(state, now)
         due = [link for link in self._links.values() if link.next_probe_at <= now]
         for link in due:
             link.next_probe_at = float("inf")
         return due
+
+    def _retest_stalled_rings(self, state: State, now: float) -> None:
+        """Measure the links to the next rank once per attempt if a ring does not connect: a firewall may be new."""
+        previous, self._connecting_since = self._connecting_since, {}
+        for instance in state.instances.values():
+            shard = instance.shard_on_node(self._node_id)
+            runner = state.runners.get(shard.runner_id) if shard else None
+            if shard is None or runner is None or runner.status.type != "RunnerConnecting":
+                continue
+            key, sink = (shard.runner_id, runner.attempt), instance.node_ids[(shard.rank + 1) % shard.world_size]
+            since = previous.get(key, now)
+            if now - since >= STALLED_RING_SECONDS:
+                since = float("inf")
+                for link in self._links.values():
+                    link.needs_measurement |= link.sink == sink
+            self._connecting_since[key] = since
 
     def _targets(self, state: State) -> Iterator[tuple[str, int, str]]:
         for sink, node in state.nodes.items():
@@ -101,10 +128,16 @@ class LinkTracker:
             link.needs_measurement = True
         else:
             link.failures = 0
+        if isinstance(result, Measurement):
+            link.blocked_tests = link.blocked_tests + 1 if result.blocked_port else 0
+            if link.blocked_tests == 1:  # packet loss can fail one test
+                link.next_probe_at = now
+                return
         if result is ProbeStatus.OK and link.needs_measurement:  # reachable, but the bandwidth test failed
             link.edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
         if isinstance(result, Measurement):
-            link.needs_measurement, link.backoff_seconds = False, MIN_INTERVAL_SECONDS / 2
+            link.needs_measurement, link.backoff_seconds = bool(result.blocked_port), MIN_INTERVAL_SECONDS / 2
+            delay = max(delay, BLOCKED_RETEST_SECONDS) if result.blocked_port else delay
             link.edge = Edge(
                 source=self._node_id,
                 sink=link.sink,
@@ -112,6 +145,7 @@ class LinkTracker:
                 interface=result.interface,
                 rtt_seconds=result.rtt_seconds,
                 bytes_per_second=result.bytes_per_second,
+                blocked_port=result.blocked_port,
             )
         elif link.needs_measurement and is_peer_alive:
             link.backoff_seconds = min(MAX_BACKOFF_SECONDS, 2 * link.backoff_seconds)
@@ -156,6 +190,7 @@ def _is_material_change(old: Edge, new: Edge) -> bool:
     low_rtt, high_rtt = sorted(edge.rtt_seconds or 0.0 for edge in (old, new))
     return (
         (old.is_broken, old.is_preferred, old.interface) != (new.is_broken, new.is_preferred, new.interface)
+        or bool(old.blocked_port) != bool(new.blocked_port)
         or high_rate > low_rate * _MATERIAL_RATIO
         or high_rtt > low_rtt * _MATERIAL_RATIO + _RTT_NOISE_SECONDS
     )

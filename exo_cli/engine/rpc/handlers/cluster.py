@@ -12,6 +12,7 @@ from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, Repor
 from exo_cli.engine.core.protocol.invitation import ClusterCredentials
 from exo_cli.engine.core.scheduler.drainer import DrainBlocker, find_drain_blockers
 from exo_cli.engine.net.addresses import join_address, split_address
+from exo_cli.engine.net.interfaces import list_usable_hosts
 from exo_cli.engine.net.pairing import PairingServer
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
@@ -214,8 +215,12 @@ class MembershipHandlers:
             or (invitation := self._pairing_listener.invitation) is None
         ):
             return None
+        listening = {endpoint.host for endpoint in self._node.replica.facts.endpoints}
+        hosts = dict.fromkeys((self._advertised_host, *(host for host in list_usable_hosts() if host in listening)))
+        addresses = [join_address(host, self._pairing_listener.port) for host in hosts]
         return {
-            "address": join_address(self._advertised_host, self._pairing_listener.port),
+            "address": addresses[0],
+            "addresses": addresses,
             "seconds_left": round(invitation.expires_at - trio.current_time()),
             "tries_left": invitation.attempts_left,
         }

@@ -26,7 +26,9 @@ from exo_cli.engine.core.events import DeleteReason, Record
 from exo_cli.engine.core.ids import instance_id_from_runner_id, validate_model_name
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.json_values import JsonObject, get_json_path
+from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.protocol.instance_json import (
     deleting_instance_items,
     instance_item,
@@ -36,6 +38,7 @@ from exo_cli.engine.core.protocol.instance_json import (
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.scheduler.rescheduler import decide_reconcile
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import RpcContext
@@ -85,13 +88,27 @@ def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -
         return instance_deleted_error(instance_id)
     item = instance_item(state, instance)
     if item["status"] != "failed":
-        return None
+        return _blocked_ring_error(state, instance) if item["status"] != "ready" else None
     return BadStateError(
         f"instance {instance_id} failed: {item['error']}",
         failure_hints(state, instance)[0],
         f"exo delete {instance_id}",
         code="instance_failed",
         details={"instance_id": instance_id},
+    )
+
+
+def _blocked_ring_error(state: State, instance: Instance) -> ExoError | None:
+    """Return an error if a firewall keeps the ranks from connecting and the instance has nowhere else to go."""
+    move = ReconcilePlacement(placement_id=instance.placement_id, allow_download=True)
+    if (edge := find_blocked_hop(state, instance)) is None or decide_reconcile(state, move, "dry-run"):
+        return None
+    return BadStateError(
+        f"instance {instance.instance_id} cannot start: {describe_blocked_port(state, edge)}",
+        f"exo cluster topology --measure && exo wait {instance.instance_id}  # after opening the ports",
+        f"exo delete {instance.instance_id}",
+        code="ring_blocked",
+        details={"instance_id": instance.instance_id, "node_id": edge.sink, "port": edge.blocked_port},
     )
 
 

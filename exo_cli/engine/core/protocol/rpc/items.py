@@ -95,7 +95,8 @@ class Node(MasterLink, Discovery, Outcome, total=False):
 class Link(TypedDict):
     """The link from `source` to one address of `sink`. `selected` marks the one that carries the pair's data.
 
-    `state` is `up`, `broken`, `one-way`, `unmeasured`, or `unreachable` for an extra address that never worked.
+    `state` is `up`, `broken`, `one-way`, `unmeasured`, `blocked` if only the ring ports do not answer, or
+    `unreachable` for an extra address that never worked.
     """
 
     source: str
@@ -125,7 +126,7 @@ class Fault(TypedDict):
 
 
 class BrokenLink(TypedDict):
-    """A broken or one-way link from the node `id`. Without a `fallback` address, it is also a fault."""
+    """A broken, one-way or blocked link from the node `id`. Without a `fallback` address, it is also a fault."""
 
     id: str
     what: str
@@ -166,10 +167,14 @@ class Status(MasterLink):
 
 
 class Invitation(TypedDict):
-    """An invitation that admits one machine. `code` and `command` are shown only once, on creation."""
+    """An invitation that admits one machine. `code` and `command` are shown only once, on creation.
+
+    `addresses` has the pairing address on each of the node's networks, starting with `address`.
+    """
 
     code: NotRequired[str]
     address: str
+    addresses: NotRequired[list[str]]
     seconds_left: int
     tries_left: int
     command: NotRequired[str]
@@ -293,6 +298,7 @@ class Edge(TypedDict, total=False):
     rtt_seconds: float
     bytes_per_second: int
     is_broken: bool
+    blocked_port: int
     is_preferred: bool
 
 

@@ -1,0 +1,134 @@
+"""Peer messaging over every link: encodes envelopes, and applies the `RouteTable` to the transport."""
+
+from contextlib import suppress
+from itertools import count
+
+import trio
+from pydantic import ValidationError
+
+from exo_cli.engine.core.consensus.effects import Publish, Subscribe
+from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.consensus.routes import RouteTable, is_idempotent
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.protocol.commands import ReportRefusal
+from exo_cli.engine.core.protocol.messages import (
+    PROTOCOL_VERSION,
+    Envelope,
+    InvalidMessageError,
+    Message,
+    decode_peer_envelope,
+    encode_envelope,
+)
+from exo_cli.engine.net.contract import TopicMessage, Transport
+
+_RESELECT_SECONDS = 0.1
+_MAX_REFUSALS = 64
+
+
+class PeerNetwork:
+    """Publishes, receives and sends requests for one node. `refusals` has the peers of another protocol version."""
+
+    def __init__(self, replica: Replica, transport: Transport) -> None:
+        self._replica, self._transport = replica, transport
+        self._routes, self._sequence = RouteTable(), count()
+        self.refusals: dict[str, ReportRefusal] = {}
+
+    def publish(self, publish: Publish) -> None:
+        envelope = copy_with(self._replica.build_envelope(publish.message), {"sequence": next(self._sequence)})
+        self._transport.publish(publish.topic, encode_envelope(envelope))
+
+    def subscribe(self, subscription: Subscribe) -> None:
+        self._routes.set_subscription(subscription)
+        self.sync()
+
+    def sync(self) -> None:
+        """Update the subscriptions if this node's addresses or those of a peer have changed."""
+        replica = self._replica
+        for change in self._routes.sync(replica.state, replica.node_id, replica.facts):
+            (self._transport.subscribe if change.enabled else self._transport.unsubscribe)(change.address, change.topic)
+
+    def learn(self, envelope: Envelope) -> None:
+        """Record the addresses in a peer's handshake."""
+        self._routes.learn(envelope, self._replica.node_id)
+
+    def accept(self, message: TopicMessage) -> Envelope | None:
+        """Decode a published message, or return None for a duplicate. Raises InvalidMessageError."""
+        envelope = self._decode(message[1])
+        return envelope if self._routes.accept(envelope, message[0], message.address, trio.current_time()) else None
+
+    def record_refusal(self, node_id: str, protocol: int) -> None:
+        if len(self.refusals) < _MAX_REFUSALS:
+            with suppress(ValidationError):
+                self.refusals[node_id] = ReportRefusal(
+                    node_id=node_id, protocol=protocol, own_protocol=PROTOCOL_VERSION
+                )
+
+    def _decode(self, payload: bytes) -> Envelope:
+        try:
+            envelope = decode_peer_envelope(payload)
+        except InvalidMessageError as error:
+            if error.sender:
+                self.record_refusal(*error.sender)
+            raise
+        if envelope.sequence is not None:  # a newer node answers requests in this node's version
+            self.refusals.pop(envelope.source, None)
+        return envelope
+
+    async def request_at(self, address: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
+        """Send a request over one link. Raises the errors of `request`."""
+        payload = encode_envelope(self._replica.build_envelope(message))
+        response = self._decode(await self._transport.request(address, payload, timeout_seconds=seconds, data=data))
+        self.learn(response)
+        return response
+
+    async def request(self, name: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
+        """Send a request to the node that advertises the address `name`, over the best link that works.
+
+        Raises:
+            trio.BrokenResourceError, trio.TooSlowError: see `Transport.request`.
+            InvalidMessageError: the response is malformed or uses another protocol.
+        """
+        candidates = self._routes.candidates(self._replica.state, self._replica.node_id, name, message)
+        if not candidates:
+            raise trio.BrokenResourceError("this is the node's own address")
+        if candidates != [name] and is_idempotent(message):
+            with trio.fail_after(seconds):
+                return await self._hedge(name, candidates, message, seconds, data)
+        address = self._routes.select(name, candidates, trio.current_time())[0]
+        return await self.request_at(address, message, seconds, data=data)
+
+    async def _hedge(self, name: str, candidates: list[str], message: Message, seconds: float, data: bool) -> Envelope:
+        """Repeat a request on another link whenever its link fails or goes silent, and return the first response."""
+        started, responses, errors = set[str](), list[Envelope](), dict[str, Exception]()
+        owner = self._routes.owner(name)
+
+        async def attempt(address: str, scope: trio.CancelScope) -> None:
+            try:
+                response = await self.request_at(address, message, seconds, data=data)
+            except (
+                trio.BrokenResourceError,
+                trio.ClosedResourceError,
+                trio.TooSlowError,
+                InvalidMessageError,
+            ) as error:
+                errors[address] = error
+            else:
+                if address == name or response.source == owner:
+                    responses.append(response)
+                else:
+                    errors[address] = trio.BrokenResourceError(f"another node answers at {address}")
+            if responses or len(errors) == len(candidates):
+                scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            while selected := self._routes.select(name, candidates, trio.current_time(), errors):
+                for address in selected:
+                    if address not in started:
+                        started.add(address)
+                        nursery.start_soon(attempt, address, nursery.cancel_scope)
+                await trio.sleep(_RESELECT_SECONDS)
+            nursery.cancel_scope.cancel()
+        if responses:
+            return responses[0]
+        mismatches = (error for error in errors.values() if isinstance(error, InvalidMessageError))
+        raise next(mismatches, next(errors[address] for address in candidates if address in errors))
