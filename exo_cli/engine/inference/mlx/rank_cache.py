@@ -118,7 +118,6 @@ class RankCache:
     def find(self, keys: Sequence[str] | None = None) -> list[str]:
         """Return those of `keys` (default: all) that this rank can load."""
         assert self.files is not None, "the disk tier is enabled on all ranks or none"
-        self.flush()
         found = find_files(self.files, self._select_layers(self._store.new_cache()))
         return list(found) if keys is None else [key for key in keys if key in found]
 

@@ -72,6 +72,11 @@ def test_new_process_continues_a_conversation(tmp_path, name):
     request = server.run(SECOND_TURN)
     assert request.cached_tokens >= len(first.prompt) - 8
     server.assert_matches_cold_run(request, SECOND_TURN)
+    params = FIRST.model_copy(update={"raw": True, "prompt_token_ids": (*first.tokens, 5)})
+    server = start()
+    request = server.run(params)
+    assert request.cached_tokens == first.num_computed_tokens, "the response was saved too"
+    server.assert_matches_cold_run(request, params)
 
 
 DAMAGE = {
