@@ -235,12 +235,14 @@ class ChatParams(ToolParams):
         top_logprobs: Return each token's logprob and this many alternatives.
         raw: Continue the text of the messages without applying the chat template.
         reasoning_effort: Passed to the chat template, unless the template rejects the value.
+        reasoning_budget: End the reasoning after this many tokens.
         template_kwargs: Extra chat template variables. `add_generation_prompt: true` disables prefill.
         suffix: With `raw`, generate the text between the prompt and this suffix (fill-in-the-middle).
         prompt_token_ids: With `raw`, use these tokens as the prompt instead of the messages.
         count_only: Report the prompt's token count without generating, even if it exceeds the context.
         tokenizer_query: With `count_only`, output a JSON object with the requested keys and `context_tokens`.
         report_prompt: Start the stream with a `PromptChunk`.
+        stream_calls: Precede a long tool call with its header and a prefix of its arguments, as they are generated.
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
     """
@@ -257,6 +259,7 @@ class ChatParams(ToolParams):
     raw: Literal[True] | None = None
     # Omitted when unset, because 0.1.0 nodes reject unknown fields.
     reasoning_effort: str | None = Field(default=None, min_length=1, max_length=32, exclude_if=_is_none)
+    reasoning_budget: int | None = Field(default=None, ge=0, exclude_if=_is_none)
     template_kwargs: dict[str, object] | None = Field(default=None, max_length=64, exclude_if=_is_none)
     relax_schema: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     suffix: str | None = Field(default=None, exclude_if=_is_none)
@@ -264,6 +267,7 @@ class ChatParams(ToolParams):
         default=None, min_length=1, exclude_if=_is_none
     )
     report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    stream_calls: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=_is_none)
     benchmark: Literal[True] | None = Field(default=None, exclude_if=_is_none)

@@ -32,7 +32,7 @@ class ResponseTracker:
         self.last_output_at = self._started_at = now
         self._request_id, self._seed = random_id("q"), random_seed()
         self._tokens: list[GeneratedToken] = []
-        self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "call")}
+        self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "arguments", "call")}
         self._n_logprobs = 0
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
@@ -96,7 +96,7 @@ class ResponseTracker:
         if any(delivered.read(1) for delivered in self._delivered.values()):
             raise _divergence_error()
         totals = {
-            **frame.usage.model_dump(include={"tokens", "draft_tokens", "accepted_draft_tokens"}),
+            **frame.usage.model_dump(include={"tokens", "reasoning_tokens", "draft_tokens", "accepted_draft_tokens"}),
             "first_token_seconds": self._first_token_seconds,
             "seconds": now - self._started_at,
         }

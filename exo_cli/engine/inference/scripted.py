@@ -366,7 +366,13 @@ def _create_parser(task_id: str, params: ChatParams | ImageParams) -> OutputPars
     if isinstance(params, ImageParams):
         return OutputParser(())
     calls = ToolCallParser(task_id, TOOL_FORMATS["hermes"], params.enabled_tools) if params.enabled_tools else None
-    return OutputParser(params.stop, ReasoningMarkers(), calls, parallel_tool_calls=params.several_calls)
+    return OutputParser(
+        params.stop,
+        ReasoningMarkers(),
+        calls,
+        parallel_tool_calls=params.several_calls,
+        streams_calls=bool(params.stream_calls),
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -338,6 +338,7 @@ class Request:
         usage = self._usage.model_copy(
             update={
                 "seconds": seconds,
+                "reasoning_tokens": self._parser.reasoning_tokens,
                 "draft_tokens": sum(drafted for drafted, _ in self._draft_counts),
                 "accepted_draft_tokens": sum(accepted for _, accepted in self._draft_counts),
             }
@@ -384,7 +385,7 @@ class Request:
             self._unreported.append(self.segment[-1])
         if text and self._strip_leading_space:
             text, self._strip_leading_space = text.removeprefix(" "), False
-        outputs, logprobs = list(self._parser.feed(text)), tuple[SampledTokenLogprob, ...]()
+        outputs, logprobs = list(self._parser.feed(text, tokens)), tuple[SampledTokenLogprob, ...]()
         if self._logprobs is not None:
             for entry in token_logprobs:
                 self._logprobs.push(entry, text)
@@ -392,7 +393,7 @@ class Request:
         self._output_bytes += text.encode()
         is_complete = self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished)
         outputs = annotate_last_delta(outputs, tokens=tokens, logprobs=logprobs)
-        # A constrained tool call enters the checkpoint only once it is complete, so that a resumed request restarts it.
+        # A constrained call enters the checkpoint only once the client sees it. Until then, resuming restarts it.
         if self._unreported and (self._constraint is None or any(map(is_visible, outputs))):
             outputs, self._unreported = attach_tokens(outputs, *self._unreported), []
         yield from outputs
@@ -471,4 +472,5 @@ def _parse_logprobs(choice: Chunk, top: int | None) -> tuple[SampledTokenLogprob
 
 def _parse_logprob_entry(entry: Chunk) -> dict[str, Any]:
     text = bytes(entry["bytes"]).decode("utf-8", "replace")
-    return {"token": entry["id"], "text": text, "logprob": max(entry["logprob"], MIN_LOGPROB)}
+    data = tuple(entry["bytes"]) if "\N{REPLACEMENT CHARACTER}" in text else ()
+    return {"token": entry["id"], "text": text, "data": data, "logprob": max(entry["logprob"], MIN_LOGPROB)}

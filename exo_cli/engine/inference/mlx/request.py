@@ -3,9 +3,9 @@
 import json
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
-from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, Usage
+from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TokenLogprob, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import (
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.text.structured_output import Constraint, Grammar
 
 _SLICE_CHARACTERS = 1 << 14
+_Logprob = TypeVar("_Logprob", bound=TokenLogprob)
 
 
 class Request:
@@ -73,7 +74,7 @@ class Request:
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
         )
-        self._create_grammar = tokenizer.create_grammar
+        self._create_grammar, self._vocabulary = tokenizer.create_grammar, tokenizer.grammar_compiler
         self._constraint: Constraint | None = None
         self._grammar: Grammar | None = None
         self._update_grammar()
@@ -124,9 +125,18 @@ class Request:
         if self.finish_reason is not None:  # The checkpoint held the whole response.
             self.output_tokens.append(token)
             return outputs
-        logprob = None if self._logprobs is None else self._logprobs.read(token)
+        logprob = None if self._logprobs is None else self._add_bytes(self._logprobs.read(token))
         parsed = self._process_token(token, logprob)
         return outputs + (attach_tokens(parsed, GeneratedToken(token, logprob)) if self._reports_tokens else parsed)
+
+    def _add_bytes(self, logprob: _Logprob) -> _Logprob:
+        """Add the bytes of the sampled and candidate tokens that are only part of a character."""
+        update: dict[str, object] = {}
+        if self._vocabulary is not None and "\N{REPLACEMENT CHARACTER}" in logprob.text:
+            update["data"] = tuple(self._vocabulary.get_token_bytes(logprob.token))
+        if isinstance(logprob, SampledTokenLogprob):
+            update["top"] = tuple(map(self._add_bytes, logprob.top))
+        return logprob.model_copy(update=update) if update else logprob
 
     def _replay(
         self, tokens: Sequence[GeneratedToken], tokenizer: ModelTokenizer, context_tokens: int
@@ -168,6 +178,7 @@ class Request:
             prompt_tokens=len(self.prompt),
             cached_tokens=self.cached_tokens,
             tokens=self._num_generated,
+            reasoning_tokens=self._parser.reasoning_tokens,
             draft_tokens=self.draft_tokens,
             accepted_draft_tokens=self.accepted_draft_tokens,
             first_token_seconds=self._first_token_seconds,

@@ -3,7 +3,7 @@
 The parsers work on text, not tokens. Their output does not depend on how the stream is chunked.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -16,6 +16,7 @@ from exo_cli.engine.inference.text.tool_formats import TO_FUNCTIONS, TOOL_FORMAT
 from exo_cli.engine.inference.text.tool_grammar import ConstrainedCalls, needs_tool_grammar, requires_tool_grammar
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, ToolCallParser
 from exo_cli.engine.inference.text.tool_prompt import select_tool_format
+from exo_cli.engine.inference.text.tool_stream import CallStreamer
 
 
 class StopFilter:
@@ -143,7 +144,7 @@ class OutputParser:
     """Incremental parser for one response. Input is ignored once `is_finished` is set.
 
     Whitespace after a marker is dropped. Stop strings apply only to content. A truncated or malformed tool call is
-    emitted as content.
+    emitted as content, unless part of it has been streamed.
     """
 
     def __init__(
@@ -155,14 +156,20 @@ class OutputParser:
         initial_state: ParserState = "text",
         parallel_tool_calls: bool = True,
         json_schema: str | None = None,
+        streams_calls: bool = False,
     ) -> None:
         """Start in `initial_state`, the section that the prompt left open."""
+        self._streamer = CallStreamer(tool_parser) if tool_parser and streams_calls else None
+        self.reasoning_tokens = 0
+        self._reasoning_budget: int | None = None
+        self._end_of_reasoning: Choice | None = None
+        self._is_over_budget = False
         self._reasoning_markers, self._tool_parser = reasoning_markers, tool_parser
         self._parallel_tool_calls = parallel_tool_calls
         self._stop_filter = StopFilter(stops)
         self.is_finished = False
         self._state: ParserState = initial_state
-        self._call_parts = [tool_parser.call_prefix] if tool_parser and initial_state == "call" else []
+        self._call_text = tool_parser.call_prefix if tool_parser and initial_state == "call" else ""
         self._is_after_marker = initial_state == "reasoning"
         self._has_content = False
         self._json_schema = json_schema
@@ -175,14 +182,20 @@ class OutputParser:
             self._start_constrained_calls().feed("")
         self._marker_filter = self._create_marker_filter()
 
+    def limit_reasoning(self, tokens: int, end_marker: str) -> None:
+        """Force the model to emit `end_marker` once it has reasoned for `tokens` tokens."""
+        self._reasoning_budget, self._end_of_reasoning, self._is_over_budget = tokens, Choice((end_marker,)), not tokens
+
     @property
     def uses_grammar(self) -> bool:
         """Whether any part of the response may have a `constraint`."""
-        return self._constrains_calls or self._json_schema is not None
+        return self._constrains_calls or self._json_schema is not None or self._end_of_reasoning is not None
 
     @property
     def constraint(self) -> Constraint | None:
         """The constraint on the output. Whenever this becomes another object, the engine starts a new grammar."""
+        if self._is_over_budget and self._is_reasoning:
+            return self._end_of_reasoning
         return self._constrained_calls.constraint if self._constrained_calls else self._content_constraint
 
     @property
@@ -191,7 +204,7 @@ class OutputParser:
         return (
             self._marker_filter.buffered_characters
             + self._stop_filter.buffered_characters
-            + sum(map(len, self._call_parts))
+            + len(self._call_text)
             + (len(self._constrained_calls.partial_call) if self._constrained_calls else 0)
         )
 
@@ -200,10 +213,27 @@ class OutputParser:
         """The stop string that matched, if any."""
         return self._stop_filter.matched_stop or None
 
-    def feed(self, text: str) -> Iterator[ParsedOutput]:
+    @property
+    def _is_reasoning(self) -> bool:
+        return self._state == "reasoning"
+
+    def feed(self, text: str, tokens: int = 0) -> Iterator[ParsedOutput]:
+        """Consume the text of the next `tokens` tokens."""
+        if self._is_reasoning:
+            self.reasoning_tokens += tokens
+            if text and self._reasoning_budget is not None:  # A token without text is part of a character.
+                self._is_over_budget = self.reasoning_tokens >= self._reasoning_budget
+        yield from self._parse(text)
+        if self._streamer and self._state == "call" and not self.is_finished:
+            open_call = self._constrained_calls.open_arguments if self._constrained_calls else (self._call_text, None)
+            if open_call:
+                yield from self._limit_calls(self._streamer.update(*open_call))
+
+    def _parse(self, text: str) -> Iterator[ParsedOutput]:
         while not self.is_finished:
             if self._constrained_calls:
-                yield from self._emit_calls(self._constrained_calls.feed(text))
+                if tool_calls := self._constrained_calls.feed(text):
+                    yield from self._emit_calls(tool_calls)
                 self.is_finished |= self._constrained_calls.is_finished
                 return
             yield from self._on_text(self._marker_filter.feed(text))
@@ -217,7 +247,7 @@ class OutputParser:
 
     def feed_token(self, text: str) -> list[ParsedOutput]:
         """Consume one token's text and count the token on the last delta."""
-        return annotate_last_delta(list(self.feed(text)), tokens=1)
+        return annotate_last_delta(list(self.feed(text, 1)), tokens=1)
 
     def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text. `is_complete` is false if generation was truncated."""
@@ -225,7 +255,7 @@ class OutputParser:
             return
         yield from self._on_text(self._marker_filter.flush())
         if self._constrained_calls:
-            yield from self._emit_content(self._constrained_calls.partial_call)
+            yield from self._abandon_call(self._constrained_calls.partial_call)
         elif self._state == "call":
             yield from self._finish_tool_call(is_complete=is_complete)
         yield from self._flush_stop_filter()
@@ -242,19 +272,19 @@ class OutputParser:
 
     def _start_constrained_calls(self, tool: Tool | None = None) -> ConstrainedCalls:
         assert self._tool_parser is not None, "the call state requires a tool parser"
-        self._call_parts, self._constrained_calls = [], ConstrainedCalls(self._tool_parser, tool)
+        self._call_text, self._constrained_calls = "", ConstrainedCalls(self._tool_parser, tool)
         return self._constrained_calls
 
     def _on_marker(self, marker: str) -> Iterator[ParsedOutput]:
         if self._state == "call":
-            self._call_parts.append(marker)
+            self._call_text += marker
             if self._tool_parser and marker == self._tool_parser.end:
                 yield from self._finish_tool_call(is_complete=True)
             return
         yield from self._flush_stop_filter()
         self._is_after_marker = True
         if self._tool_parser and marker in self._tool_parser.start_markers:
-            self._state, self._call_parts = "call", [marker]
+            self._state, self._call_text = "call", marker
             if self._constrains_calls:
                 self._start_constrained_calls()
         elif self._reasoning_markers and marker in self._reasoning_markers.ignored:
@@ -265,7 +295,7 @@ class OutputParser:
     def _on_text(self, text: str) -> Iterator[ParsedOutput]:
         """Route marker-free text to the current tool call, reasoning or content."""
         if self._state == "call":
-            self._call_parts.append(text)
+            self._call_text += text
             return
         if self._is_after_marker:
             text = text.lstrip()
@@ -277,7 +307,7 @@ class OutputParser:
         elif self._tool_parser and not self._tool_parser.start and not self._has_content:
             text = text.lstrip("\n")
             if text.startswith("{"):
-                self._state, self._call_parts = "call", [text]
+                self._state, self._call_text = "call", text
             elif text:
                 yield from self._emit_content(text)
         else:
@@ -295,18 +325,28 @@ class OutputParser:
             yield TextDelta(buffered, 0)
 
     def _finish_tool_call(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
-        text, self._call_parts, self._state = "".join(self._call_parts), [], "text"
+        text, self._call_text, self._state = self._call_text, "", "text"
         assert self._tool_parser is not None, "the call state requires a tool parser"
         tool_calls = self._tool_parser.parse(text) if is_complete else []
         self._is_after_marker = bool(tool_calls)
-        yield from self._emit_calls(tool_calls) if tool_calls else self._emit_content(text)
+        yield from self._emit_calls(tool_calls) if tool_calls else self._abandon_call(text)
 
     def _emit_calls(self, tool_calls: Sequence[ToolCall]) -> Iterator[ParsedOutput]:
-        if self._parallel_tool_calls:
-            yield from tool_calls
-        elif tool_calls:
-            yield tool_calls[0]
-            self.is_finished = True
+        return self._limit_calls(self._streamer.finish(tool_calls) if self._streamer else tool_calls)
+
+    def _limit_calls(self, outputs: Iterable[ParsedOutput]) -> Iterator[ParsedOutput]:
+        """Finish after the first complete call, unless parallel calls are allowed."""
+        for output in outputs:
+            yield output
+            if isinstance(output, ToolCall) and output.arguments and not self._parallel_tool_calls:
+                self.is_finished = True
+                return
+
+    def _abandon_call(self, text: str) -> Iterator[ParsedOutput]:
+        if not (self._streamer and self._streamer.has_started):
+            yield from self._emit_content(text)
+        if self._streamer:
+            self._streamer.finish([])
 
 
 def annotate_last_delta(
@@ -339,17 +379,20 @@ class HarmonyParser(OutputParser):
         tool_parser: ToolCallParser | None,
         *,
         header: str | None = "",
-        parallel_tool_calls: bool = True,
-        json_schema: str | None = None,
+        **options: Any,
     ) -> None:
         """Continue the partial `header` that ends the prompt. None means that content comes next."""
-        super().__init__(stops, None, tool_parser, parallel_tool_calls=parallel_tool_calls, json_schema=json_schema)
+        super().__init__(stops, None, tool_parser, **options)
         self._header, self._content_constraint = header, None
 
     @property
     def buffered_characters(self) -> int:
         """Number of characters not yet emitted, including a partial header."""
         return super().buffered_characters + len(self._header or "")
+
+    @property
+    def _is_reasoning(self) -> bool:
+        return self._header is None and self._state == "reasoning"
 
     def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text, including a partial header that is plain text or a truncated tool call."""
@@ -377,7 +420,7 @@ class HarmonyParser(OutputParser):
     def _start_message(self, header: str) -> None:
         self._header, self._is_after_marker = None, True
         if self._tool_parser and TO_FUNCTIONS in header:
-            self._state, self._call_parts = "call", [header]
+            self._state, self._call_text = "call", header
             if self._constrains_calls and (tool := self._tool_parser.tools.get(get_harmony_recipient(header))):
                 self._start_constrained_calls(tool)
         elif "<|channel|>analysis" in header:
@@ -437,13 +480,16 @@ def create_output_parser(
         initial_state, prompt_suffix = "call", prompt_suffix + tool_parser.call_prefix
     markers = None if params.json_schema is not None else reasoning_markers
     return prompt_suffix, OutputParser(
-        params.stop,
-        markers,
-        tool_parser,
-        initial_state=initial_state,
-        parallel_tool_calls=params.several_calls,
-        json_schema=params.json_schema,
+        params.stop, markers, tool_parser, initial_state=initial_state, **_get_parser_options(params)
     )
+
+
+def _get_parser_options(params: ChatParams) -> dict[str, Any]:
+    return {
+        "parallel_tool_calls": params.several_calls,
+        "json_schema": params.json_schema,
+        "streams_calls": bool(params.stream_calls),
+    }
 
 
 def _create_tool_parser(
@@ -469,7 +515,7 @@ def _create_harmony_parser(
     is_in_content = prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start)
     content_start = "" if is_in_content else HARMONY_MARKERS.content_start
     has_native_tools = tool_parser is not None and tool_parser.format is TOOL_FORMATS["harmony"]
-    options: dict[str, Any] = {"parallel_tool_calls": params.several_calls, "json_schema": params.json_schema}
+    options = _get_parser_options(params)
     if tool_parser is not None and params.must_call:
         prompt_suffix = ("" if has_native_tools else content_start) + tool_parser.call_prefix
         return prompt_suffix, OutputParser(params.stop, None, tool_parser, initial_state="call", **options)

@@ -92,6 +92,8 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     forced_start, parser = create_output_parser(
         request_id, params, prompt_end, markers, get_tool_format, supports_grammar=formats.supports_grammar
     )
+    if markers and params.reasoning_budget is not None and formats.supports_grammar:
+        parser.limit_reasoning(params.reasoning_budget, markers.end)
     return Prompt(text + forced_start, continues_text=bool(prefill)), parser
 
 

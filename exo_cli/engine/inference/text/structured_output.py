@@ -298,6 +298,10 @@ class GrammarCompiler:
             return self._compile_choice_cached(constraint)
         return self._compile_cached(constraint)[0]
 
+    def get_token_bytes(self, token: int) -> bytes:
+        """Return a token's bytes, which may be part of a character. A model's padding tokens have none."""
+        return self._tokenizer.decode_bytes([token]) if token < self._tokenizer.vocab_size else b""
+
     def effective_schema(self, schema: str) -> str:
         """Return the schema as compiled, with any added format patterns. Raises EngineError if it is rejected."""
         return self._compile_cached(schema)[1]

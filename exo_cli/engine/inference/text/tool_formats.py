@@ -122,12 +122,12 @@ def _parse_python_calls(text: str, tools: object) -> Any:
         return _parse_with_mlx_lm("pythonic", text, tools)
 
 
-def _mlx_lm_format(module: str, start: str, end: str) -> ToolCallFormat:
-    return ToolCallFormat(start, end, partial(_parse_with_mlx_lm, module))
+def _mlx_lm_format(module: str, start: str, end: str, *closers: str) -> ToolCallFormat:
+    return ToolCallFormat(start, end, partial(_parse_with_mlx_lm, module), closers=closers)
 
 
-def _tagged_format(tag: str, call: str, argument: str) -> ToolCallFormat:
-    return ToolCallFormat(f"<{tag}>", f"</{tag}>", partial(_parse_tagged_calls, call, argument))
+def _tagged_format(tag: str, call: str, argument: str, closer: str) -> ToolCallFormat:
+    return ToolCallFormat(f"<{tag}>", f"</{tag}>", partial(_parse_tagged_calls, call, argument), closers=(closer,))
 
 
 def _key_value_format(tag: str) -> ToolCallFormat:
@@ -137,6 +137,7 @@ def _key_value_format(tag: str) -> ToolCallFormat:
         tag.format("tool_calls"),
         rf"<{call}>\s*([^\s<]+)(.*?)</{call}>",
         rf"<{key}>(.*?)</{key}>.*?<{value}>(.*?)</{value}>",
+        f"</{tag.format('arg_value')}></{tag.format('tool_call')}>",
     )
 
 
@@ -146,7 +147,7 @@ def _invoke_format(tag: str, namespace: str = "") -> ToolCallFormat:
         rf"""<{namespace}{element} name=["']?([^"'>]+){attribute}[^>]*>(.*?)</{namespace}{element}>"""
         for element, attribute in (("invoke", ""), ("parameter", '(?:" string="(true|false)")?'))
     )
-    return _tagged_format(namespace + tag, call, argument)
+    return _tagged_format(namespace + tag, call, argument, f"</{namespace}parameter></{namespace}invoke>")
 
 
 def _section_format(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolCallFormat:
@@ -169,10 +170,11 @@ _KIMI_MARKERS = [
 ]
 _DSML = "\uff5cDSML\uff5c"
 _XML_FUNCTION = r"<function=([^>\s]+)>(.*?)</function>\s*(?=<function=|$)"
+_XML_CLOSER = "</parameter></function>"
 TOOL_FORMATS = {
     "hermes": ToolCallFormat("<tool_call>", "</tool_call>", _parse_json_calls),
-    "qwen3_coder": _mlx_lm_format("qwen3_coder", "<tool_call>", "</tool_call>"),
-    "glm": ToolCallFormat("<tool_call>", "</tool_call>", _parse_glm_call),
+    "qwen3_coder": _mlx_lm_format("qwen3_coder", "<tool_call>", "</tool_call>", _XML_CLOSER),
+    "glm": ToolCallFormat("<tool_call>", "</tool_call>", _parse_glm_call, closers=("</arg_value>",)),
     "harmony": ToolCallFormat(
         f"<|channel|>commentary {TO_FUNCTIONS}", "", _parse_harmony_call, f"{NAME} <|constrain|>json<|message|>"
     ),
@@ -184,22 +186,24 @@ TOOL_FORMATS = {
     "deepseek_v31": _section_format(_DEEPSEEK_MARKERS),
     "deepseek_v32": _invoke_format("function_calls", _DSML),
     "deepseek_v4": _invoke_format("tool_calls", _DSML),
-    "function_gemma": _mlx_lm_format("function_gemma", "<start_function_call>", "<end_function_call>"),
+    "function_gemma": _mlx_lm_format("function_gemma", "<start_function_call>", "<end_function_call>", "<escape>}"),
     "functionary": ToolCallFormat("<function=", "</function>", partial(_parse_header_calls, r"([^>\s]+)>"), f"{NAME}>"),
-    "gemma4": _mlx_lm_format("gemma4", "<|tool_call>", "<tool_call|>"),
+    "gemma4": _mlx_lm_format("gemma4", "<|tool_call>", "<tool_call|>", '<|"|>}'),
     "gigachat": ToolCallFormat("<|function_call|>", "", _parse_json_calls),
     "hunyuan": _key_value_format("{}:opensource"),
     "inkling": ToolCallFormat("<|content_invoke_tool_json|>", "<|end_message|>", _parse_json_calls, recipient=NAME),
     "k2_horizon": _key_value_format("ifm|{}"),
     "kimi_k2": _section_format(_KIMI_MARKERS, r"(?:functions\.)?(\S+?):\d+", f"functions.{NAME}:{INDEX}"),
-    "kimi_k3": _mlx_lm_format("kimi_k3", "<|open|>tools<|sep|>", "<|close|>tools<|sep|>"),
-    "longcat": _mlx_lm_format("longcat", "<longcat_tool_call>", "</longcat_tool_call>"),
-    "minicpm5": _mlx_lm_format("minicpm5", "<function name=", "</function>"),
+    "kimi_k3": _mlx_lm_format(
+        "kimi_k3", "<|open|>tools<|sep|>", "<|close|>tools<|sep|>", "<|close|>argument<|sep|><|close|>call<|sep|>"
+    ),
+    "longcat": _mlx_lm_format("longcat", "<longcat_tool_call>", "</longcat_tool_call>", "</longcat_arg_value>"),
+    "minicpm5": _mlx_lm_format("minicpm5", "<function name=", "</function>", "]]></param>"),
     "minimax_m2": _invoke_format("minimax:tool_call"),
     "muse": replace(_invoke_format("function_calls", "atem:"), recipient=f" to={NAME}<|message|>"),
     "nemotron": ToolCallFormat("<TOOLCALL>", "</TOOLCALL>", _parse_json_calls),
-    "pythonic": ToolCallFormat("<|tool_call_start|>", "<|tool_call_end|>", _parse_python_calls),
-    "seed": _tagged_format("seed:tool_call", _XML_FUNCTION, r"<parameter=([^>]+)>(.*?)</parameter>"),
+    "pythonic": ToolCallFormat("<|tool_call_start|>", "<|tool_call_end|>", _parse_python_calls, closers=('")]', "')]")),
+    "seed": _tagged_format("seed:tool_call", _XML_FUNCTION, r"<parameter=([^>]+)>(.*?)</parameter>", _XML_CLOSER),
     "solar": ToolCallFormat(
         "<|tool_calls|>", "", partial(_parse_header_calls, r".*?<\|tool_call:name\|>([^<]+)<\|tool_call:args\|>")
     ),

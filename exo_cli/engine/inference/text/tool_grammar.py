@@ -67,6 +67,11 @@ class ConstrainedCalls:
         header = self._parser.format_next_header(self._tool.name) if self._tool else ""
         return self._parser.start + header + self._buffer
 
+    @property
+    def open_arguments(self) -> tuple[str, Tool] | None:
+        """The JSON so far and the tool, while a call's arguments are incomplete."""
+        return (self._buffer, self._tool) if self._tool else None
+
     def feed(self, text: str) -> list[ToolCall]:
         self._buffer += text
         calls = list[ToolCall]()

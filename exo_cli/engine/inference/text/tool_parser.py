@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from exo_cli.engine.core.tools import Tool, ToolCall
 
@@ -100,6 +100,7 @@ def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers
 NAME, INDEX = "$name", "$index"
 """Placeholders in a `ToolCallFormat` for a tool's name and for the number of earlier calls in the conversation."""
 PYTHON_TAG = "<|python_tag|>"
+_MAX_ID_CHARACTERS = 256
 CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 
@@ -115,6 +116,7 @@ class ToolCallFormat:
         recipient: A message header that may precede `start`.
         call_start, call_end: The delimiters of each call, if `start` and `end` enclose several.
         call_id: The ID that the template must be given for a call, if it writes that instead of the name.
+        closers: The texts that can end a call from inside a string argument, if that is not JSON.
         needs_tool_prompt: Our own prompt describes the tools, instead of the chat template.
         is_generic: Calls and results are rendered as plain messages, and a grammar always constrains calls.
     """
@@ -127,6 +129,7 @@ class ToolCallFormat:
     call_start: str = ""
     call_end: str = ""
     call_id: str = ""
+    closers: tuple[str, ...] = ()
     needs_tool_prompt: bool = False
     is_generic: bool = False
 
@@ -143,6 +146,14 @@ class ToolCallFormat:
     def format_call_id(self, call: ToolCall, index: int) -> str:
         """Return the ID under which a call appears in the prompt."""
         return self.call_id.replace(INDEX, str(index)).replace(NAME, call.name) or call.id
+
+
+class ParsedCall(NamedTuple):
+    """A call with decoded arguments. Some models generate call IDs and expect them back in later turns."""
+
+    name: str
+    arguments: Any
+    call_id: str | None = None
 
 
 class ToolCallParser:
@@ -163,7 +174,7 @@ class ToolCallParser:
         self.tools = {tool.name: tool for tool in tools}
         recipients = {"", *(tool_format.recipient.replace(NAME, name) for name in self.tools)}
         self.start_markers = tuple(sorted(recipient + (self.start or PYTHON_TAG) for recipient in recipients))
-        self._task_id = task_id
+        self.task_id = task_id
         self._openai_tools = to_openai_tools(tools)
         self._count, self._n_earlier_calls = 0, n_earlier_calls
 
@@ -173,6 +184,13 @@ class ToolCallParser:
 
     def parse(self, text: str) -> list[ToolCall]:
         """Parse the calls in `text`, which includes the delimiters. Return [] if any call is invalid."""
+        try:
+            return [self.create_call(*call) for call in self.read_calls(text)]
+        except (ValueError, TypeError, RecursionError):
+            return []
+
+    def read_calls(self, text: str) -> list[ParsedCall]:
+        """Like `parse`, but without counting the calls or serializing their arguments."""
         body = text.removeprefix(next(filter(text.startswith, self.start_markers), "")).removesuffix(self.end)
         try:
             parsed = self.format.parse(body, self._openai_tools)
@@ -187,18 +205,19 @@ class ToolCallParser:
             raise ValueError("the arguments are not an object")
         self._count += 1
         return ToolCall(
-            id=call_id or derive_call_id(f"{self._task_id} {self._count}"), name=name, arguments=arguments_json
+            id=call_id or derive_call_id(f"{self.task_id} {self._count}"), name=name, arguments=arguments_json
         )
 
-    def _coerce_call(self, parsed: dict[str, Any]) -> ToolCall:
+    def _coerce_call(self, parsed: dict[str, Any]) -> ParsedCall:
         name = parsed["name"]
         schema = self.tools[name].parameters
         arguments = parsed.get("arguments") or parsed.get("parameters") or {}
         if isinstance(arguments, str):
             arguments = json.loads(arguments)
         arguments = coerce_to_schema(arguments, {"type": "object", **schema}, schema)
-        # Some models generate call IDs and expect them back in later turns.
-        return self.create_call(name, arguments, parsed.get("id"))
+        call_id = parsed.get("id")
+        is_valid_id = isinstance(call_id, str) and len(call_id) <= _MAX_ID_CHARACTERS
+        return ParsedCall(name, arguments, call_id if is_valid_id else None)
 
 
 def derive_call_id(seed: str) -> str:

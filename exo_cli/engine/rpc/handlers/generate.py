@@ -51,6 +51,8 @@ class GenerationHandlers:
         stop string (`stopped_by`). `timeout_seconds` bounds each wait for a ready instance. With `place`, a model
         that has no instance is placed on demand. With `report_prompt`, a `prompt` event precedes the output.
         With `report_progress`, it also emits `prefill` (`prefilled_tokens`, `prompt_tokens`, `cached_tokens`).
+        With `stream_calls`, `call_start` and `arguments` events may precede a `call` with the same ID and give a prefix
+        of its arguments. No such `call` follows if the model's output is truncated or malformed.
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
         """
         request = ChatParams.model_validate(
@@ -307,9 +309,10 @@ def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
             "cached_tokens": frame.usage.cached_tokens,
         }
     if isinstance(frame, CallChunk):
-        return cast("rpc.GenerationEvent", {"type": "call", "sequence": sequence, **frame.call.model_dump()})
+        kind = "call" if frame.call.arguments else "call_start"
+        return cast("rpc.GenerationEvent", {"type": kind, "sequence": sequence, **frame.call.model_dump()})
     event: rpc.GenerationEvent = {
-        "type": "chunk" if frame.kind == "text" else "reasoning",
+        "type": "chunk" if frame.kind == "text" else frame.kind,
         "sequence": sequence,
         "text": frame.text,
     }
@@ -322,7 +325,7 @@ def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
 
 
 def _logprob_item(logprob: TokenLogprob) -> rpc.Logprob:
-    data = None if "\N{REPLACEMENT CHARACTER}" in logprob.text else list(logprob.text.encode())
+    data = list(logprob.data) or None if "\N{REPLACEMENT CHARACTER}" in logprob.text else list(logprob.text.encode())
     return {"token": logprob.text, "token_id": logprob.token, "logprob": logprob.logprob, "bytes": data}
 
 

@@ -282,3 +282,18 @@ def test_prompts_and_markers_match_mlx_lm(folder):
     assert native.reasoning_markers == fallback.reasoning_markers
     assert detect_tool_format(native.template) is detect_tool_format(fallback.template)
     assert native.encode("a<think>") == fallback.encode("a<think>")
+
+
+@pytest.mark.parametrize(("budget", "reasoning"), [(0, ""), (3, "aaa"), (4, "aaa\u00e9")])
+def test_reasoning_budget_forces_the_end_marker_between_characters(model_tokenizer, budget, reasoning):
+    params = ChatParams(messages=(HELLO,), sampling=Sampling(temperature=0, max_tokens=30), reasoning_budget=budget)
+    request, outputs = Request("t-1", params, lambda: False, model_tokenizer, 5000), []
+    preferred = itertools.chain(model_tokenizer.encode("aaa\u00e9"), itertools.repeat(*model_tokenizer.encode("b")))
+    [end] = model_tokenizer.encode("</think>")
+    while request.finish_reason is None:
+        logits = mx.zeros((1, 260)).at[0, next(preferred)].add(2).at[0, end].add(1)
+        outputs += request.append_token(request.sampler.sample(logits, len(request.output_tokens))[0].item())
+    *_, result = request.finish(request.finish_reason)
+    assert "".join(output.text for output in outputs if output.kind == "reasoning") == reasoning
+    assert "".join(output.text for output in outputs if output.kind == "text").endswith("bbb")
+    assert result.usage.reasoning_tokens == len(reasoning.encode()) + 1

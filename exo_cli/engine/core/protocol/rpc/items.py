@@ -499,6 +499,7 @@ class Usage(TypedDict):
     tokens: int
     first_token_seconds: float | None
     seconds: float
+    reasoning_tokens: NotRequired[int]
     draft_tokens: NotRequired[int]
     accepted_draft_tokens: NotRequired[int]
     ranks: NotRequired[list[RankTime | None]]

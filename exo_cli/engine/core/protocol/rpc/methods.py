@@ -325,6 +325,7 @@ class ChatRequest(RoutingParams, total=False):
     top_logprobs: int | None
     raw: bool | None
     reasoning_effort: str | None
+    reasoning_budget: int | None
     template_kwargs: JsonObject | None
     suffix: str | None
     prompt_token_ids: list[int] | None
@@ -334,6 +335,7 @@ class ChatRequest(RoutingParams, total=False):
     tools: Any
     tool_choice: str | None
     several_calls: bool | None
+    stream_calls: bool | None
 
 
 class ImageRequest(RoutingParams, total=False):
@@ -362,10 +364,22 @@ class GenerationEvent(TypedDict, total=False):
     """An event of a request. If it migrates, `waiting` and `started` recur, and the output continues."""
 
     type: Required[
-        Literal["waiting", "started", "prompt", "chunk", "reasoning", "call", "image", "progress", "prefill"]
+        Literal[
+            "waiting",
+            "started",
+            "prompt",
+            "chunk",
+            "reasoning",
+            "call_start",
+            "arguments",
+            "call",
+            "image",
+            "progress",
+            "prefill",
+        ]
     ]
     sequence: int
-    text: str  # waiting, chunk, reasoning
+    text: str  # waiting, chunk, reasoning, arguments
     logprobs: list[items.Logprob]
     task_id: str  # started
     instance_id: str
@@ -376,7 +390,7 @@ class GenerationEvent(TypedDict, total=False):
     prefilled_tokens: int  # prefill
     prompt_tokens: int  # prompt, prefill
     cached_tokens: int
-    id: str  # call
+    id: str  # call_start, call
     name: str
     arguments: str
     number: int  # image, progress
