@@ -10,6 +10,7 @@ from exo_cli.api import UnavailableError, rpc
 from exo_serve.auth import AccessPolicy
 from exo_serve.generation import Generation, NodeRequest
 from exo_serve.metrics import Metrics
+from exo_serve.response_store import ResponseStore
 
 if TYPE_CHECKING:
     from exo_cli.api import AsyncClient
@@ -36,6 +37,7 @@ class ServerContext:
     """Whether clients may change what is placed and stored."""
     running: dict[str, Generation] = field(default_factory=dict[str, Generation])
     metrics: Metrics = field(default_factory=Metrics)
+    responses: ResponseStore = field(default_factory=ResponseStore)
     is_stopping: bool = False
 
     def may_place(self, model: str) -> bool:

@@ -154,6 +154,12 @@ def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.Tokenizer
     return Route("POST", path, summary, handle, body_type)
 
 
+async def create_response(context: ServerContext, exchange: Exchange) -> None:
+    """Generate a response, which may continue a stored one."""
+    body = parse_body(await exchange.read_body(), ResponseRequest).resolve_references(context.responses)
+    await _generate(context, exchange, body, partial(ResponsesApiSerializer, store=context.responses), "resp_")
+
+
 async def count_tokens(context: ServerContext, exchange: Exchange) -> None:
     """Count the prompt tokens of an Anthropic request by running it with no output."""
     body = parse_body(await exchange.read_body(), anthropic.MessagesRequest)
@@ -182,7 +188,7 @@ ROUTES: tuple[Route, ...] = (
     _generation_route(
         "/v1/completions", "Create a text completion", openai.CompletionRequest, openai.CompletionSerializer, "cmpl-"
     ),
-    _generation_route("/v1/responses", "Create a model response", ResponseRequest, ResponsesApiSerializer, "resp_"),
+    Route("POST", "/v1/responses", "Create a model response", create_response, ResponseRequest),
     _generation_route("/v1/images/generations", "Generate images", openai.ImageRequest, openai.ImageSerializer, "img_"),
     _generation_route("/v1/images/edits", "Edit an image", openai.ImageEditRequest, openai.ImageSerializer, "img_"),
     _generation_route(

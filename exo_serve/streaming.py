@@ -6,6 +6,7 @@ keep-alives; a later failure becomes its final event.
 """
 
 import json
+import re
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -13,15 +14,20 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import groupby
 
+import trio
+
 from exo_cli.api import BadStateError, ExitCode, ExoError, JsonObject, rpc
 from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation, GenerationEvent, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Exchange
 
 KEEP_ALIVE_SECONDS = 10.0
+EMPTY_EVENT_SECONDS = 30.0
+"""After this much silence, each keep-alive adds an empty event, since SDKs hide comments and pings from idle timers."""
 RETRY_AFTER_SECONDS = 1
 PENDING_RETRY_AFTER_SECONDS = 10
 """A pending placement needs a node to return and the model to load."""
 _RETRYABLE_STATUSES = frozenset({429, 503})
+_OVERFLOW = re.compile(r"(?:(\d+) tokens; )?the context length is (\d+)")
 _STREAM_HEADERS = {"cache-control": "no-cache", "x-accel-buffering": "no"}
 # Error codes take precedence over exit codes. Clients retry 429 and 5xx automatically.
 _STATUS_BY_ERROR_CODE = {
@@ -52,6 +58,10 @@ class StreamSerializer(ABC):
 
     def serialize_keep_alive(self) -> bytes:
         return b": keep-alive\n\n"  # an SSE comment, which clients ignore
+
+    def serialize_empty_event(self) -> bytes:
+        """Serialize an event that reaches the client's application but adds nothing to the response."""
+        return b""
 
     def serialize_start(self) -> bytes:
         return b""
@@ -90,7 +100,17 @@ def get_http_status(error: ExoError) -> int:
 
 def format_error_message(error: ExoError) -> str:
     """Format an error's message and hints as one string. The help of a command does not apply to HTTP."""
-    return "\n".join([error.message, *(f"try: {hint}" for hint in error.hints if not hint.endswith("--help"))])
+    message = _describe_overflow(error.message) if error.code == "context_overflow" else error.message
+    return "\n".join([message, *(f"try: {hint}" for hint in error.hints if not hint.endswith("--help"))])
+
+
+def _describe_overflow(message: str) -> str:
+    """Add Anthropic's and OpenAI's wording, by which agents and LiteLLM recognize that they must shorten the prompt."""
+    match = _OVERFLOW.search(message)
+    if match is None:
+        return message if "prompt is too long" in message else f"prompt is too long: {message}"
+    counts = f": {match[1]} tokens > {match[2]} maximum" if match[1] else ""
+    return f"prompt is too long{counts}. This model's maximum context length is {match[2]} tokens.\n{message}"
 
 
 def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = "chunk") -> str:
@@ -98,14 +118,21 @@ def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = 
     return "".join(delta.event["text"] for delta in deltas if delta.choice == choice and delta.event["type"] == kind)
 
 
+def has_content(event: rpc.GenerationEvent) -> bool:
+    """Whether an event has more than the logprobs of markers and tool calls, which belong to no text."""
+    return event.get("text") != ""
+
+
 def merge_content_blocks(deltas: Sequence[ChoiceDelta]) -> list[rpc.GenerationEvent]:
     """Convert deltas to ordered content blocks, merging adjacent text of the same type."""
     blocks = list[rpc.GenerationEvent]()
-    for kind, events in groupby((delta.event for delta in deltas), key=lambda event: event["type"]):
+    for kind, group in groupby(filter(has_content, (delta.event for delta in deltas)), key=lambda event: event["type"]):
+        events = list(group)
         if kind == "call":
             blocks += events
         else:
-            blocks.append({"type": kind, "text": "".join(event["text"] for event in events)})
+            logprobs = [entry for event in events for entry in event.get("logprobs", ())]
+            blocks.append({"type": kind, "text": "".join(event["text"] for event in events), "logprobs": logprobs})
     return blocks
 
 
@@ -139,16 +166,25 @@ async def collect_deltas(exchange: Exchange, generation: Generation) -> list[Cho
 async def stream_generation(exchange: Exchange, generation: Generation, serializer: StreamSerializer) -> None:
     """Run a generation and stream its output. Raises any ExoError that occurs before the stream starts."""
     _start_generation(exchange, generation)
+    last_output_at = trio.current_time()
     events = await generation.receive_events(KEEP_ALIVE_SECONDS)
     exchange.start_response(
         200, {"content-type": serializer.content_type, **_STREAM_HEADERS}, serializer.serialize_start()
     )
+    # Events that the serializer drops, such as hidden reasoning, must not postpone a keep-alive.
+    keep_alive_at = trio.current_time()
     try:
         while events is not None:
-            await exchange.write(
-                b"".join(_serialize_event(serializer, event) for event in events) or serializer.serialize_keep_alive()
-            )
-            events = await generation.receive_events(KEEP_ALIVE_SECONDS)
+            now = trio.current_time()
+            if data := b"".join(_serialize_event(serializer, event) for event in events):
+                last_output_at = now
+            elif now >= keep_alive_at:
+                data = serializer.serialize_keep_alive()
+                data += serializer.serialize_empty_event() if now - last_output_at >= EMPTY_EVENT_SECONDS else b""
+            if data:
+                keep_alive_at = now + KEEP_ALIVE_SECONDS
+                await exchange.write(data)
+            events = await generation.receive_events(max(0.0, keep_alive_at - trio.current_time()))
         final_frame = serializer.serialize_done()
     except ClientDisconnectedError:
         raise

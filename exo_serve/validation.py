@@ -37,6 +37,9 @@ _LOG = logging.getLogger(__name__)
 _warned = set[tuple[str, str]]()
 
 RESEND_HISTORY = "conversations are not stored; resend the full history with each request"
+_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
+_ESCAPE = re.compile(rb"\\(?:\\|ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2}|(ud[89a-f][0-9a-f]{2}))", re.IGNORECASE)
+"""Matches an escaped backslash or surrogate pair, and captures a lone surrogate."""
 _UNSUPPORTED_CONSTRAINTS = {
     **dict.fromkeys(("previous_response_id", "conversation"), RESEND_HISTORY),
     **dict.fromkeys(("functions", "function_call"), "not supported; use tools and tool_choice"),
@@ -174,10 +177,15 @@ def parse_body(data: bytes, body_type: type[Body], content_type: str = "") -> Bo
     """
     try:
         if body_type.media_type == "application/json":
-            return body_type.model_validate_json(data)
+            return body_type.model_validate_json(_replace_lone_surrogates(data))
         return body_type.model_validate(parse_multipart_form(data, content_type), strict=False)
     except ValidationError as error:
         raise _to_usage_error(error) from None
+
+
+def _replace_lone_surrogates(data: bytes) -> bytes:
+    """Replace unpaired surrogates with U+FFFD. JavaScript clients send them when they cut a string inside an emoji."""
+    return _ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], data) if _SURROGATE.search(data) else data
 
 
 def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Body:

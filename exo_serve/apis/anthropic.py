@@ -20,6 +20,7 @@ from exo_serve.apis.chat_types import (
     build_tool_result,
 )
 from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, convert_content, flatten_content
+from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
     ResponseSerializer,
@@ -53,6 +54,7 @@ _ERROR_TYPES = {
     503: "overloaded_error",
     504: "timeout_error",
 }
+_BlockType = Literal["chunk", "reasoning", "call"]
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
 # Claude Code starts the system prompt with this line. It can change with each request, which defeats the prefix cache.
 _BILLING_HEADER = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
@@ -118,7 +120,7 @@ class Message(RequestModel):
 
 
 class Thinking(RequestModel):
-    """Enables or disables reasoning. `budget_tokens` is ignored."""
+    """Enables or disables reasoning. It is ended after `budget_tokens`."""
 
     type: Literal["disabled", "enabled", "adaptive"] | str
     budget_tokens: Limit = None
@@ -194,10 +196,12 @@ class MessagesRequest(GenerationRequest):
             sampling=sampling,
             stop=normalize_stops(self.stop_sequences),
             think=None if self.thinking is None else self.thinking.type != "disabled",
+            reasoning_budget=self.thinking.budget_tokens if self.thinking else None,
             reasoning_effort=str(output.effort) if output.effort else None,
             **build_schema_params(output.format or self.output_format),
             count_only=self.max_tokens == 0 or None,
             report_prompt=self.stream or None,
+            stream_calls=bool(self.stream and self.tools) or None,
         )
         params |= build_template_params(None, self.chat_template_kwargs)
         return NodeRequest(rpc.chat, [params | self._build_tool_params()])
@@ -220,11 +224,7 @@ class MessagesRequest(GenerationRequest):
 def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
     """Build an Anthropic error body."""
     error_type = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    message = format_error_message(error)
-    # This API has no error codes, so clients recognize an overflow by these words.
-    if error.code == "context_overflow" and "prompt is too long" not in message:
-        message = f"prompt is too long: {message}"
-    return {"type": "error", "error": {"type": error_type, "message": message}}
+    return {"type": "error", "error": {"type": error_type, "message": format_error_message(error)}}
 
 
 class MessageSerializer(ResponseSerializer):
@@ -234,12 +234,19 @@ class MessageSerializer(ResponseSerializer):
         self._common_fields = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
         self._includes_thinking = body.includes_thinking
         self._block_index = -1
-        self._open_block_type: str | None = None
+        self._open_block_type: _BlockType | None = None
+        self._last_call: StreamedCall | None = None
         self._has_tool_calls = False
         self._has_started = False
 
     def serialize_keep_alive(self) -> bytes:
         return _encode_event("ping")
+
+    def serialize_empty_event(self) -> bytes:
+        """Encode an empty delta for the open block, or for the block that is likely to come first."""
+        kind = self._open_block_type or ("reasoning" if self._includes_thinking else "chunk")
+        empty: rpc.GenerationEvent = {"type": "arguments" if kind == "call" else kind, "text": ""}
+        return self._start_message(empty) + self._encode_content(empty)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode the prompt's token count or a content delta. Some engines report the count only in the result."""
@@ -260,25 +267,26 @@ class MessageSerializer(ResponseSerializer):
         """Encode a content delta, starting a new block for a tool call or when the content type changes."""
         if output["type"] == "reasoning" and not self._includes_thinking:
             return b""
-        start_events = (
-            b""
-            if output["type"] == self._open_block_type != "call"
-            else self._close_block() + self._start_block(output)
-        )
-        match output["type"]:
-            case "call":
-                self._has_tool_calls = True
-                delta: JsonObject = {"type": "input_json_delta", "partial_json": output["arguments"]}
-            case "reasoning":
-                delta = {"type": "thinking_delta", "thinking": output["text"]}
-            case _:
-                delta = {"type": "text_delta", "text": output["text"]}
+        start_events = b""
+        if output["type"] in {"call_start", "arguments", "call"}:
+            if self._last_call is None or not self._last_call.is_continued_by(output):
+                self._last_call = StreamedCall(output)
+                start_events = self._start_block("call", output["id"], output["name"])
+            # SDKs accept incomplete JSON, so only a complete call may set the stop reason that makes them run it.
+            self._has_tool_calls |= output["type"] == "call"
+            delta: JsonObject = {"type": "input_json_delta", "partial_json": self._last_call.add_event(output)}
+        else:
+            is_thinking = output["type"] == "reasoning"
+            if output["type"] != self._open_block_type:
+                start_events = self._start_block("reasoning" if is_thinking else "chunk")
+            field = "thinking" if is_thinking else "text"
+            delta = {"type": f"{field}_delta", field: output["text"]}
         return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
         # Even an empty message needs one content block.
-        start_events = self._start_block({"type": "chunk", "text": ""}) if self._block_index < 0 else b""
+        start_events = self._start_block("chunk") if self._block_index < 0 else b""
         return (
             self._start_message(end.item["usage"])
             + start_events
@@ -302,15 +310,11 @@ class MessageSerializer(ResponseSerializer):
         usage = _format_final_usage(end.item["usage"])
         return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage}
 
-    def _start_block(self, output: rpc.GenerationEvent) -> bytes:
+    def _start_block(self, kind: _BlockType, call_id: str = "", name: str = "") -> bytes:
+        stop_event, self._open_block_type = self._close_block(), kind
         self._block_index += 1
-        self._open_block_type = output["type"]
-        empty: rpc.GenerationEvent = (
-            {"type": "call", "arguments": "{}"} if output["type"] == "call" else {"type": output["type"], "text": ""}
-        )
-        return _encode_event(
-            "content_block_start", index=self._block_index, content_block=_format_block(output | empty)
-        )
+        block = _format_block({"type": kind, "text": "", "arguments": "{}", "id": call_id, "name": name})
+        return stop_event + _encode_event("content_block_start", index=self._block_index, content_block=block)
 
     def _close_block(self) -> bytes:
         was_open, self._open_block_type = self._open_block_type, None

@@ -116,6 +116,17 @@ class StreamOptions(RequestModel):
     include_obfuscation: bool = False
 
 
+class ThinkingBudget(RequestModel):
+    """The most tokens that the model may reason for, under the names that llama.cpp and vLLM use."""
+
+    thinking_budget_tokens: Limit = None
+    thinking_token_budget: Limit = None
+
+    def build_budget_params(self) -> JsonObject:
+        budget = self.thinking_token_budget if self.thinking_budget_tokens is None else self.thinking_budget_tokens
+        return chat_params(reasoning_budget=budget)
+
+
 class SamplingRequest(GenerationRequest):
     """Fields shared by chat completion and text completion requests. `user` is ignored."""
 
@@ -358,8 +369,9 @@ class TemplateKwargs(RequestModel):
 
 
 class Reasoning(RequestModel):
-    """Reasoning options. `summary` is ignored."""
+    """Reasoning options. `max_tokens` is the thinking budget, as in OpenRouter. `summary` is ignored."""
 
+    max_tokens: Limit = None
     effort: ReasoningEffort | None = None
     enabled: bool | None = None
     summary: Literal["auto"] | str | None = None
@@ -408,4 +420,9 @@ def build_template_params(
     think = variables.pop("enable_thinking", variables.get("thinking", reasoning.enabled))
     if not isinstance(think, bool):
         think = effort not in {"none", "minimal"} if effort else None
-    return chat_params(think=think, reasoning_effort=effort or None, template_kwargs=variables or None)
+    return chat_params(
+        think=think,
+        reasoning_effort=effort or None,
+        reasoning_budget=reasoning.max_tokens,
+        template_kwargs=variables or None,
+    )

@@ -11,6 +11,7 @@ from exo_serve.apis.chat_types import (
     AnyTool,
     Message,
     ObjectFormat,
+    ThinkingBudget,
     ToolChoice,
     build_schema_params,
     build_template_params,
@@ -18,6 +19,7 @@ from exo_serve.apis.chat_types import (
     convert_messages,
     convert_tool_params,
 )
+from exo_serve.apis.openai import collect_logprobs
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import ResponseSerializer, format_error_message, join_delta_text, now_rfc3339
 from exo_serve.validation import (
@@ -74,12 +76,14 @@ class Options(RequestModel):
     use_mmap: Any = None
 
 
-class _BaseRequest(GenerationRequest):
+class _BaseRequest(GenerationRequest, ThinkingBudget):
     stream: bool = True
     options: Options | None = None
     think: bool | Literal["low", "medium", "high"] | str | None = None
     format: Literal["", "json"] | dict[str, Any] | None = None
     chat_template_kwargs: dict[str, Any] | None = None
+    logprobs: bool | None = None
+    top_logprobs: int | None = Field(default=None, ge=0, le=20)
     # Some clients send these outside `options`.
     max_tokens: Limit = None
     stop: Stops | None = None
@@ -119,7 +123,8 @@ class _BaseRequest(GenerationRequest):
         chat = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops) | build_schema_params(
             response_format
         )
-        reasoning = build_template_params(self.think, self.chat_template_kwargs)
+        chat |= chat_params(top_logprobs=(self.top_logprobs or 0) if self.logprobs or self.top_logprobs else None)
+        reasoning = build_template_params(self.think, self.chat_template_kwargs) | self.build_budget_params()
         return NodeRequest(rpc.chat, [chat | reasoning | chat_params(**extra_params)])
 
 
@@ -226,6 +231,7 @@ def build_document(body: ChatRequest | GenerateRequest, pieces: Sequence[ChoiceD
         content: JsonObject = {"message": {"role": "assistant", "content": text, **extras}}
     else:
         content = {"response": text, **extras}
+    content |= drop_none(logprobs=collect_logprobs(pieces, 0) or None)
     return {"model": body.model, "created_at": now_rfc3339(), **content, **fields}
 
 

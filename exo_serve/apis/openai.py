@@ -17,6 +17,7 @@ from exo_serve.apis.chat_types import (
     ReasoningEffort,
     SamplingRequest,
     TemplateKwargs,
+    ThinkingBudget,
     ToolChoice,
     build_template_params,
     collect_tool_calls,
@@ -24,6 +25,7 @@ from exo_serve.apis.chat_types import (
     convert_tool_params,
     extract_custom_input,
 )
+from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
     ResponseSerializer,
@@ -48,7 +50,7 @@ _ERROR_CODES = {
 }
 
 
-class ChatRequest(SamplingRequest):
+class ChatRequest(SamplingRequest, ThinkingBudget):
     """Request body of `POST /v1/chat/completions`. OpenAI's bookkeeping fields are ignored."""
 
     messages: list[Message] = Field(min_length=1)
@@ -86,7 +88,9 @@ class ChatRequest(SamplingRequest):
             messages=convert_messages(self.messages),
             top_logprobs=(self.top_logprobs or 0) if self.logprobs else None,
             several_calls=self.parallel_tool_calls,
+            stream_calls=bool(self.stream and self.tools) or None,
         )
+        params |= self.build_budget_params()
         params |= convert_tool_params(self.tools or (), self.tool_choice)
         template_kwargs = self.chat_template_kwargs.model_dump() if self.chat_template_kwargs else {}
         params |= build_template_params(
@@ -127,6 +131,9 @@ class _ChoicesSerializer(ResponseSerializer):
     def serialize_error(self, error: ExoError) -> bytes:
         return encode_stream_error(error)
 
+    def _find_open_choice(self) -> int:
+        return min(set(range(len(self._results) + 1)) - {result.choice for result in self._results})
+
     def _encode_choices(self, choices: list[JsonObject], **fields: object) -> bytes:
         return encode_sse({**self._common_fields, "object": self.chunk_object, "choices": choices, **fields})
 
@@ -140,6 +147,7 @@ class ChatSerializer(_ChoicesSerializer):
         super().__init__(generation_id, body)
         self._custom_tools = {tool.custom.name for tool in body.tools or () if isinstance(tool, CustomTool)}
         self._n_calls = Counter[int]()
+        self._last_calls = dict[int, StreamedCall]()
 
     def serialize_start(self) -> bytes:
         return b"".join(
@@ -148,17 +156,29 @@ class ChatSerializer(_ChoicesSerializer):
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         match piece.event["type"]:
-            case "call":
-                call_index = self._n_calls[piece.choice]
-                self._n_calls[piece.choice] += 1
-                delta: JsonObject = {
-                    "tool_calls": [{"index": call_index, **_format_tool_call(piece.event, self._custom_tools)}]
-                }
+            case "call_start" | "arguments" | "call":
+                delta: JsonObject = {"tool_calls": [self._format_call_delta(piece.choice, piece.event)]}
             case "reasoning":
                 delta = {"reasoning_content": piece.event["text"]}
             case _:
                 delta = {"content": piece.event["text"]}
         return self._encode_chunk(piece.choice, delta, None, piece.event.get("logprobs"))
+
+    def serialize_empty_event(self) -> bytes:
+        return self._encode_chunk(self._find_open_choice(), {"content": ""}, None)
+
+    def _format_call_delta(self, choice: int, event: rpc.GenerationEvent) -> JsonObject:
+        """Format the next part of a call. Only the first has the ID, type and name, which clients would concatenate."""
+        call, header, name = self._last_calls.get(choice), {}, {}
+        if call is None or not call.is_continued_by(event):
+            call = self._last_calls[choice] = StreamedCall(event, is_custom=event["name"] in self._custom_tools)
+            self._n_calls[choice] += 1
+            header, name = (
+                {"id": event["id"], "type": "custom" if call.is_custom else "function"},
+                {"name": event["name"]},
+            )
+        kind, field = ("custom", "input") if call.is_custom else ("function", "arguments")
+        return {"index": self._n_calls[choice] - 1, **header, kind: {**name, field: call.add_event(event)}}
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
@@ -224,7 +244,13 @@ def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) ->
     prompt_tokens = sum(max(usage["prompt_tokens"] for usage in group) for group in by_prompt.values())
     cached_tokens = sum(min(usage["cached_tokens"] for usage in group) for group in by_prompt.values())
     tokens = sum(result.item["usage"]["tokens"] for result in results)
-    totals = {"prompt_tokens": prompt_tokens, "completion_tokens": tokens, "total_tokens": prompt_tokens + tokens}
+    totals: JsonObject = {
+        "prompt_tokens": prompt_tokens,
+        "completion_tokens": tokens,
+        "total_tokens": prompt_tokens + tokens,
+    }
+    if reasoning_tokens := sum(result.item["usage"].get("reasoning_tokens", 0) for result in results):
+        totals["completion_tokens_details"] = {"reasoning_tokens": reasoning_tokens}
     return {**totals, "prompt_tokens_details": {"cached_tokens": cached_tokens}}
 
 
@@ -234,7 +260,12 @@ def format_model_entry(name: str, instance: rpc.Instance) -> JsonObject:
     # In the Anthropic API, `capabilities` is an object with another meaning.
     if "capabilities" in instance:
         openai_fields["exo_capabilities"] = instance["capabilities"]
-    return openai_fields | {"type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z"}
+    return openai_fields | {
+        "type": "model",
+        "display_name": name,
+        "created_at": "1970-01-01T00:00:00Z",
+        "lifecycle": "active",
+    }
 
 
 DEFAULT_COMPLETION_TOKENS = 16
@@ -312,6 +343,9 @@ class CompletionSerializer(_ChoicesSerializer):
             piece.choice, text, _format_completion_logprobs(piece.event.get("logprobs", ()), offset), None
         )
 
+    def serialize_empty_event(self) -> bytes:
+        return self._encode_chunk(self._find_open_choice(), "", None, None)
+
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
         return self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
@@ -348,9 +382,17 @@ def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offset: int = 0
     return {
         "tokens": [entry["token"] for entry in logprobs],
         "token_logprobs": [entry["logprob"] for entry in logprobs],
-        "top_logprobs": [{top["token"]: top["logprob"] for top in entry["top_logprobs"]} for entry in logprobs],
+        "top_logprobs": [_map_top_logprobs(entry) for entry in logprobs],
         "text_offset": list(offsets),
     }
+
+
+def _map_top_logprobs(entry: rpc.Logprob) -> dict[str, float]:
+    """Map the candidates and the sampled token to their logprobs. Of candidates with the same text, keep the best."""
+    top = dict[str, float]()
+    for candidate in (*entry["top_logprobs"], entry):
+        top.setdefault(candidate["token"], candidate["logprob"])
+    return top
 
 
 class ImageRequest(GenerationRequest):

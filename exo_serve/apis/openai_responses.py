@@ -1,14 +1,11 @@
-"""The OpenAI Responses API: request models and response serialization.
-
-Responses are not stored, so each request must include the whole conversation.
-"""
+"""The OpenAI Responses API: request models and response serialization."""
 
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, JsonValue
+from pydantic import Field, JsonValue, TypeAdapter
 
-from exo_cli.api import ExoError, JsonObject, rpc
+from exo_cli.api import ExoError, JsonObject, UsageError, rpc
 from exo_serve.apis.chat_types import (
     Arguments,
     Custom,
@@ -17,6 +14,7 @@ from exo_serve.apis.chat_types import (
     Reasoning,
     SchemaText,
     TextFormat,
+    ThinkingBudget,
     ToolChoiceMode,
     build_message,
     build_schema_params,
@@ -28,10 +26,18 @@ from exo_serve.apis.chat_types import (
 )
 from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_content
 from exo_serve.apis.openai import format_openai_error
+from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
-from exo_serve.streaming import ResponseSerializer, encode_sse, get_http_status, merge_content_blocks, now_seconds
+from exo_serve.response_store import ResponseStore
+from exo_serve.streaming import (
+    ResponseSerializer,
+    encode_sse,
+    get_http_status,
+    has_content,
+    merge_content_blocks,
+    now_seconds,
+)
 from exo_serve.validation import (
-    RESEND_HISTORY,
     ByType,
     GenerationRequest,
     Limit,
@@ -134,7 +140,22 @@ class ToolsTurn(_Item):
     tools: list[AnyTool]
 
 
-InputItem = Annotated[Turn | CallTurn | ResultTurn | ReasoningTurn | ToolsTurn | OpaqueItem, ByType()]
+class ItemReference(RequestModel):
+    """An input item that stands for an output item of a stored response."""
+
+    type: Literal["item_reference"]
+    id: str
+
+
+InputItem = Annotated[Turn | CallTurn | ResultTurn | ReasoningTurn | ToolsTurn | ItemReference | OpaqueItem, ByType()]
+_INPUT_ITEMS = TypeAdapter[list[InputItem]](list[InputItem])
+
+
+def _load_items(store: ResponseStore, key: str, param: str, code: str) -> list[InputItem]:
+    if (data := store.get_items(key)) is None:
+        reason = "the server keeps only recent responses, until it restarts; resend the full history"
+        raise UsageError(f"{param}: {key[:128]!a} not found: {reason}", code=code, details={"param": param})
+    return _INPUT_ITEMS.validate_json(data)
 
 
 def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
@@ -150,8 +171,6 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
             return build_message("assistant", "", None, [call])
         case ReasoningTurn() if item.content:
             return build_message("assistant", "", "\n".join(part.text for part in item.content))
-        case OpaqueItem(type="item_reference"):
-            raise field_error("input", f"cannot resolve an item_reference: {RESEND_HISTORY}")
         case OpaqueItem():
             warn_ignored("input item of type", item.type)
         case _:
@@ -201,7 +220,7 @@ class ChosenTools(RequestModel):
     tools: list[ChosenTool]
 
 
-class ResponseRequest(GenerationRequest):
+class ResponseRequest(GenerationRequest, ThinkingBudget):
     """Request body of `POST /v1/responses`."""
 
     input: str | list[InputItem] = Field(min_length=1)
@@ -219,23 +238,39 @@ class ResponseRequest(GenerationRequest):
     reasoning: Reasoning | None = None
     text: TextOptions | None = None
     chat_template_kwargs: dict[str, Any] | None = None
+    previous_response_id: str | None = None
+    store: bool | None = None
+    include: list[Any] | None = None
+    top_logprobs: int | None = Field(default=None, ge=0, le=20)
     # Accepted but ignored.
     truncation: Literal["auto", "disabled"] | None = None
-    include: list[Any] | None = None
-    store: bool | None = None
     metadata: dict[str, JsonValue] | None = None
     user: str | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
 
+    @property
+    def items(self) -> list[InputItem]:
+        return [Turn(role="user", content=self.input)] if isinstance(self.input, str) else self.input
+
+    def resolve_references(self, store: ResponseStore) -> "ResponseRequest":
+        """Return this request with the whole conversation in `input`. Raises UsageError for an unknown ID."""
+        items = list[InputItem]()
+        if self.previous_response_id:
+            items += _load_items(
+                store, self.previous_response_id, "previous_response_id", "previous_response_not_found"
+            )
+        for item in self.items:
+            items += (
+                _load_items(store, item.id, "input", "item_not_found") if isinstance(item, ItemReference) else [item]
+            )
+        return self.model_copy(update={"input": items})
+
     def to_node_request(self, model: str | None) -> NodeRequest:
         if self.max_output_tokens == 0:
             raise field_error("max_output_tokens", "should be greater than or equal to 1")
-        items: Sequence[InputItem] = (
-            [Turn(role="user", content=self.input)] if isinstance(self.input, str) else self.input
-        )
         system = [{"role": "system", "content": self.instructions}] if self.instructions else []
-        messages = system + _convert_input(items)
+        messages = system + _convert_input(self.items)
         if not messages:
             raise field_error("input", "contains no messages")
         sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
@@ -243,15 +278,18 @@ class ResponseRequest(GenerationRequest):
         )
         # This API has no prefill: a final assistant message is a finished turn.
         variables = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
+        has_logprobs = self.top_logprobs or "message.output_text.logprobs" in (self.include or ())
         params = chat_params(
             model=model,
             messages=messages,
             sampling=sampling,
             stop=normalize_stops(self.stop),
             several_calls=self.parallel_tool_calls,
+            top_logprobs=(self.top_logprobs or 0) if has_logprobs else None,
+            stream_calls=bool(self.stream and self.flatten_tools()) or None,
             **build_schema_params(self.text.format if self.text else None),
         )
-        params |= self._build_tool_params()
+        params |= self._build_tool_params() | self.build_budget_params()
         params |= build_template_params(self.reasoning, variables | (self.chat_template_kwargs or {}))
         return NodeRequest(rpc.chat, [params])
 
@@ -285,7 +323,9 @@ _PART_TYPES = {"chunk": "output_text", "reasoning": "reasoning_text"}
 class ResponsesApiSerializer(ResponseSerializer):
     """Serializes a generation as a sequence of message, reasoning and function call output items."""
 
-    def __init__(self, generation_id: str, body: ResponseRequest) -> None:
+    def __init__(self, generation_id: str, body: ResponseRequest, store: ResponseStore | None = None) -> None:
+        """Add the finished response to `store`, unless the request opts out."""
+        self._store, self._input = None if body.store is False else store, body.items
         self._response: JsonObject = {
             "id": generation_id,
             "object": "response",
@@ -303,39 +343,48 @@ class ResponsesApiSerializer(ResponseSerializer):
                 for tool in body.tools or ()
                 if not isinstance(tool, OpaqueItem)
             ],
-            "store": False,
+            "store": self._store is not None,
+            "previous_response_id": body.previous_response_id,
             "error": None,
             "incomplete_details": None,
         }
         self._tools = body.flatten_tools()
         self._output = list[JsonObject]()
         self._open_block: rpc.GenerationEvent | None = None
+        self._open_call: StreamedCall | None = None
         self._text_deltas = list[str]()
+        self._logprobs = list[rpc.Logprob]()
         self._n_events = 0
 
     def serialize_start(self) -> bytes:
-        response = {**self._response, "status": "in_progress", "output": [], "usage": None}
-        return self._encode_event("response.created", response=response) + self._encode_event(
-            "response.in_progress", response=response
-        )
+        return self._encode_status("response.created") + self._encode_status("response.in_progress")
+
+    def serialize_keep_alive(self) -> bytes:
+        """Repeat `response.in_progress`, because Codex counts only events."""
+        return self._encode_status("response.in_progress")
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode a delta, starting a new output item for a tool call or when the content type changes."""
         block = piece.event
-        if block["type"] == "call":
-            return self._close_text_item("completed") + self._encode_tool_call(block)
+        if block["type"] in {"call_start", "arguments", "call"}:
+            return self._encode_call_event(block)
+        if not has_content(block):
+            return b""
         start_events = b""
         if self._open_block is None or self._open_block["type"] != block["type"]:
-            start_events = self._close_text_item("completed") + self._start_text_item(block)
+            start_events = self._close_item("completed") + self._start_text_item(block)
         self._text_deltas.append(block["text"])
-        return start_events + self._encode_text_event("delta", delta=block["text"])
+        self._logprobs += (logprobs := block.get("logprobs", []))
+        return start_events + self._encode_text_event("delta", logprobs, delta=block["text"])
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Close the last output item and encode the final event, which repeats the whole response."""
         # Even an empty response needs one output item.
-        start_events = b"" if self._open_block or self._output else self._start_text_item(_EMPTY_TEXT)
-        close_events = self._close_text_item(_response_status(end.item))
-        response = self._format_response(end.item, self._output)
+        start_events = (
+            b"" if self._open_block or self._open_call or self._output else self._start_text_item(_EMPTY_TEXT)
+        )
+        close_events = self._close_item(_response_status(end.item))
+        response = self._finish_response(end.item, self._output)
         return start_events + close_events + self._encode_event(f"response.{response['status']}", response=response)
 
     def serialize_error(self, error: ExoError) -> bytes:
@@ -343,7 +392,9 @@ class ResponsesApiSerializer(ResponseSerializer):
         details = format_openai_error(get_http_status(error), error)["error"]
         response = {**self._response, "status": "failed", "error": details, "output": self._output, "usage": None}
         failed = self._encode_event("response.failed", response=response)
-        return failed + self._encode_event("error", **{name: details[name] for name in ("code", "message", "param")})
+        # OpenAI documents the fields at the top level, but sends them under `error`.
+        fields = {name: details[name] for name in ("code", "message", "param")}
+        return failed + self._encode_event("error", **fields, error=details)
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
@@ -351,46 +402,61 @@ class ResponsesApiSerializer(ResponseSerializer):
         last = len(blocks) - 1
         status = _response_status(end.item)
         output = [
-            self._format_item(index, block, status if index == last else "completed")
+            self._format_item(index, block, status if index == last and block["type"] != "call" else "completed")
             for index, block in enumerate(blocks)
         ]
-        return self._format_response(end.item, output)
+        return self._finish_response(end.item, output)
 
     # -- items --------------------------------------------------------------------------------------------------------
 
     def _start_text_item(self, block: rpc.GenerationEvent) -> bytes:
-        self._open_block, self._text_deltas = block, []
+        self._open_block, self._text_deltas, self._logprobs = block, [], []
         item = {**self._format_item(len(self._output), block, "in_progress"), "content": []}
         added = self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
         return added + self._encode_event(
-            "response.content_part.added", **self._open_item_location, part=_format_content_part(block["type"], "")
+            "response.content_part.added",
+            **self._open_item_location,
+            part=_format_content_part({"type": block["type"], "text": ""}),
         )
 
-    def _close_text_item(self, status: str) -> bytes:
+    def _close_item(self, status: str) -> bytes:
+        """Close the open text item with `status`. A call that is still open was truncated or malformed."""
+        if (call := self._open_call) is not None:
+            self._open_call = None
+            return self._finish_item(self._format_call(call, "incomplete"))
         if self._open_block is None:
             return b""
         text = "".join(self._text_deltas)
-        done = self._encode_text_event("done", text=text) + self._encode_event(
-            "response.content_part.done",
-            **self._open_item_location,
-            part=_format_content_part(self._open_block["type"], text),
+        block: rpc.GenerationEvent = {"type": self._open_block["type"], "text": text, "logprobs": self._logprobs}
+        done = self._encode_text_event("done", self._logprobs, text=text) + self._encode_event(
+            "response.content_part.done", **self._open_item_location, part=_format_content_part(block)
         )
-        item = self._format_item(len(self._output), {**self._open_block, "text": text}, status)
         self._open_block = None
-        return done + self._finish_item(item)
+        return done + self._finish_item(self._format_item(len(self._output), block, status))
 
-    def _encode_tool_call(self, block: rpc.GenerationEvent) -> bytes:
-        """Encode all events of a function call item at once, because the node sends only complete calls."""
-        item = self._format_item(len(self._output), block, "completed")
-        location = {"item_id": item["id"], "output_index": len(self._output)}
-        field = "arguments" if item["type"] == "function_call" else "input"
-        event = f"response.{item['type']}_{field}"
-        empty_item = {**item, field: "", "status": "in_progress"}
-        return (
-            self._encode_event("response.output_item.added", output_index=len(self._output), item=empty_item)
-            + self._encode_event(f"{event}.delta", **location, delta=item[field])
-            + self._encode_event(f"{event}.done", **location, name=item["name"], **{field: item[field]})
-            + self._finish_item(item)
+    def _encode_call_event(self, event: rpc.GenerationEvent) -> bytes:
+        """Start, extend or complete a call item."""
+        call, data = self._open_call, b""
+        if call is None or not call.is_continued_by(event):
+            data = self._close_item("completed")
+            _, tool = self._tools.get(event["name"], (None, None))
+            call = self._open_call = StreamedCall(event, is_custom=isinstance(tool, FreeformTool))
+            item = self._format_call(call, "in_progress")
+            data += self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
+        delta = call.add_event(event)
+        item = self._format_call(call, "completed" if event["type"] == "call" else "in_progress")
+        field = "input" if call.is_custom else "arguments"
+        name, location = f"response.{item['type']}_{field}", {"item_id": item["id"], "output_index": len(self._output)}
+        data += self._encode_event(f"{name}.delta", **location, delta=delta) if delta else b""
+        if event["type"] != "call":
+            return data
+        self._open_call = None
+        done = self._encode_event(f"{name}.done", **location, name=item["name"], **{field: item[field]})
+        return data + done + self._finish_item(item)
+
+    def _format_call(self, call: StreamedCall, status: str) -> JsonObject:
+        return self._format_item(
+            len(self._output), {**call.header, "type": "call", "arguments": call.arguments}, status
         )
 
     def _finish_item(self, item: JsonObject) -> bytes:
@@ -412,17 +478,21 @@ class ResponsesApiSerializer(ResponseSerializer):
                 name = tool.name if tool else block["name"]
                 call = drop_none(status=status, call_id=block["id"], name=name, namespace=namespace)
                 if isinstance(tool, FreeformTool):
-                    text = extract_custom_input(block["arguments"])
+                    # Part of a patch or script could be valid, so an incomplete call has no input.
+                    text = extract_custom_input(block["arguments"]) if status == "completed" else ""
                     return {"id": f"ctc_{id_suffix}", "type": "custom_tool_call", **call, "input": text}
                 return {"id": f"fc_{id_suffix}", "type": "function_call", **call, "arguments": block["arguments"]}
             case "reasoning":
-                parts = [_format_content_part("reasoning", block["text"])]
+                parts = [_format_content_part(block)]
                 return {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": [], "content": parts}
             case _:
                 message = {"id": f"msg_{id_suffix}", "type": "message", "role": "assistant", "status": status}
-                return message | {"content": [_format_content_part("chunk", block["text"])]}
+                return message | {"content": [_format_content_part(block)]}
 
-    def _format_response(self, item: rpc.Generation, output: Sequence[JsonObject]) -> JsonObject:
+    def _finish_response(self, item: rpc.Generation, output: Sequence[JsonObject]) -> JsonObject:
+        if self._store is not None:
+            history = [turn.model_dump(exclude_none=True, warnings=False) for turn in self._input]
+            self._store.add_response(self._response["id"], history, output)
         status = _response_status(item)
         counts = item["usage"]
         return {
@@ -432,18 +502,23 @@ class ResponsesApiSerializer(ResponseSerializer):
             "output": list(output),
             "usage": {
                 "input_tokens": counts["prompt_tokens"],
-                "input_tokens_details": {"cached_tokens": counts["cached_tokens"]},
+                "input_tokens_details": {"cached_tokens": counts["cached_tokens"], "cache_write_tokens": 0},
                 "output_tokens": counts["tokens"],
-                "output_tokens_details": {"reasoning_tokens": 0},
+                "output_tokens_details": {"reasoning_tokens": counts.get("reasoning_tokens", 0)},
                 "total_tokens": counts["prompt_tokens"] + counts["tokens"],
             },
         }
 
     # -- events -------------------------------------------------------------------------------------------------------
 
-    def _encode_text_event(self, suffix: str, **fields: object) -> bytes:
+    def _encode_status(self, name: str) -> bytes:
+        return self._encode_event(
+            name, response={**self._response, "status": "in_progress", "output": [], "usage": None}
+        )
+
+    def _encode_text_event(self, suffix: str, logprobs: Sequence[rpc.Logprob], **fields: object) -> bytes:
         part = _PART_TYPES[(self._open_block or _EMPTY_TEXT)["type"]]
-        extra_fields: JsonObject = {"logprobs": []} if part == "output_text" else {}
+        extra_fields: JsonObject = {"logprobs": _format_logprobs(logprobs)} if part == "output_text" else {}
         return self._encode_event(f"response.{part}.{suffix}", **self._open_item_location, **fields, **extra_fields)
 
     def _encode_event(self, name: str, /, **fields: object) -> bytes:
@@ -455,6 +530,17 @@ def _response_status(item: rpc.Generation) -> str:
     return "incomplete" if item["finish_reason"] == "length" else "completed"
 
 
-def _format_content_part(kind: str, text: str) -> JsonObject:
-    extra_fields: JsonObject = {"annotations": [], "logprobs": []} if kind == "chunk" else {}
-    return {"type": _PART_TYPES[kind], "text": text, **extra_fields}
+def _format_content_part(block: rpc.GenerationEvent) -> JsonObject:
+    part: JsonObject = {"type": _PART_TYPES[block["type"]], "text": block["text"]}
+    if block["type"] == "chunk":
+        part |= {"annotations": [], "logprobs": _format_logprobs(block.get("logprobs", ()))}
+    return part
+
+
+def _format_logprobs(logprobs: Sequence[rpc.Logprob]) -> list[JsonObject]:
+    """Format logprobs for this API, in which `bytes` cannot be null."""
+    return [
+        {"token": entry["token"], "logprob": entry["logprob"], "bytes": entry["bytes"] or []}
+        | ({"top_logprobs": _format_logprobs(entry["top_logprobs"])} if "top_logprobs" in entry else {})
+        for entry in logprobs
+    ]

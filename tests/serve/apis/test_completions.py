@@ -58,7 +58,7 @@ async def test_completion_logprobs_are_parallel_arrays(node, api):
     assert logprobs == {
         "tokens": ["ab", "c"],
         "token_logprobs": [-0.5, -0.1],
-        "top_logprobs": [{"x": -1.0}, {}],
+        "top_logprobs": [{"x": -1.0, "ab": -0.5}, {"c": -0.1}],
         "text_offset": [0, 2],
     }
     assert fake.requests[0]["params"]["top_logprobs"] == 1

@@ -1,0 +1,42 @@
+"""Turn the node's events for one tool call into the deltas that a client appends."""
+
+from contextlib import suppress
+
+from pydantic_core import from_json
+
+from exo_cli.api import rpc
+from exo_serve.apis.chat_types import extract_custom_input
+
+
+class StreamedCall:
+    """A call that began with a `call_start` event or a complete `call`. A custom tool's deltas are text, not JSON."""
+
+    def __init__(self, header: rpc.GenerationEvent, *, is_custom: bool = False) -> None:
+        self.header, self.is_custom = header, is_custom
+        self.arguments = ""
+        self._sent_characters = 0
+
+    def is_continued_by(self, event: rpc.GenerationEvent) -> bool:
+        """Whether `event` extends or completes this call."""
+        return event["type"] == "arguments" or (
+            (self.header["type"], event["type"]) == ("call_start", "call") and event["id"] == self.header["id"]
+        )
+
+    def add_event(self, event: rpc.GenerationEvent) -> str:
+        """Return the text that `event` adds."""
+        if event["type"] == "call":
+            self.arguments = event["arguments"]
+            text = extract_custom_input(self.arguments) if self.is_custom else self.arguments
+        else:
+            self.arguments += event.get("text", "")
+            text = _extract_partial_input(self.arguments) if self.is_custom else self.arguments
+        delta = text[self._sent_characters :]
+        self._sent_characters += len(delta)
+        return delta
+
+
+def _extract_partial_input(arguments: str) -> str:
+    with suppress(ValueError):
+        if isinstance(text := from_json(arguments, allow_partial="trailing-strings").get("input"), str):
+            return text
+    return ""
