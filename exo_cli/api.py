@@ -58,7 +58,7 @@ __all__ = [
     "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
     "HeadersOption", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError", "OutputOption",
     "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError", "catalog_name",
-    "decode_vector", "install_command", "rpc", "split_inputs",
+    "decode_vector", "install_command", "normalize_model_name", "rpc", "split_inputs",
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 30.0
@@ -178,6 +178,17 @@ class Host(OutputPrinter):
         except (OSError, KeyError):
             user = None
         return {"command_id": f"c-{os.urandom(8).hex()}", "client": PRODUCT, "user": user}
+
+    def place(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
+        """Place a model, report the placement on stderr and return the instance, which may not be ready yet."""
+        from exo_cli.engine.client.placement import call_place
+
+        request: rpc.PlaceParams = {**self.command_metadata(), **params}
+        item = call_place(client, rpc.place(**request), self.console.info)["item"]
+        for instance_id in item.get("evicted") or ():
+            self.console.info(f"evicting idle instance {instance_id}")
+        self.console.info(views.format_placement(self.with_names(item)))
+        return item
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 

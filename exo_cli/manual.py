@@ -99,6 +99,7 @@ COMPLETION_KINDS: dict[str, CompletionKind] = {
     "FORMAT": tuple(f"{fmt}=" if fmt is Format.VALUE else fmt.value for fmt in Format),
     "DTYPE": CPU_DTYPES, "KIND": generate.KINDS, "KEY": "setting", "TARGET": "instance", "ID": "runner",
     "WHAT": ("ready", "running", "created", "deleted"),
+    "AGENT": ("claude", "codex", "opencode", "aider"),
     "NODE,NODE": "nodes", "NODE=N,...": "layers",
     "TYPE": tuple(event_types()),
     "TOPIC|COMMAND": (*(row.name for row in COMMANDS), *TOPICS),

@@ -42,17 +42,7 @@ def serve(
     """
     host = Host.of(ctx)
     host.interrupt_message = "stopped"
-    try:
-        # Check that the optional dependencies are installed.
-        import h11  # noqa: F401
-        import hypercorn  # noqa: F401
-        import prometheus_client  # noqa: F401
-        import python_multipart  # noqa: F401
-        import starlette  # noqa: F401
-    except ImportError as error:
-        raise FailedError(
-            f"exo serve requires {error.name}, which is not installed", install_command("serve")
-        ) from None
+    require_server_packages("exo serve")
     from exo_serve.auth import AccessPolicy, read_keys
     from exo_serve.context import ServerContext
     from exo_serve.server import run_server
@@ -63,6 +53,20 @@ def serve(
         host.async_client(), AccessPolicy(keys, frozenset(allow_origin or ())), aliases, auto_place=auto_place
     )
     run_server(host, listen, context)
+
+
+def require_server_packages(command: str) -> None:
+    """Raise FailedError unless the optional dependencies are installed."""
+    try:
+        import h11  # noqa: F401
+        import hypercorn  # noqa: F401
+        import prometheus_client  # noqa: F401
+        import python_multipart  # noqa: F401
+        import starlette  # noqa: F401
+    except ImportError as error:
+        raise FailedError(
+            f"{command} requires {error.name}, which is not installed", install_command("serve")
+        ) from None
 
 
 def _parse_alias(alias: str) -> tuple[str, str]:

@@ -5,7 +5,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
@@ -27,8 +27,11 @@ class Machine(Home):
     name = namespace = switch = ip = ""
     hidden_dir: Path | None = None
     """A directory that appears empty on this machine, which otherwise shares the host's files."""
+    working_dir: Path | None = None
 
     def _spawn(self, argv, stdin, environment):
+        if self.working_dir:
+            argv = ("env", "-C", str(self.working_dir), *argv)
         if self.hidden_dir:
             script = 'mount -t tmpfs none "$0" && exec "$@"'
             argv = ("unshare", "--mount", "sh", "-c", script, str(self.hidden_dir), *argv)
@@ -67,6 +70,15 @@ def _namespace() -> Iterator[str]:
     finally:
         _signal_namespace(name, signal.SIGKILL)
         run_ip("netns", "delete", name)
+
+
+@contextmanager
+def create_isolated_machine(root: Path) -> Iterator[Machine]:
+    """Yield a machine that has only loopback."""
+    with _namespace() as namespace, closing(Machine(root / "exo", root / "scratch")) as machine:
+        machine.namespace = namespace
+        run_ip("-n", namespace, "link", "set", "lo", "up")
+        yield machine
 
 
 @contextmanager

@@ -89,6 +89,7 @@ from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.random_ids import random_id
 
 _ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
+_MAX_STAND_IN_CONTEXT = 1 << 17
 _OPTIONS = options_of(PlacementOptions)
 _PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
 _UNRESOLVED = {"draft": None, "adapter": None}
@@ -119,6 +120,7 @@ def build_place_command(
         raise UsageError(
             f"--context: {card.model_id} supports at most {card.context_length} tokens, got {context}",
             "exo place --help",
+            details={"context_length": card.context_length},
         )
     try:
         return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine} | _UNRESOLVED)
@@ -291,7 +293,10 @@ class InstanceHandlers:
             params = cast("rpc.PlaceParams", {**defaults, **params})
         engine = self._node.engine_name(params.get("engine"))
         name, card, adapter = await resolve_adapter(
-            self._node, name, params.get("adapter"), partial(self._resolve_card, engine=engine)
+            self._node,
+            name,
+            params.get("adapter"),
+            partial(self._resolve_card, engine=engine, context_tokens=params.get("context_tokens")),
         )
         for other in desired_instances(self._node.state):
             if adapter and other.served_card.model_id == adapter.model_id:
@@ -461,11 +466,12 @@ class InstanceHandlers:
             raise UnavailableError(f"instance {instance_id} was placed, but {lag_reason}", "exo status", code="behind")
         raise BadStateError(f"instance {instance_id} was placed but has already been deleted", "exo runners")
 
-    async def _resolve_card(self, name: str, engine: str) -> ModelCard:
+    async def _resolve_card(self, name: str, engine: str, context_tokens: int | None = None) -> ModelCard:
         if (stand_in := engine_profile(engine).stand_in_card) is not None:
             if error := validate_model_name(name):
                 raise UsageError(error, "exo place smollm2")
-            return stand_in.model_copy(update={"model_id": name})
+            context_length = max(stand_in.context_length, min(context_tokens or 0, _MAX_STAND_IN_CONTEXT))
+            return stand_in.model_copy(update={"model_id": name, "context_length": context_length})
         card = await self._node.store.resolve(name)
         if card.revision:
             return card

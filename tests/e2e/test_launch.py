@@ -1,0 +1,56 @@
+"""`exo launch` with stand-ins for the agents. tests/accept/agents.py runs the real ones."""
+
+import json
+import signal
+import sys
+import tomllib
+
+import pytest
+
+from exo_serve.launch.agents import AGENTS, Backend
+
+AGENT = """\
+import json, os, subprocess, sys, time, urllib.request
+if "--delete" in sys.argv:
+    subprocess.run([sys.argv[-1], "delete", "coder"], check=True, capture_output=True)
+body = {"model": os.environ["ANTHROPIC_MODEL"], "messages": [{"role": "user", "content": "hi"}]}
+with urllib.request.urlopen(os.environ["ANTHROPIC_BASE_URL"] + "/v1/messages", json.dumps(body).encode()) as reply:
+    text = json.load(reply)["content"][0]["text"]
+context = os.environ["CLAUDE_CODE_MAX_CONTEXT_TOKENS"]
+print(text, context, repr(os.environ["ANTHROPIC_API_KEY"]), sys.argv[1:], flush=True)
+time.sleep(30 if "--wait" in sys.argv else 0)
+sys.exit(42)
+"""
+
+
+def test_model_name_stays_text():
+    backend = Backend("http://127.0.0.1:1", 'org/é "x"\\', 4096)
+    assert tomllib.loads("\n".join(AGENTS["codex"].configure(backend).arguments[1::2]))["model"] == backend.model
+    config = json.loads(AGENTS["opencode"].configure(backend).variables["OPENCODE_CONFIG_CONTENT"])
+    assert config["provider"]["exo"]["models"][backend.model]["limit"] == {"context": 4096, "output": 1024}
+
+
+@pytest.mark.long
+def test_launch_places_the_model_and_runs_the_agent(new_home, script, tmp_path):
+    home, path = new_home(), str(tmp_path)
+    home.exo("launch", "claude", "-m", "coder", PATH=path).failed(3, "claude is not installed", "npm install")
+    home.exo("launch", "vim").failed(2, "claude, codex, opencode, aider")
+    (tmp_path / "claude").write_text(f"#!{sys.executable}\n{AGENT}")
+    (tmp_path / "claude").chmod(0o755)
+    home.exo("launch", "claude", PATH=path).failed(2, "--model is required")
+    assert "model_context_window=65536" in home.exo("launch", "codex", "-m", "coder", "--print").ok().out
+    assert home.show() is None, "nothing above may start a node"
+
+    home.start(engine=script("token hello"))
+    environment = {"PATH": path, "ANTHROPIC_API_KEY": "real", "http_proxy": f"http://127.0.0.1:{home.port + 3}"}
+    result = home.exo("launch", "claude", "-m", "coder", "--", "-m", "a b", "--help", **environment)
+    assert (result.code, result.out) == (42, "hello 65536 '' ['-m', 'a b', '--help']\n"), result
+    running = home.spawn("launch", "claude", "--context", 1000, "--", "--wait", PATH=path)
+    running.wait_for_output("hello 65536")
+    running.process.send_signal(signal.SIGINT)  # The agent decides what Ctrl-C does.
+    running.process.send_signal(signal.SIGTERM)
+    assert running.wait().code == 128 + signal.SIGTERM
+    assert len(home.call("instances")["items"]) == 1
+    result = home.exo("launch", "claude", "--", "--delete", home.program, PATH=path)
+    assert result.out.startswith("hello"), "the model must be placed again"
+    assert [item["context_tokens"] for item in home.call("instances")["items"]] == [65536]
