@@ -97,3 +97,22 @@ async def test_event_stream_follows_live_log_and_resumes_without_gaps(home, cont
             received += getattr(await client.next(), "data", b"")
     records = [json.loads(line[6:]) for line in received.decode().splitlines() if line.startswith("data: ")]
     assert [record["index"] for record in records] == list(range(index + 1, index + 1 + len(records)))
+
+
+@pytest.mark.long
+async def test_ollama_options_resize_and_unload_an_instance(home, context, api):
+    context.node, context.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
+
+    async def chat(expected, **fields):
+        body = {"model": "sized", "messages": MESSAGES, "stream": False, **fields}
+        assert (await api.request("POST", "/api/chat", body)).body["message"]["content"] == "hi"
+        await trio.to_thread.run_sync(wait_until, lambda: list_instances() == expected, f"instances {expected}")
+
+    def list_instances():
+        items = home.call("instances")["items"]
+        return [(item["context_tokens"], item["keep_alive_seconds"]) for item in items if item["model"] == "sized"]
+
+    await chat([(256, 600)], options={"num_ctx": 256}, keep_alive="10m")
+    await chat([(512, 600)], options={"num_ctx": 512})
+    await chat([], options={"num_ctx": 128}, keep_alive=0)
+    await chat([(128, None)], options={"num_ctx": 128})

@@ -3,8 +3,8 @@
 import math
 from collections.abc import Awaitable, Callable
 
+from exo_cli.engine.core.scheduler.truncation import drop_messages, find_cut_points
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.core.truncation import drop_messages, find_cut_points
 
 _TEMPLATE_TOKENS = 1024
 """An allowance for a template's default system prompt and tool instructions."""

@@ -6,9 +6,9 @@ import pytest
 
 from exo_cli.engine.core.chunks import Finish, Usage
 from exo_cli.engine.core.runners import RunnerReady
+from exo_cli.engine.core.scheduler.truncation import drop_messages, find_cut_points
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.core.truncation import drop_messages, find_cut_points
 from exo_cli.engine.rpc.handlers.context_fit import fit_conversation
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.server import discard_event
