@@ -103,6 +103,7 @@ def host_features() -> frozenset[str]:
 def _compile_for_host(source: str) -> Any:
     llvm.initialize_native_target()
     llvm.initialize_native_asmprinter()
+    llvm.initialize_native_asmparser()
     module = llvm.parse_assembly(source)
     features = llvm.get_host_cpu_features()
     features.update(dict.fromkeys(host_features(), True))
