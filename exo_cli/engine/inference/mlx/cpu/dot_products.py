@@ -89,7 +89,7 @@ def _as_bytes(words: Value) -> Value:
     return words.view(BYTE, 4 * words.lanes)
 
 
-def _pin(value: Value) -> Value:
+def pin(value: Value) -> Value:
     """Pass an x86 vector through empty assembly. LLVM would otherwise reorder the sums and spill their terms."""
     signature = ir.FunctionType(value.ir.type, [value.ir.type])
     return Value(value.builder, value.builder.asm(signature, "", "=v,0", [value.ir], side_effect=True))
@@ -114,7 +114,7 @@ def _multiply_in_int16(
     }[lanes]
 
     def step(total: Value, weights: Value, values: Value) -> Value:
-        return _pin(total + _as_bytes(weights).call(multiply_bytes, total.ir.type, _as_bytes(values)))
+        return pin(total + _as_bytes(weights).call(multiply_bytes, total.ir.type, _as_bytes(values)))
 
     run, zero = min(words, 32767 // (2 * max_code * 127)), sums[0][0].view(SHORT, 2 * lanes).like(0)
     for start in range(0, words, run):

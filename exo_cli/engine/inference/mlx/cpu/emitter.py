@@ -183,9 +183,9 @@ class Pointer:
         args = self.ir, source.ir, size_bytes.ir, ir.IntType(1)(0)
         call_external(self.builder, "llvm.memcpy.p0.p0.i64", ir.VoidType(), *args)
 
-    def prefetch(self) -> None:
-        """Start loading this cache line. The address need not be valid."""
-        prefetch(self.builder, self.ir)
+    def prefetch(self, level: int = 1) -> None:
+        """Start loading this line into the cache of a level. The address need not be valid."""
+        prefetch(self.builder, self.ir, level)
 
 
 class Variable:

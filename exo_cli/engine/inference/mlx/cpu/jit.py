@@ -317,9 +317,9 @@ def exp2(builder: Any, exponents: Any) -> Any:
     return builder.fmul(polynomial, builder.bitcast(builder.shl(biased, constant_vector(_MANTISSA_BITS, ints)), floats))
 
 
-def prefetch(builder: Any, pointer: Any) -> None:
-    """Emit a read prefetch into all levels of the data cache."""
-    call_external(builder, "llvm.prefetch.p0", ir.VoidType(), pointer, INT(0), INT(3), INT(1))
+def prefetch(builder: Any, pointer: Any, level: int = 1) -> None:
+    """Emit a read prefetch into the data cache of this level, and those further out."""
+    call_external(builder, "llvm.prefetch.p0", ir.VoidType(), pointer, INT(0), INT(4 - level), INT(1))
 
 
 @contextmanager

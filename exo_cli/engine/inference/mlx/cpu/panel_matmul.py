@@ -7,7 +7,7 @@ operations in the same order, whatever the batch size or thread count.
 from collections.abc import Sequence
 from functools import cache
 
-from exo_cli.engine.inference.mlx.cpu.dot_products import InstructionSet, Tile, accumulate
+from exo_cli.engine.inference.mlx.cpu.dot_products import InstructionSet, Tile, accumulate, pin
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, jit
 from exo_cli.engine.inference.mlx.cpu.jit import BYTE, FLOAT, INT, CompiledKernel, WeightFormat
 from exo_cli.engine.inference.mlx.cpu.panel_format import (
@@ -22,7 +22,9 @@ from exo_cli.engine.inference.mlx.cpu.panel_format import (
 
 _TILE_SIZES = (8, 4, 3, 2, 1)
 """Positions that share each load of the weights. The largest that fits is used first."""
-_PREFETCH_BYTES, _CACHE_LINE_BYTES = 4096, 64
+_CACHE_LINE_BYTES = 64
+_PREFETCH_BYTES, _PREFETCH_LEVEL = 8192, 2
+"""L2 can have more misses in flight than L1, so one core reads a quarter more."""
 _FP4_CODES = [FP4_ZERO_POINT + sign * doubled for sign in (1, -1) for doubled in (0, 1, 2, 3, 4, 6, 8, 12)]
 
 
@@ -63,7 +65,7 @@ class _PanelEmitter:
         ahead, stride = self._plan_prefetch(first)
         with emitter.loop(blocks) as block:
             for offset in range(0, self._block_bytes, _CACHE_LINE_BYTES):
-                (weights + ahead + block * stride + offset).prefetch()
+                (weights + ahead + block * stride + offset).prefetch(_PREFETCH_LEVEL)
             x = [self._x + ((first + index) * blocks + block) * block_words for index in range(size)]
             sums, words = [[total.value for total in row] for row in totals], weights + block * self._block_bytes
             if self._format.bits:
@@ -100,7 +102,8 @@ class _PanelEmitter:
         def step(total: Value, vector: Value, values: Value) -> Value:
             if has_pairs:
                 return total.call("llvm.x86.avx512bf16.dpbf16ps.512", total.ir.type, vector, values)
-            return vector.multiply_add(values, total)
+            total = vector.multiply_add(values, total)
+            return total if self._isa.is_arm else pin(total)
 
         words = [pointer.cast("int32") for pointer in x] if has_pairs else x
         return accumulate(sums, load, words, range(self._input.block_words), step)
@@ -146,7 +149,7 @@ class _PanelEmitter:
         tensors = (self._scales,) if is_fp4 else (self._scales, self._biases)
         pointers = [tensor.cast("int8" if is_fp4 else self._format.dtype) + index for tensor in tensors]
         for pointer in pointers:
-            (pointer + 16 * PANEL_ROWS).prefetch()
+            (pointer + 16 * PANEL_ROWS).prefetch(_PREFETCH_LEVEL)
         scale = pointers[0].load(lanes)
         if is_fp4:  # The scale is an exponent, and the codes are doubled.
             return (scale.convert("zext", INT) << 23).view(FLOAT, lanes) * 0.5, None
