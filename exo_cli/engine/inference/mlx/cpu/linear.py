@@ -14,6 +14,7 @@ import numpy as np
 
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.grouped_matmul import gather_matmul
+from exo_cli.engine.inference.mlx.cpu.huge_pages import use_huge_pages
 from exo_cli.engine.inference.mlx.cpu.jit import Array
 from exo_cli.engine.inference.mlx.cpu.matmul import WeightMatrix, matmul, precompile_kernels, supports_module
 from exo_cli.engine.inference.mlx.cpu.thread_pool import pool
@@ -34,6 +35,7 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     matrices = [WeightMatrix(module) for module in supported]
     fuser = _MatmulFuser()
     pool.set_thread_count(cores)
+    use_huge_pages(extent for matrix in matrices for extent in matrix.extents)
     users = Counter(matrix.bases[0] for matrix in matrices)
     for module, matrix in zip(supported, matrices, strict=True):
         if int8 and users[matrix.bases[0]] == 1:

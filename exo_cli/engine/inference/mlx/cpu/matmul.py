@@ -67,6 +67,11 @@ class WeightMatrix:
     def is_interleaved(self) -> bool:
         return bool(self._layouts)
 
+    @property
+    def extents(self) -> list[range]:
+        """The addresses of each tensor."""
+        return [range(array.ctypes.data, array.ctypes.data + array.nbytes) for array in self._arrays]
+
     def interleave(self, module: Any) -> None:
         """Interleave the weights in place, if they suit the panel kernel. No other module may share their memory."""
         isa = dot_products.host_instruction_set()
