@@ -143,9 +143,6 @@ def test_killed_follower_times_out_and_rejoins(pair):
     children = second.kill()
     wait_until(lambda: not filter_alive(children), "child processes to exit", 3)
     with first.fast_forward():
-        result = chat.wait(NODE_LOSS_TIMEOUT_SECONDS)
-        assert result.code in {5, 7}, result
-        assert result.out.startswith("w0 w1 ")
         wait_until(lambda: len(first.nodes()) == 1, "the follower to time out", NODE_LOSS_TIMEOUT_SECONDS)
     wait_until(
         lambda: {runner["instance_id"] for runner in first.runners() if runner["status"]} == {local_id},
@@ -157,8 +154,11 @@ def test_killed_follower_times_out_and_rejoins(pair):
         and record["event"]["instance_id"] == sharded_id
     ]  # fmt: skip
     assert [event["reason"] for event in deletions] == ["node_lost"]
-    wait_until(lambda: len(first.runner_processes()) == 1, "the sharded runner to exit", 5)
+    wait_until(lambda: "paused for up to" in chat.err, "the chat to pause")
+    assert len(first.runner_processes()) == 2
     first.delete(sharded_id)
+    assert chat.wait(5).failed(7, "was deleted").out.startswith("w0 w1 ")
+    wait_until(lambda: len(first.runner_processes()) == 1, "the sharded runner to exit", 5)
     first.exo("chat", "-m", "wide", "--no-place", "hi").failed(3)
     # The request forwarded by the dead node is cancelled.
     with first.fast_forward():

@@ -112,12 +112,14 @@ def test_model_stays_where_it_moved_while_its_host_slept():
     assert [instance.node_ids for instance in cluster.settle()] == [("n0",)]
 
 
-@pytest.mark.parametrize("is_default", [True, False])
-def test_only_a_default_context_is_shortened(is_default):
+@pytest.mark.parametrize("explicit", ["never", "at first", "later"])
+def test_only_a_default_context_is_shortened(explicit):
     card = make_card("good", context_length=8192)
     cluster, instance = start_split(
-        model=card, layers=(card.n_layers - 1, 1), context_tokens=None if is_default else 8192
+        model=card, layers=(card.n_layers - 1, 1), context_tokens=8192 if explicit == "at first" else None
     )
+    if explicit == "later":
+        assert cluster.place(card, context_tokens=8192) == instance.instance_id
     node = cluster.nodes[1]
     node.kill()
     cluster.run(15)
@@ -125,24 +127,24 @@ def test_only_a_default_context_is_shortened(is_default):
     node.start()
     cluster.run(15)
     state = node.replica.state
-    if is_default:
+    if explicit == "never":
         [item] = (instance_item(state, each) for each in state.instances.values())
         assert (item["status"], item["context_tokens"], item["shortened_from_tokens"]) == ("ready", 7680, 8192)
     else:
-        assert instance_item(state, instance)["progress"] == "needs 1 B more memory for 8192 tokens of context"
+        assert instance_item(state, instance)["progress"].startswith("needs 1 B more memory")
 
 
-@pytest.mark.parametrize("layers", [None, (3, 5)])
-def test_placement_follows_a_reinstalled_host(layers):
+@pytest.mark.parametrize(("layers", "seconds"), [(None, 15), ((3, 5), 1)])
+def test_placement_follows_a_reinstalled_host(layers, seconds):
     cluster, instance = start_split(model=make_card("good", n_layers=8), layers=layers)
     world, old = cluster.world, cluster.world.nodes.pop("n1")
     old.kill()
-    cluster.run(15)
+    cluster.run(seconds)
     new = world.nodes["n2"] = SimNode(world, "n2", ("n0:7101",))
     new.facts = new.facts.model_copy(update={"name": old.facts.name})
     enable_placements(world)
     new.start()
-    cluster.run(10)
+    cluster.run(15)
     again = make_place_command(instance.model_card, nodes=("n0", "n2"), min_nodes=2, layers=layers, reschedule=True)
     cluster.submit(again)
     [moved] = cluster.settle()

@@ -56,7 +56,7 @@ class PendingReason(StrEnum):
 
 
 class PlacementAdopted(FrozenModel):
-    """An instance from a format 1 log became a placement."""
+    """An instance got a placement: its first, in a format 1 log, or one with a minimum context."""
 
     type: Literal["PlacementAdopted"] = "PlacementAdopted"
     instance_id: Identifier

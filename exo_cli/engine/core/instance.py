@@ -96,6 +96,7 @@ class Placement(FrozenModel):
         original_shards: The layout before the first node loss. Those nodes are expected to still have their files.
         node_names: The host name of each of `nodes`, or "" if it was ambiguous. A reinstalled host has a new ID.
         default_context_tokens: The original context, if exo chose it. Replacements may then have a shorter one.
+        min_context_tokens: The longest context that a user has asked of it since, which replacements must keep.
     """
 
     placement_id: Identifier
@@ -108,6 +109,7 @@ class Placement(FrozenModel):
     original_shards: tuple[Shard, ...] | None = None
     node_names: tuple[str, ...] = omitted_if_unset(())
     default_context_tokens: int | None = omitted_if_unset(None)
+    min_context_tokens: int = omitted_if_unset(0)
 
 
 class _InstanceFields(FrozenModel):

@@ -214,11 +214,15 @@ def _touch_instance(state: State, instance_id: str, at: datetime | None) -> None
 
 
 def _on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
-    updates = {"keep_alive_seconds": event.keep_alive_seconds}
-    if (instance := state.instances.get(event.instance_id)) is not None:
-        state.instances[event.instance_id] = copy_with(instance, updates)
+    _update_instance(state, event.instance_id, {"keep_alive_seconds": event.keep_alive_seconds})
+
+
+def _update_instance(state: State, instance_id: str, updates: Mapping[str, object]) -> None:
+    """Update an instance, or the lost one of a pending placement."""
+    if (instance := state.instances.get(instance_id)) is not None:
+        state.instances[instance_id] = copy_with(instance, updates)
     for placement_id, pending in state.pending_placements.items():
-        if pending.instance.instance_id == event.instance_id:
+        if pending.instance.instance_id == instance_id:
             state.pending_placements[placement_id] = copy_with(
                 pending, {"instance": copy_with(pending.instance, updates)}
             )
@@ -274,8 +278,7 @@ def _end_placement(state: State, placement_id: str, reason: DeleteReason) -> Non
 
 
 def _on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: datetime | None) -> None:
-    if (instance := state.instances.get(event.instance_id)) is not None:
-        state.instances[event.instance_id] = copy_with(instance, {"placement": event.placement})
+    _update_instance(state, event.instance_id, {"placement": event.placement})
 
 
 def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at: datetime | None) -> None:
@@ -414,14 +417,20 @@ _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None]
 }
 
 
+_CHANGE_BY_EVENT: Final[Mapping[type, str]] = {
+    InstanceCreated: "created",
+    InstanceDeleted: "deleted",
+    PlacementDeleted: "deleted",
+    PlacementAdopted: "unchanged",  # An existing instance satisfied a `place`.
+}
+
+
 def _record_outcome(state: State, command_id: str, record: Record) -> None:
     event = record.event
     subject = event.instance.instance_id if isinstance(event, InstanceCreated) else None
-    subject = event.instance_id if isinstance(event, InstanceDeleted) else subject
+    subject = event.instance_id if isinstance(event, InstanceDeleted | PlacementAdopted) else subject
     subject = event.placement_id if isinstance(event, PlacementDeleted) else subject
-    changed = {InstanceCreated: "created", InstanceDeleted: "deleted", PlacementDeleted: "deleted"}.get(
-        type(event), "changed"
-    )
+    changed = _CHANGE_BY_EVENT.get(type(event), "changed")
     previous = state.outcomes.pop(command_id, None)
     if previous is not None and previous.subject is not None:
         subject, changed = previous.subject, previous.changed

@@ -213,6 +213,8 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
 
 def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | PlacementRestored | PlacementDeleted) -> str:
     match event:
+        case PlacementAdopted() if tokens := event.placement.min_context_tokens:
+            return f"instance {event.instance_id} keeps at least {tokens} tokens of context"
         case PlacementAdopted():
             return f"instance {event.instance_id} became a placement"
         case PlacementBlocked():

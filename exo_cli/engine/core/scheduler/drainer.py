@@ -87,6 +87,7 @@ def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | N
         is_auto=placement.is_auto,
         node_names=placement.node_names,
         default_context_tokens=placement.default_context_tokens,
+        min_context_tokens=placement.min_context_tokens,
     )
 
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import PendingPlacement, State
 
 
 def _members_by_name(state: State) -> dict[str, str]:
@@ -19,13 +19,22 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
     return tuple(names.get(node_id, "") for node_id in node_ids)
 
 
-def follow_hosts(state: State, lost: Instance) -> Instance:
-    """Return a lost instance with each absent node that its placement names replaced by the member of that name."""
-    if (placement := lost.placement) is None or not placement.node_names:
+def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
+    """Return the lost instance with each absent node replaced by the member that now has its name."""
+    lost, members = pending.instance, _members_by_name(state)
+    if (placement := lost.placement) is None:
         return lost
-    members = {name: key for name, key in _members_by_name(state).items() if name and key not in placement.nodes}
-    hosts = zip(placement.nodes, placement.node_names, strict=False)
-    new_ids = {key: members[name] for key, name in hosts if key not in state.nodes and name in members}
+    # These names may have been ambiguous all along, so only a node that joined after the loss can inherit one.
+    lost_at = state.past_instances.get(lost.instance_id, state.index)
+    ranks = zip(lost.node_ids, pending.node_names, strict=False)
+    names = {key: name for key, name in ranks if name in members and state.nodes[members[name]].since_index > lost_at}
+    names |= {key: name for key, name in zip(placement.nodes, placement.node_names, strict=False) if name in members}
+    known = {*placement.nodes, *lost.node_ids}
+    new_ids = {
+        key: members[name] for key, name in names.items() if key not in state.nodes and members[name] not in known
+    }
+    if len({*new_ids.values()}) < len(new_ids):
+        return lost
     if not new_ids:
         return lost
 

@@ -12,6 +12,7 @@ from exo_cli.engine.core.events import (
     InstanceDeleted,
     KeepAliveChanged,
     NodeDownloadProgress,
+    PlacementAdopted,
     PlacementDeleted,
     RunnerStatusUpdated,
     TaskStatusUpdated,
@@ -58,7 +59,7 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
     The lost instances of matching pending placements come last.
     """
     placed = [instance for instance in state.instances.values() if _satisfies_command(instance, command)]
-    lost = (follow_hosts(state, pending.instance) for pending in state.pending_placements.values())
+    lost = (follow_hosts(state, pending) for pending in state.pending_placements.values())
     return [
         *prefer_not_draining(state, placed),
         *(instance for instance in lost if _satisfies_command(instance, command)),
@@ -95,7 +96,9 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
 
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Return the events that place a model, evictions first; none if a matching instance exists."""
-    if find_existing_instance(state, command) or find_retried_placement(state, command, command_id):
+    if existing := find_existing_instance(state, command):
+        return _pin_context(existing, command)
+    if find_retried_placement(state, command, command_id):
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
     if isinstance(plan, Rejection):
@@ -120,6 +123,15 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
             placement = copy_with(placement, {"node_names": names, "default_context_tokens": default_tokens})
         instance = copy_with(instance, {"placement": placement})
     return (*evictions, *creation_events(state, instance))
+
+
+def _pin_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
+    """Keep a default context from being shortened below a length that a user has since asked for."""
+    placement, required_tokens = instance.placement, 0 if command.is_default_context else command.context_tokens or 0
+    if placement is None or not placement.default_context_tokens or required_tokens <= placement.min_context_tokens:
+        return ()
+    pinned = copy_with(placement, {"min_context_tokens": required_tokens})
+    return (PlacementAdopted(instance_id=instance.instance_id, placement=pinned),)
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:

@@ -73,7 +73,7 @@ def _reconcile_pending(
     state: State, pending: PendingPlacement, command: ReconcilePlacement, command_id: str
 ) -> tuple[Event, ...]:
     """Resume a paused instance, replace it, or log what blocks that."""
-    lost = follow_hosts(state, pending.instance)
+    lost = follow_hosts(state, pending)
     is_complete = state.nodes.keys() >= {*lost.node_ids}
     can_resume = pending.is_paused and is_complete and lost is pending.instance and fits_again(state, pending)
     if can_resume and isinstance(_plan_layout(state, lost, lost.shards, lost.node_ids), Plan):
@@ -92,7 +92,7 @@ def _reconcile_pending(
 
 def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
     """Reschedule at a user's request, without the download grace period."""
-    lost = follow_hosts(state, pending.instance)
+    lost = follow_hosts(state, pending)
     plan = _plan_return(state, lost, allow_download=True, may_shorten=True)
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(lost, plan, command_id))
@@ -178,7 +178,8 @@ def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shor
     if not default_tokens or not may_shorten or not is_short_of_memory(plan):
         return plan
     floor = 0 if state.nodes.keys() >= {*lost.node_ids} else min(default_tokens // 2, lost.context_tokens)
-    lengths = [length for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP) if length >= floor]
+    floor = max(floor, _placement(lost).min_context_tokens)
+    lengths = sorted({max(length, floor) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
     n_fitting = bisect_left(lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
     return plan_with(lengths[max(0, n_fitting - 1)]) if lengths else plan
 
