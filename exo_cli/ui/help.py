@@ -9,7 +9,7 @@ from typing import Any
 
 COMMAND_GROUPS = {
     "": {
-        "Run models": "chat embed image serve",
+        "Run models": "chat launch embed image serve",
         "Manage models": "place delete models apply diff",
         "Manage the cluster": "node cluster",
         "Monitor": "status top runners tasks bench",
