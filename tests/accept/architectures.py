@@ -6,8 +6,10 @@ import pytest
 from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference import leak_worker
 from tests.engine.inference.rank_groups import compute_sharded_logits
+from tests.engine.inference.reference_kernels import find_reference_kernels
 from tests.engine.inference.reference_logits import TOLERANCE, WEIGHT_FORMATS, ReferenceModels, find_mismatches
-from tests.support.tiny_architectures import write_tiny_model
+from tests.engine.inference.tiny_models import CONFIGS
+from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
 STEPS = 10_000
 MAX_GROWTH_BYTES = 64 << 10
@@ -25,6 +27,17 @@ def test_logits_match_mlx_lm(models, strategy, size, record_metric, request):
     label = f"logit error, {request.node.callspec.id}, {len(errors)} models"
     record_metric(label, f"{max(errors.values()):.1e}", f"< {TOLERANCE:.0e}")
     assert find_mismatches(errors) == {}
+
+
+@pytest.mark.parametrize(
+    ("names", "kv_bits"),
+    [(sorted({*CONFIGS, *ALL_CONFIGS}), 0), (["llama"], 4), (["qwen3_5"], 8)],
+    ids=["all", "4", "8"],
+)
+def test_no_heavy_work_reaches_reference_kernels(tmp_path, names, kv_bits):
+    results = find_reference_kernels(tmp_path, names, kv_bits)
+    assert {name: operations for name, (operations, _) in results.items()} == {name: [] for name in names}
+    assert {dtype for _, dtypes in results.values() for dtype in dtypes} <= {"float16"}
 
 
 @pytest.mark.parametrize("name", ["nemotron_h", "step3p5", "deepseek_v32"])

@@ -119,6 +119,7 @@ def probe_node(
         votes=None if options.votes else False,
         founds_strict=options.strict or None,
         protocol=PROTOCOL_VERSION,
+        fast_kernels=(options.cpu_dtype is None and sys.platform == "linux" and bool(find_spec("llvmlite"))) or None,
         widens=options.cpu_dtype == "float32" or None,
     )
 

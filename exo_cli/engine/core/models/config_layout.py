@@ -19,7 +19,7 @@ from exo_cli.engine.core.models.layout import (
 )
 from exo_cli.engine.core.models.weight_files import is_known_architecture, parse_layer_index
 
-_SPARSE_ATTENTION = {"deepseek_v32", "glm_moe_dsa"}
+SPARSE_ATTENTION = {"deepseek_v32", "glm_moe_dsa"}
 _LATENT_ATTENTION = {
     "deepseek_v2",
     "deepseek_v3",
@@ -27,7 +27,7 @@ _LATENT_ATTENTION = {
     "kimi_k2",
     "kimi_k25",
     "mistral4",
-    *_SPARSE_ATTENTION,
+    *SPARSE_ATTENTION,
 }
 _GATED_DELTA_NET = {"qwen3_next", "qwen3_5", "qwen3_5_moe"}
 _GEMMA3, _GEMMA4 = ("gemma3", "gemma3_text"), ("gemma4", "gemma4_text")
@@ -227,7 +227,7 @@ class _Config:
         )
         rope_dim, key_dim = self._size("qk_rope_head_dim", default=64), self._size("qk_nope_head_dim", default=128)
         value_dim = self._size("v_head_dim", default=128)
-        index_dim = self._size("index_head_dim", default=128) if self._family in _SPARSE_ATTENTION else 0
+        index_dim = self._size("index_head_dim", default=128) if self._family in SPARSE_ATTENTION else 0
         spec = AttentionSpec(
             n_heads=n_heads,
             n_kv_heads=1,

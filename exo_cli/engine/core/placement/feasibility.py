@@ -370,6 +370,8 @@ class PlacementProblem:
         card = self.card
         if card.supports("vision") and not any(has_multimodal(node.facts) for node in self.state.nodes.values()):
             card = card.model_copy(update={"capabilities": None})
+        # Rank 0 sizes the caches and chunks of its whole group, so one node without the kernels decides.
+        fast_kernels = all(self.state.nodes[each].facts.fast_kernels for each in self.node_ids if self.on_cpu(each))
         cost = estimate_memory(
             card,
             engine,
@@ -378,6 +380,7 @@ class PlacementProblem:
             on_cpu=on_cpu,
             precision=precision,
             options=self.command,
+            fast_kernels=fast_kernels,
         )
         if adapter := self.command.adapter:
             cost = replace(cost, runner_bytes=cost.runner_bytes + estimate_adapter_bytes(card, adapter, on_cpu=on_cpu))

@@ -71,10 +71,13 @@ def estimate_memory(
     on_cpu: bool = True,
     precision: Precision | None = None,
     options: EngineOptions | None = None,
+    fast_kernels: bool = False,
 ) -> MemoryCost:
     """Estimate a model's memory cost per rank. `tp_size` is the number of ranks that share each layer."""
     if engine == "mlx" and card.layout is not None:
-        runtime = RuntimeMemory(card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=options)
+        runtime = RuntimeMemory(
+            card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=options, fast_kernels=fast_kernels
+        )
         return _estimate_from_layout(card, runtime, tp_size, on_cpu=on_cpu, precision=precision)
     if engine == "mlx-embedding":
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)

@@ -9,6 +9,8 @@ from functools import lru_cache
 from itertools import zip_longest
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.config_layout import SPARSE_ATTENTION
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention
 from exo_cli.engine.core.placement_options import EngineOptions
 
@@ -17,7 +19,9 @@ CACHE_GROWTH_TOKENS = 256
 MAX_CHECKPOINTS = 3
 """Copies of its sliding windows and recurrent states that a sequence keeps for the prefix cache."""
 MIN_CHUNK_TOKENS, MAX_CHUNK_TOKENS = 64, 2048
-"""Prefill chunk sizes. A CPU always uses the smallest."""
+"""Prefill chunk sizes. A CPU without the fast kernels always uses the smallest."""
+DENSE_CPU_CHUNK_TOKENS, MOE_CPU_CHUNK_TOKENS = 256, 512
+"""Chunk sizes of the fast kernels. A mixture of experts divides each chunk among its experts."""
 MIN_CPU_WORKSPACE_TOKENS = 4096
 """BLAS buffers and allocator slack do not shrink with the context, so a CPU's workspace covers at least this many."""
 # On a GPU, chunks above the minimum may add a fraction of the weights to the workspace, within these bounds.
@@ -26,7 +30,11 @@ _CPU_SCORE_COPIES, _GPU_SCORE_COPIES = 5, 2
 
 
 class RuntimeMemory:
-    """The sizes on one rank of an instance. `tp_size` ranks share each layer."""
+    """The sizes on one rank of an instance. `tp_size` ranks share each layer.
+
+    With `fast_kernels`, a CPU keeps keys and values in float16 and does not store attention scores. `chunk_tokens` is
+    the largest prefill chunk.
+    """
 
     def __init__(
         self,
@@ -36,12 +44,21 @@ class RuntimeMemory:
         on_cpu: bool,
         tp_size: int = 1,
         options: EngineOptions | None = None,
+        fast_kernels: bool = False,
     ) -> None:
         self.layout = card.layout or _uniform_layout(card)
         self._context_tokens, self._on_cpu, self._tp_size = context_tokens, on_cpu, tp_size
         self._kv_bits = options.kv_bits if options else None
         is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tp_size > 1)
         self._element_bytes = 4 if is_float32 else 2
+        is_fast = on_cpu and fast_kernels and card.layout is not None
+        self._kv_bytes = 2 if is_fast else self._element_bytes
+        # MLX computes the scores of a sparse attention indexer, and those of architectures that do so by hand.
+        self._streams_scores = is_fast and card.family in ARCHITECTURES and card.family not in SPARSE_ATTENTION
+        self.chunk_tokens = MIN_CHUNK_TOKENS if on_cpu else MAX_CHUNK_TOKENS
+        if self._streams_scores:
+            has_experts = any(spec.inactive_bytes for spec in self.layout.specs)
+            self.chunk_tokens = MOE_CPU_CHUNK_TOKENS if has_experts else DENSE_CPU_CHUNK_TOKENS
         # Until the next step, each sliding window and convolution state also keeps the whole chunk alive.
         self._retained_bytes_per_token = sum(
             count * self._retained_bytes(self.layout.specs[index])
@@ -49,7 +66,7 @@ class RuntimeMemory:
         )
         if on_cpu:
             kv_len = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
-            self.workspace_bytes = self.prefill_bytes(MIN_CHUNK_TOKENS, kv_len)
+            self.workspace_bytes = self.prefill_bytes(self.chunk_tokens, kv_len)
         else:
             cap = min(max(card.storage_bytes // _WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
             self.workspace_bytes = min(
@@ -100,7 +117,7 @@ class RuntimeMemory:
         size = -(-attention.n_kv_heads // self._tp_size) * attention.kv_size
         if self._kv_bits and attention.kv_group_size:
             return size * self._kv_bits // 8 + 2 * self._element_bytes * size // attention.kv_group_size
-        return size * self._element_bytes
+        return size * self._kv_bytes
 
     def _retained_bytes(self, spec: LayerSpec) -> int:
         if spec.attention and spec.attention.window:
@@ -111,12 +128,16 @@ class RuntimeMemory:
         if (attention := spec.attention) is None:
             return 0
         kv_len = min(kv_len, (attention.window or kv_len) + chunk_tokens)
+        n_heads = -(-attention.n_heads // self._tp_size)
+        if self._streams_scores:
+            # Latent attention widens each query and result to the size of the cache. A mask takes three steps to build.
+            return chunk_tokens * (bool(attention.expanded_size) * 16 * n_heads * attention.kv_size + 3 * kv_len)
         is_fused = attention.is_fused and not (self._kv_bits and attention.kv_group_size)
         copies = _CPU_SCORE_COPIES if self._on_cpu else 0 if is_fused else _GPU_SCORE_COPIES
         # Latent attention computes the scores of the rotary dimensions separately.
         per_head = (copies + bool(attention.expanded_size)) * chunk_tokens + attention.expanded_size
         mask_bytes = chunk_tokens * kv_len
-        return self._element_bytes * -(-attention.n_heads // self._tp_size) * per_head * kv_len + mask_bytes
+        return self._element_bytes * n_heads * per_head * kv_len + mask_bytes
 
 
 class CacheBudget:

@@ -318,6 +318,7 @@ class SchedulerConfig:
     speculation: SpeculationConfig | None = None
     vision: "VisionEncoder | None" = None
     uses_disk: bool = False
+    interleaved_chunk_tokens: int = INTERLEAVED_CHUNK_TOKENS
 
 
 class Scheduler:
@@ -391,7 +392,7 @@ class Scheduler:
     @property
     def _chunk_tokens(self) -> int:
         chunk_tokens = self._config.chunk_tokens
-        return min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS) if any(self._decode_batches) else chunk_tokens
+        return min(chunk_tokens, self._config.interleaved_chunk_tokens) if any(self._decode_batches) else chunk_tokens
 
     def _next_chunk(self, request: Request) -> list[int]:
         """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""

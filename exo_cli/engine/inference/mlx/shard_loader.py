@@ -10,7 +10,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
-from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
+from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
@@ -90,6 +90,8 @@ class ShardLoader:
         if ring and not ring.all_agree(wants_disk) and wants_disk:
             note = f"{self.precision.note}; prefixes are not saved: --save-prefixes is not set on every node"
             self._uses_disk, self.precision = False, replace(self.precision, note=note)
+        is_fast = device.on_gpu() or self.precision.fast_kernels
+        self._all_fast = ring.all_agree(is_fast) if ring else is_fast
         self._model = loader.load_model(
             folder, self._stage_spec, self.precision, on_progress, cancelled, self._prepare_weights
         )
@@ -142,16 +144,21 @@ class ShardLoader:
             legacy_prefixes = read_legacy_prefixes(
                 config.prefixes_folder, folder.path, self._compute_mode, config.resources.adapter_path
             )
-        # Without a layout, no workspace was reserved for larger chunks.
-        gpu_chunk_tokens = MAX_CHUNK_TOKENS if instance.model_card.layout else INTERLEAVED_CHUNK_TOKENS
+        budget = reserved_cache_budget(instance, on_cpu=not self._all_on_gpu, fast_kernels=self._all_fast)
+        chunk_tokens = budget.memory.chunk_tokens
+        if not instance.model_card.layout:  # No workspace was reserved for larger chunks.
+            chunk_tokens = min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS)
+        if not self._all_on_gpu and _tensor_parallel_size(instance) == 1:  # Stages overlap only between chunks.
+            chunk_tokens = max(MIN_CHUNK_TOKENS, chunk_tokens >> (len(instance.shards) - 1).bit_length())
         limits = SchedulerConfig(
             instance.context_tokens,
-            gpu_chunk_tokens if self._all_on_gpu else MIN_CHUNK_TOKENS,
-            reserved_cache_budget(instance, on_cpu=not self._all_on_gpu),
+            chunk_tokens,
+            budget,
             runner.available_bytes,
             speculation=speculation,
             vision=vision,
             uses_disk=self._uses_disk,
+            interleaved_chunk_tokens=max(MIN_CHUNK_TOKENS, budget.memory.chunk_tokens // 4),
         )
         return LeaderShard(
             runner, self._tokenizer, limits, folder.sampling, folder.supports_batching, profiler, legacy_prefixes
@@ -254,10 +261,12 @@ def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loa
     return replace(precision, float32_activations=float32_activations)
 
 
-def reserved_cache_budget(instance: Instance, *, on_cpu: bool) -> CacheBudget:
+def reserved_cache_budget(instance: Instance, *, on_cpu: bool, fast_kernels: bool = False) -> CacheBudget:
     """Return the memory that placement reserved for caches and prefill. A CPU rank sets the limits for its group."""
     card, tp_size = instance.model_card, _tensor_parallel_size(instance)
-    memory = RuntimeMemory(card, instance.context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=instance)
+    memory = RuntimeMemory(
+        card, instance.context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=instance, fast_kernels=fast_kernels
+    )
     return CacheBudget(memory, [shard.layers for shard in instance.shards])
 
 

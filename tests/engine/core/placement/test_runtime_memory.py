@@ -51,6 +51,28 @@ def test_every_prefill_chunk_fits_the_workspace(name, on_cpu):
         assert memory.prefill_bytes(chunk, position) <= memory.workspace_bytes
 
 
+@pytest.mark.parametrize(("name", "chunk_tokens"), [("Qwen/Qwen3-32B", 256), ("zai-org/GLM-4.7-Flash", 512)])
+def test_fast_cpu_kernels_halve_the_cache_and_keep_large_chunks(name, chunk_tokens):
+    card = make_4bit_card(name, 16 * GIB)
+    exact, fast = (RuntimeMemory(card, 32_768, on_cpu=True, fast_kernels=flag) for flag in (False, True))
+    spec = card.layout.specs[-1]
+    assert exact.cache_bytes(spec, 1000) == 2 * fast.cache_bytes(spec, 1000)
+    assert (exact.chunk_tokens, fast.fit_chunk(fast.chunk_tokens, 32_000)) == (64, chunk_tokens)
+    assert fast.workspace_bytes < exact.workspace_bytes
+
+
+def test_one_node_without_fast_kernels_keeps_the_float32_reservation():
+    def reserve(*flags):
+        sizes = {"memory_bytes": 64 * GIB, "model_memory_bytes": 60 * GIB}
+        nodes = {
+            name: make_node_facts(name, fast_kernels=flag, **sizes) for name, flag in zip("ab", flags, strict=True)
+        }
+        command = make_place_command(make_4bit_card("Qwen/Qwen3-32B", 18 * GIB), context_tokens=32_768)
+        return plan_placement(make_state(nodes=nodes), command).shards[0].memory_bytes
+
+    assert reserve(True, True) + 8 * GIB < reserve(True, None) == reserve(None, None)
+
+
 def test_chunks_shrink_only_where_scores_are_materialized():
     latent, fused = (
         RuntimeMemory(make_4bit_card(name), CONTEXT, on_cpu=False) for name in (DEEPSEEK, "Qwen/Qwen3-32B")

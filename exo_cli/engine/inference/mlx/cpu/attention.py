@@ -16,10 +16,10 @@ from exo_cli.engine.inference.mlx.cpu.decode_attention import (
     compile_decode_attention,
     compile_merge_parts,
 )
-from exo_cli.engine.inference.mlx.cpu.jit import Array
+from exo_cli.engine.inference.mlx.cpu.jit import Array, buffer_address
 from exo_cli.engine.inference.mlx.cpu.operation import ArraySpec, CaptureError, Operation, Step, apply, capture
 from exo_cli.engine.inference.mlx.cpu.prefill_attention import MAX_TASK_QUERIES, compile_prefill_attention
-from exo_cli.engine.inference.mlx.cpu.strided import ArrayTable, index_grid
+from exo_cli.engine.inference.mlx.cpu.strided import describe_arrays, index_grid
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
 
 MAX_DECODE_POSITIONS = 8
@@ -57,36 +57,35 @@ class AttentionOperation(Operation):
     def plan_attention(
         self, queries: Array, sinks: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
-        """Plan the rounds. `kv` are the keys, the values and the RoPE keys, and the last rows of `self.table`."""
+        """Plan the rounds. `kv` are the last arrays of `AttentionOperands`, and the last rows of `self.table`."""
         (batch_size, n_heads, length, _), (out, partials, *_) = queries.shape, outputs
         sinks = (_NO_SINKS if sinks is None else sinks)[:, None]
-        self.table = ArrayTable(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
-        kind, pointers, rows, kv_heads = self.kind, self.table.pointers, range(batch_size), range(self.n_kv_heads)
+        self.table = describe_arrays(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
+        kind, table, rows, kv_heads = self.kind, buffer_address(self.table), range(batch_size), range(self.n_kv_heads)
         if length <= MAX_DECODE_POSITIONS:
             parts = index_grid(rows, range(length), kv_heads, range(self._n_parts))
             positions = index_grid(rows, range(length))
             return [
-                build_tasks(compile_decode_attention(kind), *pointers, *parts, self._n_parts),
-                build_tasks(compile_merge_parts(kind), *pointers, *positions, n_heads, self._n_parts),
+                build_tasks(compile_decode_attention(kind), table, *parts, self._n_parts),
+                build_tasks(compile_merge_parts(kind), table, *positions, n_heads, self._n_parts),
             ]
         n_queries = length * kind.group_size
         step = min(-(-n_heads * length // (_MIN_TASKS * _QUERY_MULTIPLE)) * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
         first, row, kv_head = index_grid(range(0, n_queries, step), rows, kv_heads)
         count = np.minimum(step, n_queries - first)
-        return [build_tasks(compile_prefill_attention(kind), *pointers, row, kv_head, first, count)]
+        return [build_tasks(compile_prefill_attention(kind), table, row, kv_head, first, count)]
 
 
 class _MaskedAttention(AttentionOperation):
-    """Takes queries, keys, values, RoPE keys if its kind has them, and perhaps sinks."""
+    """Takes queries, the last arrays of `AttentionOperands`, and sinks."""
 
     def __init__(self, kind: AttentionKind, n_kv_heads: int, visible: KeyRanges) -> None:
         super().__init__(kind, n_kv_heads)
         self._visible = visible
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        queries, keys, values, *rest = inputs
-        rope_keys = rest.pop(0) if self.kind.rope_width else None
-        return self.plan_attention(queries, rest[0] if rest else None, outputs, self._visible, keys, values, rope_keys)
+        queries, *kv, sinks = inputs
+        return self.plan_attention(queries, sinks, outputs, self._visible, *kv)
 
 
 def attention(
@@ -105,17 +104,38 @@ def attention(
     `sinks` [H] are scores that join the softmax without a value. A `softcap` limits the scores to
     `softcap * tanh(scores / softcap)`. `rope_keys` are the last features of the keys.
     """
-    (batch_size, n_heads, length, width), (_, n_kv_heads, kv_len, key_width) = queries.shape, keys.shape
     kv = [keys, values] if rope_keys is None else [keys, values, rope_keys]
-    if n_heads % n_kv_heads or width != key_width + sum(array.shape[-1] for array in kv[2:]):
-        raise ValueError(f"queries of shape {queries.shape} do not match keys of shape {keys.shape}")
     dtype = "float16" if all(array.dtype == mx.float16 for array in kv) else "float32"
+    widths = keys.shape[3], 0 if rope_keys is None else rope_keys.shape[3], values.shape[3]
+    kind = AttentionKind(queries.shape[1] // keys.shape[1], *widths, dtype, scale, softcap)
+    return _attend(kind, queries, [array.astype(getattr(mx, dtype)) for array in kv], mask, sinks)
+
+
+def quantized_attention(
+    queries: mx.array,
+    keys: Sequence[mx.array],
+    values: Sequence[mx.array],
+    scale: float,
+    mask: Any,
+    group_size: int = 64,
+    bits: int = 8,
+) -> mx.array:
+    """Compute mlx-lm's attention for a 4-bit or 8-bit cache, whose keys and values are (words, scales, biases)."""
+    key_width, value_width = (array[0].shape[3] * 32 // bits for array in (keys, values))
+    kind = AttentionKind(queries.shape[1] // keys[0].shape[1], key_width, 0, value_width, "int8", scale)
+    kv = [keys[0], values[0], *(array.astype(mx.float32) for array in (*keys[1:], *values[1:]))]
+    return _attend(kind._replace(bits=bits, quantization_group=group_size), queries, kv, mask).astype(queries.dtype)
+
+
+def _attend(
+    kind: AttentionKind, queries: mx.array, kv: list[mx.array], mask: Any, sinks: mx.array | None = None
+) -> mx.array:
+    (batch_size, n_heads, length, width), (_, n_kv_heads, kv_len, _) = queries.shape, kv[0].shape
+    if (n_heads, width) != (n_kv_heads * kind.group_size, kind.query_width):
+        raise ValueError(f"queries of shape {queries.shape} do not match keys of shape {kv[0].shape}")
     visible = key_ranges(mask, (batch_size, n_heads, length, kv_len))
-    widths = key_width, width - key_width, values.shape[-1]
-    kind = AttentionKind(n_heads // n_kv_heads, *widths, dtype, scale, softcap, has_bias=visible[1] is not None)
-    operation = _MaskedAttention(kind, n_kv_heads, visible)
-    inputs = [queries.astype(mx.float32), *(array.astype(getattr(mx, dtype)) for array in kv)]
-    inputs += [] if sinks is None else [sinks.astype(mx.float32)]
+    operation = _MaskedAttention(kind._replace(has_bias=visible[1] is not None), n_kv_heads, visible)
+    inputs = [queries.astype(mx.float32), *kv, mx.array(_NO_SINKS) if sinks is None else sinks.astype(mx.float32)]
     return apply(operation, inputs, operation.output_specs(queries))[0].swapaxes(1, 2)
 
 

@@ -2,14 +2,13 @@
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value
-from exo_cli.engine.inference.mlx.cpu.jit import LONG
+from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, LONG
 from exo_cli.engine.inference.mlx.cpu.strided import StridedArray
 
-N_POINTERS = 10
-"""The table and the nine arrays of `AttentionOperands`."""
 LOG2_E = 1 / math.log(2)
 MASKED_SCORE = -1e30
 """The initial maximum of an online softmax. Masked keys score lower still, so a fully masked query gives zeros."""
@@ -26,8 +25,11 @@ class AttentionKind(NamedTuple):
     value_width: int
     kv_dtype: str
     scale: float
-    softcap: float
-    has_bias: bool
+    softcap: float = 0.0
+    has_bias: bool = False
+    bits: int = 0
+    """4 or 8 for a quantized cache, with a scale and a bias for every `quantization_group` features."""
+    quantization_group: int = 0
 
     @property
     def query_width(self) -> int:
@@ -41,14 +43,52 @@ class AttentionKind(NamedTuple):
         return (growth - 1.0) / (growth + 1.0) * (self.softcap * LOG2_E)
 
 
+@dataclass(frozen=True, slots=True)
+class QuantizedRow:
+    """A feature of a quantized key or value, which is read like a `Pointer`."""
+
+    kind: AttentionKind
+    data: Pointer
+    scales: Pointer
+    biases: Pointer
+    column: Value
+
+    def __add__(self, offset: Value | int) -> "QuantizedRow":
+        return replace(self, column=self.column + offset)
+
+    def load(self, lanes: int) -> Value:
+        group, levels = self.column // self.kind.quantization_group, self._bytes.load(lanes * self.kind.bits // 8)
+        if self.kind.bits == 4:
+            order = [index + half for index in range(lanes // 2) for half in (0, lanes // 2)]
+            levels = (levels & 15).shuffle(order, levels >> 4)
+        return levels.convert("uitofp", FLOAT).multiply_add((self.scales + group).load(), (self.biases + group).load())
+
+    def prefetch_to_l2(self) -> None:
+        self._bytes.prefetch_to_l2()
+
+    @property
+    def _bytes(self) -> Pointer:
+        return self.data + self.column // (8 // self.kind.bits)
+
+
+Row = Pointer | QuantizedRow
+
+
 class AttentionOperands:
-    """A kernel's view of the arrays of an `AttentionOperation`, for one batch row and KV head."""
+    """A kernel's view of the arrays of an `AttentionOperation`, for one batch row and KV head.
+
+    The last arrays are the keys, the values, and then the RoPE keys or the scales and biases of both, if there are any.
+    """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, row: Value, kv_head: Value) -> None:
-        dtypes = [*["float32"] * 4, "int32", "float32", *[kind.kv_dtype] * 3]
-        arrays = [StridedArray(emitter, index, dtype) for index, dtype in enumerate(dtypes)]
-        self.queries, self.out, self.sinks, self.partials, self._bounds, self.bias = arrays[:6]
-        self._keys, self._values, self._rope_keys = arrays[6:]
+        self.queries, self.out, self.sinks, self.partials = (StridedArray(emitter, index) for index in range(4))
+        self._bounds, self.bias = StridedArray(emitter, 4, "int32"), StridedArray(emitter, 5)
+        self._keys, self._values, self._rope_keys = (
+            [StridedArray(emitter, index, kind.kv_dtype)] if index < 8 or kind.rope_width else [] for index in (6, 7, 8)
+        )
+        if kind.bits:
+            self._keys += [StridedArray(emitter, index) for index in (8, 9)]
+            self._values += [StridedArray(emitter, index) for index in (10, 11)]
         self._kind, self._row, self._kv_head = kind, row, kv_head
         self._capacity = (self._bounds.at(row) + 2).load().convert("sext", LONG)
 
@@ -57,7 +97,7 @@ class AttentionOperands:
         bounds = self._bounds.at(self._row, position)
         return bounds.load().convert("sext", LONG), (bounds + 1).load().convert("sext", LONG)
 
-    def key_parts(self, indices: Sequence[Value]) -> list[tuple[list[Pointer], int, int]]:
+    def key_parts(self, indices: Sequence[Value]) -> list[tuple[list[Row], int, int]]:
         """Return the addresses of some keys, the offset in the query and the width, for each array of keys."""
         kind = self._kind
         parts = (self._keys, 0, kind.key_width), (self._rope_keys, kind.key_width, kind.rope_width)
@@ -67,12 +107,13 @@ class AttentionOperands:
             if width
         ]
 
-    def value(self, index: Value) -> Pointer:
+    def value(self, index: Value) -> Row:
         return self._locate(self._values, index)
 
-    def _locate(self, array: StridedArray, index: Value) -> Pointer:
+    def _locate(self, arrays: list[StridedArray], index: Value) -> Row:
         slot = (index - self._capacity).replace(index.less_than(self._capacity), index)
-        return array.at(self._row, self._kv_head, slot)
+        data, *scaling = (array.at(self._row, self._kv_head, slot) for array in arrays)
+        return QuantizedRow(self._kind, data, scaling[0], scaling[1], slot.like(0)) if scaling else data
 
 
 def softmax_weight(exponent: Value) -> Value:

@@ -10,10 +10,10 @@ import numpy as np
 from exo_cli.engine.inference.mlx.cpu.attention import AttentionOperation
 from exo_cli.engine.inference.mlx.cpu.attention_operands import AttentionKind
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
-from exo_cli.engine.inference.mlx.cpu.jit import INT, LONG, Array, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.jit import INT, LONG, Array, CompiledKernel, buffer_address
 from exo_cli.engine.inference.mlx.cpu.kv_buffers import Buffers, reserve_positions
 from exo_cli.engine.inference.mlx.cpu.operation import Step, apply
-from exo_cli.engine.inference.mlx.cpu.strided import ArrayTable, StridedArray, index_grid, vector_lanes
+from exo_cli.engine.inference.mlx.cpu.strided import StridedArray, describe_arrays, index_grid, vector_lanes
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
 
 _NO_WINDOW = 1 << 30
@@ -40,7 +40,7 @@ def cached_attention(
     """
     n_kv_heads, key_width, width = keys.shape[1], keys.shape[3], values.shape[3]
     widths = (key_width, width, key_width) if is_latent else (key_width, 0, width)
-    kind = AttentionKind(queries.shape[1] // n_kv_heads, *widths, "float16", scale, softcap, has_bias=False)
+    kind = AttentionKind(queries.shape[1] // n_kv_heads, *widths, "float16", scale, softcap)
     operation = _CachedAttention(kind, n_kv_heads, window or _NO_WINDOW, is_shared)
     inputs = [array.astype(mx.float32) for array in (queries, keys, values, sinks) if array is not None]
     outputs = [*operation.output_specs(queries), ((queries.shape[0], queries.shape[2], 3), mx.int32)]
@@ -60,19 +60,19 @@ class _CachedAttention(AttentionOperation):
         self._key_shape, self._value_width, self._buffers = keys.shape, values.shape[3], None
         batch_size, n_kv_heads, length, key_width = keys.shape
         self._cursor = np.zeros(4 + batch_size, np.int32)  # The first new index, the oldest, capacity, window, padding.
-        self._append_table = ArrayTable(keys, values, bounds, self._cursor, None, None)
+        self._append_table = describe_arrays(keys, values, bounds, self._cursor, None, None)
         row, first = index_grid(range(batch_size), range(0, length, _TASK_POSITIONS))
         count, kernel = np.minimum(_TASK_POSITIONS, length - first), _compile_append(key_width, self._value_width)
         return [
-            build_tasks(kernel, *self._append_table.pointers, row, first, count, n_kv_heads),
+            build_tasks(kernel, buffer_address(self._append_table), row, first, count, n_kv_heads),
             *self.plan_attention(queries, sinks[0] if sinks else None, outputs, (bounds, None), None, None, None),
         ]
 
     def bind(self, cache: Any) -> None:
         buffers = cache.buffers if self._is_shared else reserve_positions(cache, self._key_shape, self._value_width)
         if buffers is not self._buffers:
-            self._buffers, self._append_table.rows[-2:] = buffers, buffers.rows
-            self.table.rows[-3:] = buffers.rows[[0, 0, 1] if self.kind.rope_width else [0, 1, 1]]
+            self._buffers, self._append_table[-2:] = buffers, buffers.rows
+            self.table[-3:] = buffers.rows[[0, 0, 1] if self.kind.rope_width else [0, 1, 1]]
             self._cursor[2:] = 0
             self._cursor[2:4] = buffers.capacity, min(self._window, getattr(cache, "max_size", _NO_WINDOW))
         self._cursor[0], self._cursor[1] = buffers.start, buffers.oldest
@@ -82,9 +82,9 @@ class _CachedAttention(AttentionOperation):
 
 @cache
 def _compile_append(key_width: int, value_width: int) -> CompiledKernel:
-    """Compile a kernel that takes the arrays, a batch row, a first position, their number and that of KV heads."""
+    """Compile a kernel that takes the table, a batch row, a first position, their number and that of KV heads."""
 
-    @jit(7, 4)
+    @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
         row, first, count, n_kv_heads = emitter.integers
         dtypes = "float32", "float32", "int32", "int32", "float16", "float16"

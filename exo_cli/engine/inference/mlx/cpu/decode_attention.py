@@ -12,7 +12,6 @@ from functools import cache
 from exo_cli.engine.inference.mlx.cpu.attention_operands import (
     LOG2_E,
     MASKED_SCORE,
-    N_POINTERS,
     AttentionKind,
     AttentionOperands,
     softmax_weight,
@@ -25,14 +24,14 @@ from exo_cli.engine.inference.mlx.cpu.strided import vector_lanes
 PARTIAL_HEADER = 32
 """A head's partial result is its highest score and its sum of weights, a vector each, and then its weighted values."""
 _SUM_OFFSET = 16
-_KEY_BLOCK, _KEY_TILE, _MIN_PART_KEYS = 32, 4, 128
+_KEY_BLOCK, _KEY_TILE, _MIN_PART_KEYS = 64, 4, 128
 
 
 @cache
 def compile_decode_attention(kind: AttentionKind) -> CompiledKernel:
-    """Compile a kernel that takes the operands, a batch row, a position, a KV head, a part and the number of parts."""
+    """Compile a kernel that takes the table, a batch row, a position, a KV head, a part and the number of parts."""
 
-    @jit(N_POINTERS, 5)
+    @jit(1, 5)
     def kernel(emitter: Emitter) -> None:
         _DecodeEmitter(emitter, kind).emit()
 
@@ -98,7 +97,7 @@ class _DecodeEmitter:
             for rows, offset, width in operands.key_parts(indices):
                 with emitter.loop(width, lanes) as column:
                     for index in range(0, _KEY_TILE, 2):  # Two vectors of each row share a cache line.
-                        (rows[0] + (_KEY_BLOCK * width + index * lanes) + column * _KEY_TILE).prefetch()
+                        (rows[0] + (_KEY_BLOCK * width + index * lanes) + column * _KEY_TILE).prefetch_to_l2()
                     keys = [(row + column).load(lanes) for row in rows]
                     for query, head_totals in zip(queries, totals, strict=True):
                         features = (query + offset + column).load(lanes)
@@ -155,7 +154,7 @@ class _DecodeEmitter:
             with emitter.loop(count) as key:
                 row = self._operands.value(start + key) + first_column
                 for column in columns[::2]:
-                    (upcoming + key * columns.stop + column).prefetch()
+                    (upcoming + key * columns.stop + column).prefetch_to_l2()
                 values = [(row + column).load(lanes) for column in columns]
                 for head, head_totals in zip(heads, totals, strict=True):
                     weight = (self._weights + head * _KEY_BLOCK + key).load()
@@ -168,10 +167,10 @@ class _DecodeEmitter:
 
 @cache
 def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
-    """Compile a kernel that takes the operands, a batch row, a position, and the numbers of heads and parts."""
+    """Compile a kernel that takes the table, a batch row, a position, and the numbers of heads and parts."""
     lanes, width = vector_lanes(*kind[1:4]), kind.value_width
 
-    @jit(N_POINTERS, 4)
+    @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
         row, position, n_heads, n_parts = emitter.integers
         operands, zero = AttentionOperands(emitter, kind, row, row), emitter.constant([0.0] * lanes)

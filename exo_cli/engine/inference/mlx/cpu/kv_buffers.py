@@ -14,7 +14,7 @@ import numpy as np
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.jit import Array
-from exo_cli.engine.inference.mlx.cpu.strided import describe_array
+from exo_cli.engine.inference.mlx.cpu.strided import describe_arrays
 from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
@@ -61,14 +61,14 @@ class Buffers:
     """A cache's keys and values as kernels see them. Indices from `capacity` wrap around to 0.
 
     Attributes:
-        rows: The arrays' rows for an `ArrayTable`.
+        rows: Their table from `describe_arrays`.
         oldest: The index of the oldest position, from which a row's left padding counts.
         start: The index of the first position that was last reserved.
     """
 
     def __init__(self, keys: mx.array, values: mx.array) -> None:
         self._keys, self._values = weakref.ref(keys), weakref.ref(values)
-        self.rows = np.array([describe_array(np.asarray(array), is_absolute=True) for array in (keys, values)])
+        self.rows = describe_arrays(np.asarray(keys), np.asarray(values))
         self.capacity, self._is_shared = keys.shape[2], False
         self.oldest = self.start = 0
 

@@ -14,9 +14,9 @@ from functools import cache
 from exo_cli.engine.inference.mlx.cpu.attention_operands import (
     LOG2_E,
     MASKED_SCORE,
-    N_POINTERS,
     AttentionKind,
     AttentionOperands,
+    Row,
     softmax_weight,
 )
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable, jit, vector_type
@@ -36,12 +36,12 @@ _MULTIPLY_PAIRS = {8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.51
 
 @cache
 def compile_prefill_attention(kind: AttentionKind) -> CompiledKernel:
-    """Compile a kernel that takes the operands, a batch row, a KV head, a first query and a number of queries.
+    """Compile a kernel that takes the table, a batch row, a KV head, a first query and a number of queries.
 
     The queries of a KV head are numbered by position, then by head.
     """
 
-    @jit(N_POINTERS, 4)
+    @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
         _PrefillEmitter(emitter, kind).emit()
 
@@ -125,7 +125,7 @@ class _PrefillEmitter:
                 task_first.value, task_end.value = task_first.value.at_most(first), task_end.value.at_least(end)
         return task_first.value, task_end.value
 
-    def _pack_row(self, parts: list[tuple[Pointer, int, int]], target: Pointer) -> Value:
+    def _pack_row(self, parts: list[tuple[Row, int, int]], target: Pointer) -> Value:
         """Store the parts (address, offset, width) of a query or key as words. Return the scale that restores it."""
         emitter, lanes = self._emitter, self._row_lanes
         scale = one = Value(emitter.builder, FLOAT(1.0))
@@ -139,7 +139,7 @@ class _PrefillEmitter:
         inverse = one / scale
         for source, offset, width in parts:
             with emitter.loop(width, lanes) as column:
-                (source + 4 * width + column).prefetch()
+                (source + 4 * width + column).prefetch_to_l2()
                 features = (source + column).load(lanes)
                 packed = _round(features, inverse).convert("trunc", SHORT) if self._is_int16 else features
                 (target + (column + offset) // self._per_word).store(packed)
@@ -157,7 +157,7 @@ class _PrefillEmitter:
                 largest = emitter.accumulator(lanes)
                 with emitter.loop(width, lanes) as column:
                     source = self._operands.value(index) + column
-                    (source + 4 * width).prefetch()
+                    (source + 4 * width).prefetch_to_l2()
                     largest.value = largest.value.at_least(source.load(lanes).math("fabs"))
                 scale = largest.value.reduce(Value.at_least).at_least(1e-8) * (1 / _MAX_VALUE)
                 (self._value_scales + key).store(scale)

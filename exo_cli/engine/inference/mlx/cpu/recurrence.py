@@ -16,9 +16,9 @@ import numpy as np
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.attention_operands import sum_each
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
-from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, buffer_address
 from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, apply
-from exo_cli.engine.inference.mlx.cpu.strided import ArrayTable, StridedArray, index_grid, vector_lanes
+from exo_cli.engine.inference.mlx.cpu.strided import StridedArray, describe_arrays, index_grid, vector_lanes
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
@@ -99,17 +99,17 @@ class _Scan(Operation):
         _, k, v, decay, *_ = inputs
         (batch_size, length, n_heads, value_width), (n_key_heads, key_width) = v.shape, k.shape[2:]
         kernel = _compile_scan(key_width, value_width, is_delta=self._is_delta, has_vector_decay=decay.shape[-1] > 1)
-        self._table = ArrayTable(*inputs, *outputs)
+        self._table = describe_arrays(*inputs, *outputs)
         row, head = index_grid(range(batch_size), range(n_heads))
-        return [build_tasks(kernel, *self._table.pointers, row, head, head // (n_heads // n_key_heads), length)]
+        return [build_tasks(kernel, buffer_address(self._table), row, head, head // (n_heads // n_key_heads), length)]
 
 
 @cache
 def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vector_decay: bool) -> CompiledKernel:
-    """Compile a kernel that takes the arrays, a batch row, a head, its key head and L."""
+    """Compile a kernel that takes the table, a batch row, a head, its key head and L."""
     lanes = vector_lanes(key_width, value_width)
 
-    @jit(9, 4)
+    @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
         row, head, key_head, length = emitter.integers
         q, k, v, decay, beta, state, out, new_state = (StridedArray(emitter, index) for index in range(8))
@@ -178,17 +178,19 @@ class _DepthwiseConv(Operation):
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         batch_size, length, channels = outputs[0].shape
-        self._table, step = ArrayTable(*inputs, *outputs), max(1, _CONV_TASK_OUTPUTS // channels)
+        self._table, step = describe_arrays(*inputs, *outputs), max(1, _CONV_TASK_OUTPUTS // channels)
         row, first = index_grid(range(batch_size), range(0, length, step))
         kernel = _compile_conv(inputs[1].size // channels, vector_lanes(channels))
-        return [build_tasks(kernel, *self._table.pointers, row, first, np.minimum(step, length - first), channels)]
+        return [
+            build_tasks(kernel, buffer_address(self._table), row, first, np.minimum(step, length - first), channels)
+        ]
 
 
 @cache
 def _compile_conv(size: int, lanes: int) -> CompiledKernel:
-    """Compile a kernel that takes the arrays, a batch row, a first position, their number and C."""
+    """Compile a kernel that takes the table, a batch row, a first position, their number and C."""
 
-    @jit(4, 4)
+    @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
         row, first, count, channels = emitter.integers
         x, weight, out = (StridedArray(emitter, index) for index in range(3))

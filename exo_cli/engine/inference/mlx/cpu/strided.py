@@ -1,7 +1,7 @@
 """Strided arrays as kernel arguments.
 
-A task holds the address of a table and then those of its arrays. The table has an offset and the strides of each array.
-An array that moves between runs, such as a KV cache, has address 0 in the tasks and its real address as the offset.
+A task has room for only a few integers, so it holds the address of a table with each array's address and strides.
+Pointing the tasks at other buffers, such as those of another KV cache, changes only the table.
 """
 
 from collections.abc import Sequence
@@ -10,35 +10,28 @@ from functools import lru_cache
 import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value
-from exo_cli.engine.inference.mlx.cpu.jit import Array, buffer_address, host_features
+from exo_cli.engine.inference.mlx.cpu.jit import Array, host_features, ir
 
 _AXES = 3
 
 
-def describe_array(array: Array | None, *, is_absolute: bool = False) -> list[int]:
-    """Return an array's row of the table. The last axis must be contiguous, and others of length 1 broadcast."""
-    if array is None:
-        return [0] * (1 + _AXES)
-    strides = [stride * (size > 1) for size, stride in zip(array.shape[:-1], array.strides, strict=False)]
-    return [array.ctypes.data * is_absolute, *strides, *[0] * (_AXES - len(strides))]
-
-
-class ArrayTable:
-    """Describes arrays to a kernel, whose tasks start with `pointers`. It must outlive the tasks."""
-
-    def __init__(self, *arrays: Array | None) -> None:
-        self.rows = np.array([describe_array(array) for array in arrays], np.int64)
-        self.pointers = [buffer_address(self.rows), *(0 if array is None else array.ctypes.data for array in arrays)]
+def describe_arrays(*arrays: Array | None) -> Array:
+    """Return the table. Each last axis must be contiguous, and other axes of length 1 broadcast."""
+    table = np.zeros((len(arrays), 1 + _AXES), np.int64)
+    for row, array in zip(table, arrays, strict=True):
+        if array is not None:
+            strides = (stride * (size > 1) for size, stride in zip(array.shape[:-1], array.strides, strict=False))
+            row[: array.ndim] = array.ctypes.data, *strides
+    return table
 
 
 class StridedArray:
-    """A kernel's view of the array at `index` in its `ArrayTable`."""
+    """A kernel's view of the array at `index` in the table, which is its first argument."""
 
     def __init__(self, emitter: Emitter, index: int, dtype: str = "float32") -> None:
-        table, *addresses = emitter.pointers
-        row = table.cast("int64") + (1 + _AXES) * index
-        offset, *self._strides = ((row + field).load() for field in range(1 + _AXES))
-        self._bytes, self._dtype = addresses[index].cast("int8") + offset, dtype
+        row, builder = emitter.pointers[0].cast("int64") + (1 + _AXES) * index, emitter.builder
+        self._bytes, self._dtype = Pointer(builder, builder.load(row.ir, typ=ir.PointerType()), "int8"), dtype
+        self._strides = [(row + 1 + axis).load() for axis in range(_AXES)]
 
     def at(self, *indices: Value | int) -> Pointer:
         """Return the address of the vector at these leading indices."""
