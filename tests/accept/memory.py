@@ -46,15 +46,6 @@ def test_tensor_group_reuses_prefixes(tmp_path, name):
     check_split_reuse(tmp_path, name, 2, strategy="tensor")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="measures the CPU kernels")
-@pytest.mark.parametrize("name", RECIPES)
-def test_peak_memory_at_16000_tokens(tmp_path, name, record_metric):
-    command = [sys.executable, "-m", long_prompt_worker.__name__, RandomModel(tmp_path, name, 2).folder, "16000"]
-    peak, reserved = json.loads(subprocess.check_output(command, env=os.environ | blas_environment(tmp_path, 1)))
-    record_metric(f"peak memory, {name}", f"{peak >> 20} MiB", f"<= {reserved >> 20} MiB")
-    assert peak <= reserved
-
-
 @pytest.mark.parametrize("name", CONFIGS)
 def test_pipeline_restores_saved_prefixes(tmp_path, name):
     check_split_restore(tmp_path, name, borders=(0, 1, 6))

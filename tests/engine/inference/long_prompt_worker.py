@@ -31,7 +31,7 @@ def main(folder, tokens):
     engine, card = load_engine(Path(folder), int(tokens))
     prompt = "".join(random.Random(0).choices(string.ascii_letters, k=int(tokens) - 100))
     engine.add_request("t", make_chat_params(prompt, max_tokens=16), lambda: False)
-    while engine.has_unfinished_requests:
+    while engine._scheduler.has_unfinished_requests:
         list(engine.step())
     assert engine._leader.model_runner.kv_caches.size_bytes, "the request left a cached prefix"
     reserved = estimate_memory(card, "mlx", int(tokens), fast_kernels=True).total_bytes(card.n_layers, is_first=True)
