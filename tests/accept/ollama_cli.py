@@ -36,14 +36,18 @@ def test_ollama_manages_a_model(new_home, tmp_path):
             assert result.returncode == 0, result.stderr
             return result.stdout
 
+        def list_names():
+            return {line.split()[0] for line in ollama("list").splitlines()[1:]}
+
+        others = list_names()
         ollama("pull", "org/tiny")
         assert "context length" in ollama("show", "org/tiny")
         home.exo("models", "add", "brief", "--from", "org/tiny", "--context", 64).ok()
-        assert [line.split()[0] for line in ollama("list").splitlines()[1:]] == ["brief", "org/tiny"]
+        assert list_names() - others == {"brief", "org/tiny"}
         assert ollama("run", "brief", "hello", "--keepalive", "30m").strip()
         [running] = ollama("ps").splitlines()[1:]
         assert "minutes from now" in running
         ollama("stop", "org/tiny")
         assert ollama("ps").splitlines()[1:] == []
         ollama("rm", "brief", "org/tiny")
-        assert ollama("list").splitlines()[1:] == []
+        assert list_names() == others

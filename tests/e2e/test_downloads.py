@@ -131,7 +131,7 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
     files = {path.name: path.read_bytes() for path in write_model(tmp_path / "m", "llama").iterdir()}
     with serve_hub(FakeHub(files=files, chunk_delay_seconds=0.6)) as hub:
         first, second = new_home(), new_home()
-        for home, options in ((first, {}), (second, {"peer": first})):
+        for home, options in ((first, {"name": "a"}), (second, {"name": "b", "peer": first})):
             home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
             home.start(**options)
         wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")

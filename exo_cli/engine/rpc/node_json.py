@@ -8,6 +8,7 @@ import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
@@ -125,7 +126,7 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     """
     state, link = node.state, master_link_item(node)
     nodes, instances = node_items(node), instance_items(state)
-    problems = [*_node_problems(node, link, nodes), *_instance_problems(instances)]
+    problems = [*_node_problems(node, link, nodes), *_instance_problems(state, instances)]
     broken_links = list(link_problem_items(state))
     problems += [_problem_item(item["id"], item["what"]) for item in broken_links if not item["fallback"]]
     heartbeats = node.replica.membership.peers
@@ -189,14 +190,15 @@ def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]
             yield _problem_item(member_id, f"({member['name']}) is not responding")
 
 
-def _instance_problems(instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
+def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
     for instance in instances:
         if instance["status"] != "ready":
             status, progress = instance["status"], instance["progress"] or ""
             message = f"({instance['model']}) is {progress if progress.startswith(status) else f'{status}: {progress}'}"
             item = _problem_item(instance["instance_id"], message, fatal=instance["status"] == "failed")
             has_trouble = item["fatal"] or instance["error"] or instance["pending_reason"]
-            yield item if has_trouble else {**item, "starting": True}
+            is_blocked = (placed := state.instances.get(item["id"])) and find_blocked_hop(state, placed)
+            yield item if has_trouble or is_blocked else {**item, "starting": True}
 
 
 def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:
