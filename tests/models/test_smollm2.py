@@ -41,9 +41,9 @@ TENSOR_TYPES = {
 }
 
 # Limits on the mean absolute logprob error, in nats.
-FLOAT32_TOLERANCE = 0.03
-# The CPU kernels round the activations of 4-bit matrices to 8 bits.
-INT8_TOLERANCE, INT8_VARIANTS = 0.15, ("Q4_0", "Q4_K_M", "converted")
+FLOAT32_TOLERANCE, FLOAT_VARIANTS = 0.03, ("F16", "BF16", "published")
+# The CPU kernels round the activations of quantized matrices to 8 bits.
+INT8_TOLERANCE = 0.15
 # llama.cpp rounds activations to 8 or 16 bits, and MLX computes in 16 bits on a GPU.
 LOW_PRECISION_TOLERANCE = 0.3
 
@@ -165,7 +165,7 @@ def test_logprobs_match_reference(case, run, model_cache, record_property):
     assert run.answer["usage"]["prompt_tokens"] == len(prompt)
     steps = run.answer["logprobs"]["content"]
     completion = tuple(step["token_id"] for step in steps)
-    cpu_tolerance = INT8_TOLERANCE if case.variant in INT8_VARIANTS else FLOAT32_TOLERANCE
+    cpu_tolerance = FLOAT32_TOLERANCE if case.variant in FLOAT_VARIANTS else INT8_TOLERANCE
     tolerance = cpu_tolerance if case.engine == "mlx" and is_linux_cpu(run.backends) else LOW_PRECISION_TOLERANCE
     if case.engine == "llamacpp":
         expected = reference.llama_cpp_logprobs(model_cache.program("llama-server"), run.path, prompt, completion)
@@ -210,6 +210,10 @@ def test_4bit_perplexity_is_within_one_percent_of_mlx_lm(size, model_cache, get_
     if not is_linux_cpu(node.backends):
         pytest.skip("the int8 kernels are for Linux nodes without a GPU")
     _, path = prepare_model(Case(size, "converted"), model_cache, node)
+    check_perplexity(path, tmp_path, record_property)
+
+
+def check_perplexity(path, tmp_path, record_property):
     command = [sys.executable, "-m", "tests.models.perplexity", path]
     output = subprocess.check_output(command, env=os.environ | blas_environment(tmp_path, 1))
     expected, actual = map(float, output.split())

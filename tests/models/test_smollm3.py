@@ -1,11 +1,14 @@
 """SmolLM3-3B, a reasoning model, converted to 4 bits, on one node and split over two."""
 
 import json
+import sys
 
 import pytest
 
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.quantize import quantize_model
 from tests.models.model_cache import REPOS
-from tests.models.test_smollm2 import convert_model
+from tests.models.test_smollm2 import check_perplexity, convert_model
 from tests.models.test_tool_calling import MESSAGES, TOOLS
 
 pytestmark = pytest.mark.timeout(3600)
@@ -52,3 +55,11 @@ def test_chooses_a_valid_tool_call(chat, tmp_path):
     answer = chat("--no-think", "--tools", tmp_path / "tools.json", MESSAGES[0]["content"])
     calls = [(call["name"], json.loads(call["arguments"])) for call in answer.get("calls", ())]
     assert calls == [("get_weather", {"city": "Oslo"})], answer
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_perplexity_is_within_one_percent_of_mlx_lm(bits, pytestconfig, model_cache, tmp_path, record_property):
+    if pytestconfig.getoption("models") not in ("all", "3b") or sys.platform != "linux" or device.on_gpu():
+        pytest.skip("needs --models=3b, on Linux without a GPU")
+    path = quantize_model(model_cache.checkpoint("3b"), model_cache.root / f"SmolLM3-3B-{bits}bit", bits)
+    check_perplexity(path, tmp_path, record_property)

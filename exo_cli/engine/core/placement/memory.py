@@ -181,8 +181,7 @@ def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
         return speed.float16 * 16 / bits
     if bits == 4:
         return speed.int4
-    # A GPU is limited by the bytes it reads. A CPU unpacks all other widths as it does 8 bits.
-    return min(speed.int4, speed.int8 * 8 / bits) if has_gpu(facts) else speed.int8
+    return min(speed.int4, speed.int8 * 8 / bits)  # The limit is the bytes read, or else unpacking them.
 
 
 def estimate_parameter_count(card: ModelCard) -> int:

@@ -1,6 +1,6 @@
 """Measure matrix-vector throughput on synthetic weights, with the kernels that decode uses.
 
-16-bit weights are limited by memory bandwidth, and quantized weights on a CPU by compute.
+The limit is memory bandwidth, except for quantized weights on a CPU without int8 activations.
 """
 
 import time

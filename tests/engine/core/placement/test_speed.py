@@ -9,6 +9,7 @@ from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.placement import Plan, choose_plan, list_plan_options, plan_placement
 from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.placement.fastest import TOLERANCE
+from exo_cli.engine.core.placement.memory import weights_per_second
 from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.topology import Edge, NodeSpeed
@@ -48,6 +49,12 @@ def layout(result):
 def seconds(result):
     model = DecodeModel(result.problem.state, result.problem.command)
     return model.token_seconds(result.problem.strategy, result.node_ids, [shard.layers for shard in result.shards])
+
+
+@pytest.mark.parametrize(("bits", "rate"), [(3, 200), (4, 200), (5, 160), (8, 100), (16, 60)])
+def test_speed_follows_the_bytes_read(bits, rate):
+    facts = make_node_facts("a", speed=NodeSpeed(float16=60, int8=100, int4=200))
+    assert weights_per_second(facts, CARD.model_copy(update={"bits": bits})) == rate
 
 
 def test_pipeline_stages_add_up_and_tensor_waits_for_the_slowest_rank():
