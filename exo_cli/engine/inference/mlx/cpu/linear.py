@@ -145,10 +145,7 @@ def _method_overrides() -> dict[type, dict[str, Any]]:
             (linear, {"__call__": _linear_forward}),
             ((nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear), {"__call__": _row_parallel_forward}),
             ((switch_layers.SwitchLinear, switch_layers.QuantizedSwitchLinear), {"__call__": _experts_forward}),
-            *(
-                ((heads,), {"__call__": _heads_forward, "reference_forward": heads.__call__})
-                for heads in (mla.MultiLinear, mla.QuantizedMultiLinear)
-            ),
+            ((mla.MultiLinear, mla.QuantizedMultiLinear), {"__call__": _heads_forward}),
             ((nn.Embedding, nn.QuantizedEmbedding), embedding_methods),
         )
         for module_type in module_types
@@ -157,4 +154,5 @@ def _method_overrides() -> dict[type, dict[str, Any]]:
 
 @cache
 def _create_kernel_subclass(module_type: type) -> type:
-    return type(module_type.__name__, (module_type,), _method_overrides()[module_type])
+    methods = {**_method_overrides()[module_type], "reference_forward": module_type.__call__}
+    return type(module_type.__name__, (module_type,), methods)
