@@ -8,6 +8,7 @@ import argparse
 import json
 import os
 import random
+import signal
 import statistics
 import string
 import subprocess
@@ -172,6 +173,7 @@ def main() -> None:
         help=f"programs to compare with, possibly none (default: build {LLAMACPP})",
     )
     options = vars(parser.parse_args())
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the node too, which is a daemon.
     if options["peers"] is not None:
         options["peers"] = dict(options["peers"])
     for row in run(**options):
