@@ -272,6 +272,27 @@ def test_output_is_split_into_reasoning_text_and_tool_calls(child):
 
 
 @every_real_engine
+@pytest.mark.parametrize(("budget", "reasoning"), [(0, ""), (1, "hm")])
+def test_reasoning_ends_at_its_budget(child, budget, reasoning):
+    bias = ((GGUF_VOCAB.index("</think>"), 100),)  # The model must not spell the marker in characters.
+    done, texts = generate(child, tools=(LOOK_TOOL,), reasoning_budget=budget, logit_bias=bias)
+    assert "".join(text.text for text in texts) == reasoning + "Yes."
+    assert [text.call.name for text in texts if text.call] == ["look"]
+    assert (done.reason, done.usage.reasoning_tokens) == ("stop", budget + 1)
+
+
+@every_real_engine
+def test_constrained_arguments_are_streamed(child):
+    tool = Tool(name="go", parameters={"properties": {"n": {"const": "x" * 60}}, "required": ["n"]})
+    _, texts = generate(child, sampling={"max_tokens": 150}, tools=(tool,), tool_choice="go", stream_calls=True)
+    header, call = (text.call for text in texts if text.call)
+    deltas = [text.text for text in texts if text.kind == "arguments"]
+    assert (header.id, header.arguments, json.loads(call.arguments)) == (call.id, "", {"n": "x" * 60})
+    assert len(deltas) > 20
+    assert call.arguments.startswith("".join(deltas))
+
+
+@every_real_engine
 def test_tool_calls_are_constrained(child):
     """Left alone, the model calls another tool with other arguments."""
     parameters = {"properties": {"n": {"const": 7}}, "required": ["n"]}

@@ -198,13 +198,29 @@ async def test_server_shutdown_interrupts_every_phase(home, api):
 async def test_second_runner_crash_interrupts_every_phase(home, api):
     async with unaffected_stream(api), open_clients(home, api) as clients:
         spared, *others = home.runner_processes()
+        expected = count_migrations(home) + len(PHASES) - 1
         for process in others:
             process.kill()
-        await trio.to_thread.run_sync(wait_until, lambda: count_migrations(home) == len(PHASES) - 1, "migrations", 60)
+        await trio.to_thread.run_sync(wait_until, lambda: count_migrations(home) == expected, "migrations", 60)
         for process in home.runner_processes()[1:]:
             process.kill()
         await assert_interrupted(clients, "runner_failed", 503)
         assert spared.is_running()
+
+
+async def test_streamed_call_survives_a_runner_crash(home, homes_root, api):
+    script, words = homes_root / "serve-caller.txt", 'repeat 30 token "w{n} "'
+    start = 'token <tool_call>{"name": "write", "arguments": {"text": "'
+    script.write_text("\n".join([start, words, f"once {script}.crashed exit 1", words, r'token "\"}}</tool_call>"']))
+    instance_id = await trio.to_thread.run_sync(home.place, "caller", script)
+    migrations = count_migrations(home)
+    response = await api.chat(model="caller", tools=[{"function": {"name": "write"}}], stream=True)
+    await trio.to_thread.run_sync(home.delete, instance_id)
+    deltas = [event["choices"][0]["delta"] for event in response.events if isinstance(event, dict)]
+    calls = [call for delta in deltas for call in delta.get("tool_calls", ())]
+    assert (count_migrations(home), sum("id" in call for call in calls)) == (migrations + 1, 1)
+    text = "".join(f"w{number} " for number in range(1, 61))
+    assert "".join(call["function"]["arguments"] for call in calls) == f'{{"text": "{text}"}}'
 
 
 async def test_instance_deletion_interrupts_every_phase(home, api):

@@ -297,3 +297,12 @@ def test_reasoning_budget_forces_the_end_marker_between_characters(model_tokeniz
     assert "".join(output.text for output in outputs if output.kind == "reasoning") == reasoning
     assert "".join(output.text for output in outputs if output.kind == "text").endswith("bbb")
     assert result.usage.reasoning_tokens == len(reasoning.encode()) + 1
+
+
+def test_logprobs_of_partial_characters_have_their_bytes(model_tokenizer):
+    params = ChatParams(messages=(HELLO,), sampling=Sampling(temperature=0), top_logprobs=1)
+    request, logprobs = Request("t-1", params, lambda: False, model_tokenizer, 5000), []
+    for token in model_tokenizer.encode("\u20ac"):
+        request.sampler.sample(mx.zeros((1, 260)).at[0, token].add(1), 0)
+        logprobs += (entry for output in request.append_token(token) for entry in output.logprobs)
+    assert [(entry.data, entry.top[0].data) for entry in logprobs] == [((byte,),) * 2 for byte in "\u20ac".encode()]
