@@ -7,6 +7,16 @@
   const HEIGHTS = { node: 8, instance: 8, runner: 14 };
   const INCIDENT_HEIGHT = 16, MIN_INCIDENT_WIDTH = 6;
 
+  // Times are shown in the reader's time zone.
+  const getUtcOffset = (time) => -new Date(time).getTimezoneOffset() * 60000;
+  const toLocal = (time) => new Date(time + getUtcOffset(time)).toISOString().replace("T", " ");
+  const getZone = (time) => new Intl.DateTimeFormat("en", { timeZoneName: "short" }).formatToParts(time).at(-1).value;
+  function formatTime(at, length = 19) {
+    const time = Date.parse(at);
+    return Number.isNaN(time) ? at : `${toLocal(time).slice(0, length)} ${getZone(time)}`;
+  }
+  for (const incident of data.incidents) incident.start = incident.at ? formatTime(incident.at) : `record ${incident.since_index}`;
+
   // -- DOM helpers ----------------------------------------------------------------------------------------------------
 
   const byId = (id) => document.getElementById(id);
@@ -63,7 +73,6 @@
       ...[SECOND, MINUTE].flatMap((unit) => [1, 2, 5, 10, 15, 30].map((count) => count * unit)),
       ...[1, 2, 3, 6, 12].map((count) => count * HOUR),
     ];
-    const toIso = (time) => new Date(time).toISOString().replace("T", " ");
     return {
       first, end, minSize: 10, revealSize: SECOND, tickOffset: 0,
       locate(index) {
@@ -77,8 +86,8 @@
       },
       chooseStep: (minStep) => (minStep < SECOND ? recordScale.chooseStep(minStep)
         : steps.find((step) => step >= minStep) || recordScale.chooseStep(minStep / DAY) * DAY),
-      format: (time, step = 0) => toIso(time).slice(...(step >= DAY ? [0, 10] : step >= HOUR ? [5, 16] : [11, step >= SECOND ? 19 : 23])),
-      caption: (time) => `${toIso(time).slice(0, 10)} (UTC)`,
+      format: (time, step = 0) => toLocal(time).slice(...(step >= DAY ? [0, 10] : step >= HOUR ? [5, 16] : [11, step >= SECOND ? 19 : 23])),
+      caption: (time) => `${toLocal(time).slice(0, 10)} (${getZone(time)})`,
     };
   }
 
@@ -261,7 +270,8 @@
   function drawAxis() {
     const size = view.to - view.from, step = scale.chooseStep((size * (scale === timeScale ? 120 : 90)) / width);
     const ticks = [], lines = [];
-    for (let position = Math.ceil(view.from / step) * step; position < view.to; position += step) {
+    const shift = scale === timeScale ? getUtcOffset(view.from) : 0;
+    for (let position = Math.ceil((view.from + shift) / step) * step - shift; position < view.to; position += step) {
       const x = positionToX(position + scale.tickOffset), label = scale.format(position, step);
       if (x > width) break;
       lines.push(createSvg("line", { class: "grid", x1: x, x2: x, y1: 0, y2: layers.height }));
@@ -305,7 +315,9 @@
       }
     };
     if (item.isIncident) {
-      for (const key of ["start", "outcome", "cause", "effect"]) addRow(key, item.info[key]);
+      for (const key of ["start", "outcome", "cause"]) addRow(key, item.info[key]);
+      for (const line of item.info.then) addRow("then", line);
+      addRow("effect", item.info.effect);
       for (const key of ["next", "remedy"]) addRow(key, item.info[key], "id");
       detail.replaceChildren(createHtml("h2", {}, item.info.title), list);
       return;
@@ -329,7 +341,7 @@
     const last = info.to_index === null ? data.last_index : info.to_index - 1;
     const until = info.to_index === null ? `${last}, ongoing` : String(last);
     addRow("records", `${info.from_index} to ${until} (${pluralize(last - info.from_index + 1, "record")})`);
-    addRow("time", info.from_at && `${info.from_at}${info.to_at ? ` to ${info.to_at}` : ""}`);
+    addRow("time", info.from_at && `${formatTime(info.from_at, 23)}${info.to_at ? ` to ${formatTime(info.to_at, 23)}` : ""}`);
     if (info.row === null) {
       addRow("started", "before the displayed range");
     } else {
@@ -411,7 +423,7 @@
     const counts = ["node", "instance", "runner"].map(
       (type) => pluralize(data.lanes.filter((lane) => lane.entity_type === type).length, type),
     );
-    const times = data.first_at ? `, ${data.first_at} to ${data.last_at}` : "";
+    const times = data.first_at ? `, ${formatTime(data.first_at)} to ${formatTime(data.last_at)}` : "";
     byId("summary").textContent =
       `Records ${data.first_index.toLocaleString("en")} to ${data.last_index.toLocaleString("en")}${times}: ${counts.join(", ")}`;
     byId("incidents").append(createHtml("h2", {}, data.incidents.length ? data.headline : "No incidents"));
@@ -443,7 +455,7 @@
     return createHtml("li", { "data-incident": incident.kind, "data-outcome": incident.status },
       createHtml("p", {}, title, createHtml("span", { class: "when" }, incident.start), " ",
         createHtml("span", { class: "outcome" }, incident.outcome)),
-      createHtml("p", {}, `Cause: ${incident.cause}. Effect: ${incident.effect}.`),
+      createHtml("p", {}, `Cause: ${incident.cause}. ${incident.then.map((line) => `Then ${line}. `).join("")}Effect: ${incident.effect}.`),
       createHtml("p", {}, ...[incident.next, incident.remedy].filter(Boolean).map((command) => createHtml("code", {}, command))));
   }
 

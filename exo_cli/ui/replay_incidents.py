@@ -1,14 +1,14 @@
 """Format the incidents and causes that `exo replay` reports."""
 
-import re
 from collections.abc import Iterator, Sequence
-from typing import Final
+from datetime import datetime
 
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.replay.reports import Cause, Incident
 from exo_cli.ui.console import sanitize
 
 MAX_LISTED = 20
+MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
 
 
@@ -33,23 +33,51 @@ def format_incident_count(incidents: Sequence[Incident], n_omitted: int = 0) -> 
 
 def _format_incident(incident: Incident) -> Iterator[str]:
     yield "  ".join(filter(None, (format_start(incident), format_title(incident), format_outcome(incident, "[{}]"))))
-    keys: Final = ("cause", "effect", "next", "remedy")
-    yield from (f"  {f'{key}:':<8}{incident[key]}" for key in keys if incident[key])
+    rows = [
+        ("cause", incident["cause"]),
+        *(("then", line) for line in format_consequences(incident)),
+        ("effect", incident["effect"]),
+        ("next", incident["next"]),
+        ("remedy", incident["remedy"]),
+    ]
+    yield from (f"  {f'{label}:':<8}{text}" for label, text in rows if text)
+
+
+def format_consequences(incident: Incident) -> list[str]:
+    """Format the further faults of an incident, e.g. `master changed: studio (mini became master)`."""
+    lines = list(
+        dict.fromkeys(
+            f"{item['kind'].replace('_', ' ')}{': ' + item['host'] if item['host'] else ''} ({item['cause']})"
+            for item in incident["consequences"]
+        )
+    )
+    n_omitted = len(lines) - MAX_CONSEQUENCES_LISTED
+    return lines[:MAX_CONSEQUENCES_LISTED] + [f"{n_omitted} more (-o json lists them)"] * (n_omitted > 0)
 
 
 def format_start(incident: Incident) -> str:
-    """Format an incident's start time to the second, or its record if the time is unknown."""
-    return re.sub(r"\.\d+", "", incident["at"]) if incident["at"] else f"record {incident['since_index']}"
+    """Format an incident's start as local time in RFC 3339, or its record if the time is unknown."""
+    if not incident["at"]:
+        return f"record {incident['since_index']}"
+    try:
+        local = datetime.fromisoformat(incident["at"]).astimezone()
+    except (ValueError, OverflowError):  # A damaged journal, or a year at the end of the calendar.
+        return incident["at"]
+    return local.isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
 def format_title(incident: Incident) -> str:
-    """Format an incident's kind, host and models, e.g. `node lost: studio (qwen3-4b)`."""
+    """Format an incident's kind, hosts and models, e.g. `node lost: studio (qwen3-4b)`."""
     if incident["kind"] == "master_changed":
         return f"master changed from {incident['host']}"
     times = f", {incident['count']} times" if incident["count"] > 1 else ""
-    host, models = incident["host"], ", ".join(incident["models"])
+    kind, host, models = incident["kind"].replace("_", " "), incident["host"], ", ".join(incident["models"])
+    if incident["root_cause"] in {"partition", "link"} and incident["peer"]:  # Either end may be at fault.
+        host = f"{host} and {incident['peer']}"
+    if incident["kind"] == "node_lost":
+        kind = {"partition": "partition", "address": "address changed"}.get(incident["root_cause"], kind)
     subject = f"{host} ({models})" if host and models else host or models
-    return f"{incident['kind'].replace('_', ' ')}{times}{f': {subject}' if subject else ''}"
+    return f"{kind}{times}{f': {subject}' if subject else ''}"
 
 
 def format_outcome(incident: Incident, template: str = "{}") -> str:

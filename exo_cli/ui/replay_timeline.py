@@ -62,12 +62,13 @@ def _finding_range(finding: FindingRange) -> tuple[int, int | None]:
     return since, get_exclusive_end(since, finding["until_index"])
 
 
+MAX_TITLE_HOSTS = 4
 # Identifies files that `--html` may overwrite, including those from earlier releases. Do not change it.
 PAGE_MARKER: Final = b"<!doctype html><!-- a page of exo replay -->"
 
 
 def render_html_timeline(name: str, timeline: Timeline) -> str:
-    """Render the timeline as a self-contained ASCII HTML page titled `name`.
+    """Render the timeline as a self-contained ASCII HTML page, titled by its hosts and by `name`.
 
     Log content is embedded only as JSON data. The Content Security Policy blocks network requests and allows only the
     page's own script and style, by hash, so injected markup could not run.
@@ -77,6 +78,9 @@ def render_html_timeline(name: str, timeline: Timeline) -> str:
         f"default-src 'none'; script-src '{_csp_hash(script)}'; style-src '{_csp_hash(style)}'; base-uri 'none'; "
         "form-action 'none'"
     )
+    hosts = list(dict.fromkeys(filter(None, (lane.get("host") for lane in timeline["lanes"]))))
+    subject = ", ".join(hosts) if len(hosts) <= MAX_TITLE_HOSTS else f"{len(hosts)} nodes"
+    name = f"exo replay: {subject} ({name})" if hosts else f"exo replay: {name}"
     title = html.escape(sanitize(name)).encode("ascii", "xmlcharrefreplace").decode()
     payload = _format_embedded_json(_sanitize_strings(_build_page_data(timeline)))
     return Template(_read_asset("replay.html")).substitute(
@@ -109,7 +113,7 @@ def _build_page_data(timeline: Timeline) -> dict[str, object]:
         "incidents": [
             {
                 **incident,
-                "start": replay_incidents.format_start(incident),
+                "then": replay_incidents.format_consequences(incident),
                 "title": replay_incidents.format_title(incident),
                 "outcome": replay_incidents.format_outcome(incident),
             }

@@ -172,7 +172,7 @@ def test_freeze(cluster, record_metric, role):
     machine.set_connected(True)
     machine.signal_all(signal.SIGCONT)
     record_metric(f"rejoin after the {role} sleeps for 30 s", f"{cluster.assert_recovers():.1f} s")
-    cluster.assert_incident(f"node lost: {machine.name}")
+    cluster.assert_incident(f"partition: .*{machine.name}")
 
 
 def test_isolated_node_is_unhealthy_and_returns_at_a_new_address(cluster, record_metric):
@@ -183,7 +183,7 @@ def test_isolated_node_is_unhealthy_and_returns_at_a_new_address(cluster, record
     machine.set_address(next(_LEASES))
     machine.set_connected(True)
     record_metric("rejoin after a partition, with a new IP", f"{cluster.assert_recovers():.1f} s")
-    cluster.assert_incident(f"node lost: {machine.name}")
+    cluster.assert_incident(f"address changed: {machine.name}")
 
 
 def test_all_addresses_change(cluster, record_metric):

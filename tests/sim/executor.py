@@ -60,6 +60,7 @@ class SimExecutor:
         self.active_downloads: dict[str, object] = {}
         self.download_attempts = 0
         self.load_attempts = 0
+        self.is_disk_full = False
         self._spare_until: dict[str, float] = {}
 
     @property
@@ -151,9 +152,17 @@ class SimExecutor:
             for name, node in self.world.nodes.items()
             if node.is_alive and not self.world.is_partitioned(name, self.node.name)
             for member in reversed(node.executor.processes.values())
-            if not member.has_exited
+            if not member.has_exited and self._is_ring_open(process, name, member)
         }
         return [reachable.get(endpoint) for endpoint in process.group]
+
+    def _is_ring_open(self, process: SimRunner, name: str, member: SimRunner) -> bool:
+        """Return whether the link to the next rank works. A firewall refuses only new connections."""
+        links, size = self.world.links, len(process.instance.shards)
+        if links is None or member.rank != (process.rank + 1) % size:
+            return True
+        is_refused = process.status == "Connecting" and name in links.firewalled
+        return not is_refused and links.has_route(self.node.name, name, member.endpoint)
 
     def _is_group_in_status(self, process: SimRunner, statuses: set[str]) -> bool:
         members = self._resolve_group(process)
@@ -207,12 +216,16 @@ class SimExecutor:
         if not process.group or self._is_group_in_status(process, required_statuses):
             self._report_status_after(self.world.rng.uniform(0.01, 0.3), process, next_status)
         elif elapsed > STALL_SECONDS:
-            self.report_status(process, "Failed", error_message=f"stalled in {phase}", phase=phase)
+            self._report_stall(process)
         else:
             delay = POLL_SECONDS
             self.world.call_later(
                 delay, lambda: self._wait_for_group(process, phase, required_statuses, next_status, elapsed + delay)
             )
+
+    def _report_stall(self, process: SimRunner) -> None:
+        cause = {"error_message": f"stalled in {process.status}", "is_network_error": bool(self.world.links) or None}
+        self.report_status(process, "Failed", phase=process.status, **cause)
 
     def _download(self, model_id: str) -> None:
         name = self.node.name
@@ -235,7 +248,9 @@ class SimExecutor:
             return
         delay = self.world.rng.uniform(0.1, 2.0)
         self.world.call_later(delay / 2, lambda: report("Ongoing", downloaded_bytes=50, total_bytes=100))
-        if "bad-download" in model_id or self.world.chance(self.world.drop_probability):
+        if self.is_disk_full:
+            self.world.call_later(delay, lambda: report("Failed", error_message="no room", missing_disk_bytes=50))
+        elif "bad-download" in model_id or self.world.chance(self.world.drop_probability):
             self.world.call_later(delay, lambda: report("Failed", error_message="connection reset"))
         else:
             self.world.call_later(delay, lambda: report("Completed", total_bytes=100, downloaded_bytes=100))
@@ -270,7 +285,7 @@ class SimExecutor:
             remaining_seconds += POLL_SECONDS
             stalled_seconds += 0.0 if is_cut_off and self.world.has_placements else POLL_SECONDS
         if stalled_seconds > STALL_SECONDS:
-            self.report_status(process, "Failed", error_message="stalled in Running", phase="Running")
+            self._report_stall(process)
         elif remaining_seconds <= 0:
             for member in members:
                 if member is not None and member is not process:

@@ -55,7 +55,7 @@ class Clients:
         if kind == "place":
             self.send(resolve_placement(node, self._make_place_command()))
         elif kind == "chat":
-            self._start_chat(node)
+            self.start_chat(node)
         elif kind == "admin":
             self.send(self._make_admin_command(node))
         elif kind == "cancel":
@@ -146,7 +146,7 @@ class Clients:
         if is_durable and len({(outcome.index, outcome.subject) for outcome in changes}) > 1:
             self.world.fail(f"{command_id} has conflicting results {earlier} and {result}")
 
-    def _start_chat(self, node: SimNode) -> None:
+    def start_chat(self, node: SimNode) -> None:
         state = node.replica.state
         ready = [
             candidate

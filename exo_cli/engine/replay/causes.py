@@ -20,6 +20,12 @@ from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 
 MAX_DELETED_LISTED = 3
+_DEPARTURES: Final = {
+    "node_lost": "was lost",
+    "node_left": "left",
+    "node_stopped": "was stopped",
+    "version_mismatch": "runs another version",
+}
 _DELETE_REASONS: Final[Mapping[str, str]] = {
     DeleteReason.REQUESTED: "a user deleted it",
     DeleteReason.NODE_LOST: "one of its nodes was lost",
@@ -122,8 +128,8 @@ def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence
     reason = _DELETE_REASONS.get(info.delete_reason, info.delete_reason)
     if info.delete_reason == DeleteReason.NODE_LOST:
         for incident in incidents:
-            if incident["kind"] in {"node_lost", "node_left"} and instance_id in incident["instance_ids"]:
-                reason = f"node {incident['node_id']} {'left' if incident['kind'] == 'node_left' else 'was lost'}"
+            if incident["kind"] in _DEPARTURES and instance_id in incident["instance_ids"]:
+                reason = f"node {incident['node_id']} {_DEPARTURES[incident['kind']]}"
     time = "" if info.deleted.at is None else f"{format_rfc3339(info.deleted.at)}, "
     return f"{reason} ({time}record {info.deleted.index})"
 

@@ -4,11 +4,13 @@ import shlex
 from collections.abc import Iterator
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
+from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay import reports
 from exo_cli.engine.core.replay.fold import LogFold
-from exo_cli.engine.core.replay.incidents import MAX_REQUESTS, RUNNER_KINDS, Incident, Outage, Position
+from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, MAX_REQUESTS, RUNNER_KINDS, Incident, Outage, Position
+from exo_cli.engine.core.replay.root_cause import group_by_root_cause
 from exo_cli.engine.core.replay.signals import summarize_error
 from exo_cli.engine.replay.journal import read_journal_entries
 from exo_cli.engine.replay.names import Names
@@ -16,6 +18,7 @@ from exo_cli.engine.store.catalogue import shorten_model_name
 
 CRASH_LOOP_FAILURES = 3
 MAX_REJECTIONS = 20
+_RESOURCES = {"memory": "memory", "disk": "disk space"}
 REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
 
@@ -23,8 +26,7 @@ REPLAY_COMMAND = "exo replay LOG"
 def describe_incidents(fold: LogFold, path: str) -> list[reports.Incident]:
     """Return the incidents of a replayed log, and the rejected placements in its journal, oldest first."""
     names = Names.of_fold(fold)
-    incidents = sorted(fold.incidents.incidents, key=lambda incident: incident.start.index)
-    items = [_describe_incident(incident, fold, names) for incident in incidents]
+    items = [_describe_incident(incident, fold, names) for incident in group_by_root_cause(fold.incidents.incidents)]
     for rejection in _describe_rejections(fold, path, names):
         later = (number for number, item in enumerate(items) if (item["at"] or "") > (rejection["at"] or ""))
         items.insert(next(later, len(items)), rejection)
@@ -33,7 +35,7 @@ def describe_incidents(fold: LogFold, path: str) -> list[reports.Incident]:
 
 def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:
     """Return whether an incident involves a node, model, instance, runner or request."""
-    subjects = (incident["node_id"], incident["runner_id"])
+    subjects = (incident["node_id"], incident["runner_id"], *(item["node_id"] for item in incident["consequences"]))
     return entity_id in (*subjects, *incident["model_ids"], *incident["instance_ids"], *incident["task_ids"])
 
 
@@ -44,6 +46,7 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
     is_loop = incident.kind == "runner_crashed" and incident.count >= CRASH_LOOP_FAILURES
     return {
         "kind": "crash_loop" if is_loop else incident.kind,
+        "root_cause": incident.root_cause,
         "status": "ongoing" if end is None else "recovered" if has_recovered else "ended",
         "at": format_rfc3339(start.at),
         "since_index": start.index,
@@ -52,6 +55,8 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
         "recovery_seconds": end.seconds_since(start) if end is not None and has_recovered else None,
         "host": names.format_host(incident.node_id) or None,
         "node_id": incident.node_id or None,
+        "peer": names.format_host(incident.peer_id) or None,
+        "peer_id": incident.peer_id or None,
         "models": [shorten_model_name(model_id) for model_id in model_ids],
         "model_ids": model_ids,
         "instance_ids": [instance_id for outage in outages for instance_id in outage.instance_ids],
@@ -60,9 +65,21 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
         "migrated": incident.n_migrated,
         "count": incident.count,
         "cause": names.substitute(incident.cause),
+        "consequences": [_describe_consequence(item, names) for item in incident.consequences],
         "effect": names.substitute("; ".join(_iter_effects(incident, fold))) or "no model was affected",
         "next": f"{REPLAY_COMMAND} {shlex.join(_suggest_query(incident, fold, names))}",
-        "remedy": _suggest_remedy(incident, fold) if fold.timed else None,
+        "remedy": _suggest_remedy(incident, fold, names) if fold.timed and end is None else None,
+    }
+
+
+def _describe_consequence(fault: Incident, names: Names) -> reports.Consequence:
+    return {
+        "kind": fault.kind,
+        "at": format_rfc3339(fault.start.at),
+        "since_index": fault.start.index,
+        "host": names.format_host(fault.node_id) or None,
+        "node_id": fault.node_id or None,
+        "cause": names.substitute(fault.note or fault.cause),
     }
 
 
@@ -74,11 +91,12 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
         requests = f"{'at least ' if n_requests == MAX_REQUESTS else ''}{format_count(n_requests, 'request')}"
         migrated = f", {incident.n_migrated} migrated after {format_elapsed(incident.pause_seconds)}"
         yield f"{requests} interrupted{migrated if incident.n_migrated else ''}"
-    if incident.kind == "node_lost":
-        if incident.cleared is None:
-            yield f"{incident.node_id} has not rejoined"
+    absences = {fault.node_id: fault for fault in (incident, *incident.consequences) if fault.kind in ABSENCE_KINDS}
+    for node_id, fault in absences.items():
+        if fault.cleared is None:
+            yield f"{node_id} has not rejoined"
         else:
-            yield f"{incident.node_id} rejoined {_format_delay(incident.start, incident.cleared)}"
+            yield f"{node_id} rejoined {_format_delay(incident.start, fault.cleared)}"
     if incident.kind == "download_failed" and not incident.outages:
         yield "the model's files are incomplete" if incident.cleared is None else "a later attempt succeeded"
 
@@ -92,6 +110,8 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
     model, nodes, is_replaced = outage.model_id, ", ".join(outage.node_ids), len(outage.instance_ids) > 1
     condition = f"pending ({outage.blocker})" if outage.blocker else "down"
     match outage.status:
+        case "recovered" if outage.is_resumed:
+            return f"{model} was paused until its nodes were back"
         case "recovered":
             return f"{model} was {condition} until it {f'was placed again on {nodes}' if is_replaced else 'loaded'}"
         case "deleted":
@@ -128,14 +148,42 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
     return ["--explain", subject, *first]
 
 
-def _suggest_remedy(incident: Incident, fold: LogFold) -> str | None:
-    """Return the command that ends an outage, if the cluster will not end it by itself."""
-    for outage in incident.outages:
-        if outage.status == "down" and _has_given_up(outage, fold):
-            return shlex.join(["exo", "runners", "restart", outage.instance_ids[-1]])
+def _suggest_remedy(incident: Incident, fold: LogFold, names: Names) -> str:
+    """Return a command for an ongoing incident. Its comment says where to run it, or what to do first."""
+    command, comment = next(_iter_remedies(incident, fold))
+    return f"{shlex.join(['exo', *command])}  # {' '.join(names.substitute(comment).split())}".removesuffix("  # ")
+
+
+def _iter_remedies(incident: Incident, fold: LogFold) -> Iterator[tuple[list[str], str]]:
+    """Yield commands with their comments, the most useful first."""
+    outages = [outage for outage in incident.outages if outage.end is None]
+    faults = [fault for fault in (incident, *incident.consequences) if fault.cleared is None]
+    for outage in outages:
         if outage.status == "unplaced" and (instance := fold.incidents.deleted_instances.get(outage.instance_ids[-1])):
-            return shlex.join(["exo", "place", instance.path or shorten_model_name(outage.model_id)])
-    return None
+            yield ["place", instance.path or shorten_model_name(outage.model_id)], ""
+    for fault in faults:
+        match fault.kind:
+            case "version_mismatch":
+                yield ["version"], f"on {fault.node_id}; then install the same version on every node"
+            case "node_lost" | "node_stopped":
+                yield ["node", "start"], f"on {fault.node_id}; if it is running, run exo doctor network there"
+            case "port_blocked":
+                yield ["cluster", "topology", "--measure"], f"after opening the ring ports on {fault.node_id}"
+            case "link_lost":
+                yield ["doctor", "network"], f"after checking the link between {fault.peer_id} and {fault.node_id}"
+            case _:
+                pass
+    resources = (item for item in (incident, *incident.consequences) if item.root_cause in _RESOURCES)
+    first = next((f"after freeing {_RESOURCES[item.root_cause]} on {item.node_id}" for item in resources), "")
+    for outage in outages:
+        model, pending = shorten_model_name(outage.model_id), fold.state.pending_placements.get(outage.placement_id)
+        if outage.status == "down" and _has_given_up(outage, fold):
+            yield ["runners", "restart", outage.instance_ids[-1]], first
+        if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
+            plan = ["place", pending.instance.model_card.path or model, "--new", "--dry-run"]
+            yield plan, "shows what fits; the model returns once enough memory is free"
+        yield ["wait", model], first or "the cluster is still trying"
+    yield ["models", "pull", incident.model_id], first or f"on {incident.node_id}"
 
 
 def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[reports.Incident]:
@@ -152,11 +200,12 @@ def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[reports
         previous = items.pop(cause, None)
         items[cause] = {
             "kind": "placement_rejected",
+            "root_cause": "other",
             "status": "ended",
             "at": at,
             "since_index": None, "until_index": None, "until_at": None, "recovery_seconds": None, "host": None,
             "node_id": None, "models": [], "model_ids": [], "instance_ids": [], "task_ids": [], "runner_id": None,
-            "migrated": 0,
+            "peer": None, "peer_id": None, "migrated": 0, "consequences": [],
             "count": previous["count"] + 1 if previous else 1,
             "cause": cause,
             "effect": "the model was not placed",

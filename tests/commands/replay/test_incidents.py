@@ -3,6 +3,7 @@
 import json
 import shlex
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from exo_cli.engine.core import events
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay import incidents
 from exo_cli.engine.core.tasks import Migration, TaskStatus
+from exo_cli.engine.core.topology import Edge
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, parallel, replay
 from exo_cli.engine.replay.incident_report import describe_incidents
@@ -45,6 +47,15 @@ def ready(instance_id="i-old"):
     return [report(f"{instance_id}-{rank}", "Ready") for rank in range(2)]
 
 
+def link(**fields):
+    ends = {"source": "n-a", "sink": "n-b", "address": "169.254.0.2:7000"}
+    return events.TopologyEdgeCreated(edge=Edge(**ends, interface="en5", rtt_seconds=0.001, **fields))
+
+
+def on_cable():
+    return [report(f"i-old-{rank}", "Idle", ring_endpoint=f"169.254.0.{rank + 1}:7110") for rank in range(2)]
+
+
 CLUSTER = [events.TermStarted(master="n-a", cluster_id="c-bench"), *map(join, HOSTS)]
 SERVING = [*CLUSTER, place(), *ready()]
 STOP = [report(f"i-old-{rank}", "Shutdown") for rank in range(2)]
@@ -53,6 +64,7 @@ CRASH = report("i-old-1", "Failed", error_message="out of memory")
 LOSS = [*STOP, events.InstanceDeleted(instance_id="i-old", reason="node_lost"), events.NodeTimedOut(node_id="n-b")]
 BLOCKED = events.PlacementBlocked(placement_id="i-old", reason="insufficient_memory", missing_bytes=1 << 30)
 NEW_ADDRESS = events.NodeGatheredInfo(node_id="n-b", facts=join("n-b", address="10.0.0.9:7000").facts)
+STOPPING = events.NodeGatheredInfo(node_id="n-b", facts=join("n-b").facts.model_copy(update={"is_stopping": True}))
 DISK_FULL = events.NodeDownloadProgress(
     download_progress=make_download("n-b", MODEL, "Failed", error_message="disk full", permanent=True)
 )
@@ -101,7 +113,11 @@ SCENARIOS = {
         "[recovered after 1.4 s]",
         "on studio, mini",
     ),
-    "sleep": ([*CLUSTER, LOSS[-1], join("n-b")], "node lost: laptop.local  [recovered after 0.2 s]", "sleep"),
+    "sleep": (
+        [*CLUSTER, LOSS[-1], join("n-b")],
+        "partition: laptop.local and studio  [recovered after 0.2 s]",
+        "sleep",
+    ),
     "reboot": ([*CLUSTER, LOSS[-1], join("n-b", 2)], "[recovered after 0.2 s]", "it restarted"),
     "restart": ([*SERVING, *STOP, join("n-b", 2), *ready()], "[recovered after 0.8 s]", "node restarted: laptop"),
     "address first": ([*SERVING, NEW_ADDRESS, *STOP, *ready()], "[recovered after 0.8 s]", "10.0.0.1 to 10.0.0.9"),
@@ -119,6 +135,41 @@ SCENARIOS = {
         "crash loop, 3 times: laptop",
     ),
     "resets": ([*SERVING, *[RESET, *STOP, *ready()] * 10], "[recovered after 9.8 s]", "connection lost, 10 times"),
+    "clean stop": (
+        [*SERVING, STOPPING, *LOSS],
+        "node stopped: laptop.local (qwen3-4b)  [ongoing]",
+        "remedy: exo node start  # on laptop.local",
+    ),
+    "upgrade": (
+        [*SERVING, STOPPING, *LOSS, events.NodeRefused(node_id="n-b", protocol=9, own_protocol=4)],
+        "version mismatch: laptop.local (qwen3-4b)  [ongoing]",
+        "then:   node stopped: laptop.local",
+    ),
+    "cable": (
+        [*CLUSTER, link(), place(), *on_cable(), *ready(), link(is_broken=True), RESET, *STOP, *ready()],
+        "link lost: laptop.local and studio (qwen3-4b)  [recovered after 1.0 s]",
+        "(en5, 169.254.0.2) went down",
+    ),
+    "firewall": (
+        [*CLUSTER, link(blocked_port=7110), place(), RESET],
+        "port blocked: laptop.local (qwen3-4b)  [ongoing]",
+        "remedy: exo cluster topology --measure  # after opening the ring ports on laptop.local",
+    ),
+    "memory shortfall": (
+        [*SERVING, *LOSS, join("n-b", 2), BLOCKED],
+        "node lost: laptop.local (qwen3-4b)  [ongoing]",
+        "remedy: exo place qwen3-4b --new --dry-run",
+    ),
+    "staggered reboot": (
+        [*SERVING, *STOP, join("n-a", 2), events.TermStarted(master="n-c", cluster_id="c-bench"), *LOSS[2:]],
+        "node restarted: studio (qwen3-4b)  [ongoing]",
+        "then:   node lost: laptop.local",
+    ),
+    "reset names hosts": (
+        [*SERVING, report("i-old-0", "Failed", error_message="rank 0 has lost rank 1: reset")],
+        "connection lost: studio and laptop.local (qwen3-4b)  [ongoing]",
+        "studio has lost laptop.local",
+    ),
     "load": ([*CLUSTER, place(), CRASH], "placement failed: laptop.local (qwen3-4b)  [ongoing]", "out of memory"),
     "download": ([*CLUSTER, place(), DISK_FULL], "download failed: laptop.local (qwen3-4b)  [ongoing]", "disk full"),
     "election": (
@@ -159,6 +210,23 @@ def test_each_fault_is_one_incident_with_a_working_command(exo, write_log, name)
     assert text.splitlines()[2].endswith(headline)
     assert detail in text
     assert_runs(exo, read_incidents(exo, log)[0]["next"])
+
+
+def test_resets_between_working_periods_are_separate_outages(exo, write_log):
+    working = [report("i-old-0", status) for status in ("Running", "Ready")] * 30
+    log = write_log([*SERVING, *[RESET, *STOP, *ready(), *working] * 3])
+    assert [incident["recovery_seconds"] for incident in read_incidents(exo, log)] == [0.8] * 3
+
+
+def test_terminal_shows_local_time_and_json_utc(exo, write_log, monkeypatch):
+    log = write_log([*SERVING, *LOSS])
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "IST-5:30")
+        time.tzset()
+        text, [incident] = exo("replay", log).out, read_incidents(exo, log)
+    time.tzset()
+    assert incident["at"].endswith("T00:00:01.400Z")
+    assert "T05:30:01+05:30  node lost" in text
 
 
 def test_normal_operation_is_no_incident(exo, write_log):
@@ -308,7 +376,7 @@ def test_sidecar_restores_incidents_and_names(write_log, monkeypatch, tmp_path):
 def test_old_incidents_are_dropped_before_ongoing_ones(exo, write_log):
     restarts = [join("n-c", 2 + number) for number in range(incidents.MAX_INCIDENTS + 4)]
     log = write_log([*SERVING, *LOSS, *restarts])
-    assert len(read_incidents(exo, log)) == incidents.MAX_INCIDENTS
+    assert len(read_incidents(exo, log)) == incidents.MAX_INCIDENTS - 1, "one restart is grouped with the loss"
     lines = exo("replay", log).out.splitlines()
-    assert lines[0].startswith(f"{len(restarts) + 1} incidents, 1 ongoing")
+    assert lines[0].startswith(f"{len(restarts)} incidents, 1 ongoing")
     assert "node lost" in lines[2]

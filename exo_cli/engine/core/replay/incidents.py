@@ -1,7 +1,7 @@
 """Correlate availability signals into incidents, in bounded memory.
 
-An incident is one root cause with all its symptoms. It has an outage for each instance that it affected, which lasts
-until that instance or its replacement is ready, or until the model is deleted.
+The tracker has an incident for each fault, with an outage for each instance that it affected. An outage lasts until
+that instance or its replacement is ready, or until the model is deleted. `root_cause` groups related incidents.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -21,6 +21,8 @@ MAX_DELETED_INSTANCES = 500
 MAX_REQUESTS = 256
 # Failures of an instance that are this close in time have a common cause.
 CORRELATION_SECONDS = 60.0
+# A connection that held for this long has recovered, so its next loss is another outage.
+STABLE_CONNECTION_SECONDS = 10.0
 # A request fails just before the record that explains why.
 REQUEST_LEAD_SECONDS = 2.0
 # Runners restart this soon after their node's address changes.
@@ -29,8 +31,12 @@ ADDRESS_CHANGE_SECONDS = 10.0
 IncidentKind = Literal[
     "node_lost",
     "node_left",
+    "node_stopped",
     "node_restarted",
+    "version_mismatch",
     "address_changed",
+    "link_lost",
+    "port_blocked",
     "master_changed",
     "runner_crashed",
     "connection_lost",
@@ -40,6 +46,11 @@ IncidentKind = Literal[
     "request_migrated",
     "log_gap",
 ]
+RootCause = Literal[
+    "host", "stop", "partition", "version", "address", "link", "firewall", "memory", "disk", "runner", "other"
+]
+ABSENCE_KINDS: Final = frozenset({"node_lost", "node_stopped", "version_mismatch"})
+HOST_KINDS: Final = ABSENCE_KINDS | {"node_left", "node_restarted"}
 RUNNER_KINDS: Final = frozenset({"runner_crashed", "connection_lost", "placement_failed"})
 _V = TypeVar("_V")
 
@@ -68,6 +79,7 @@ class HostInfo:
 
     incarnation: int
     addresses: tuple[str, ...]
+    endpoints: tuple[str, ...]
     is_member: bool = True
 
 
@@ -107,11 +119,13 @@ class Outage:
     node_ids: tuple[str, ...]
     status: Literal["down", "pending", "unplaced", "recovered", "deleted"] = "down"
     blocker: str = ""
+    is_resumed: bool = False
     end: Position | None = None
 
     def move_to(self, instance_id: str, instance: InstanceInfo) -> None:
         """Wait for a replacement instance instead."""
-        self.instance_ids[1:] = [instance_id]
+        self.is_resumed = instance_id == self.instance_ids[0]
+        self.instance_ids[1:] = [] if self.is_resumed else [instance_id]
         self.status, self.placement_id, self.node_ids = "down", instance.placement_id, instance.node_ids
 
 
@@ -123,28 +137,36 @@ class Incident:
         cleared: When the fault itself ended, e.g. when the node rejoined. Outages may end earlier or later.
         count: How often the fault occurred.
         note: An effect other than an outage.
+        peer_id: The node at the other end of a connection, or the new master.
+        address: The address of `node_id` on a faulty link.
         task_ids: The interrupted requests, of which `n_migrated` resumed after at most `pause_seconds`.
     """
 
     kind: IncidentKind
+    root_cause: RootCause
     start: Position
     node_id: str
     cause: str
     cleared: Position | None = None
     count: int = 1
     note: str = ""
+    peer_id: str = ""
+    address: str = ""
     model_id: str = ""
     runner_id: str = ""
     outages: list[Outage] = field(default_factory=list[Outage])
     task_ids: list[str] = field(default_factory=list[str])
     n_migrated: int = 0
     pause_seconds: float = 0.0
+    consequences: list["Incident"] = field(default_factory=list["Incident"])
 
     @property
     def end(self) -> Position | None:
-        """The end of the last outage, or of the fault if it caused none. None while the incident is ongoing."""
-        ends = [outage.end for outage in self.outages if outage.end is not None]
-        return None if len(ends) < len(self.outages) else max(ends, key=lambda end: end.index, default=self.cleared)
+        """The end of the last outage, or of the faults if they caused none. None while the incident is ongoing."""
+        ends = [outage.end for outage in self.outages] or [
+            fault.start if fault.kind == "node_stopped" else fault.cleared for fault in (self, *self.consequences)
+        ]
+        return None if None in ends else max(filter(None, ends), key=lambda end: end.index)
 
     def add_requests(self, task_ids: Iterable[str]) -> None:
         """Record interrupted requests, up to MAX_REQUESTS."""
@@ -201,8 +223,8 @@ class IncidentTracker:
         self.may_have_outages = bool(outages)
         return [(incident, outage) for incident, outage in outages if instance_id in {None, outage.instance_ids[-1]}]
 
-    def _iter_uncleared(self, kind: IncidentKind) -> Iterator[Incident]:
-        return (incident for incident in self.incidents if incident.kind == kind and incident.cleared is None)
+    def _iter_uncleared(self, *kinds: str) -> Iterator[Incident]:
+        return (incident for incident in self.incidents if incident.kind in kinds and incident.cleared is None)
 
     def _open_outage(self, incident: Incident, instance_id: str, instance: InstanceInfo) -> None:
         outage = Outage(instance.model_id, instance.placement_id, [instance_id], instance.node_ids)
@@ -259,7 +281,8 @@ class IncidentTracker:
     def _on_snapshot(self, signal: Signal, now: Position) -> None:
         if self.hosts:
             cause = "the log continues from a snapshot"
-            self._add_incident(Incident("log_gap", now, "", cause, now, note="incidents in the gap may be missing"))
+            note = "incidents in the gap may be missing"
+            self._add_incident(Incident("log_gap", "other", now, "", cause, now, note=note))
         for node_id, host in self.hosts.items():
             if host.is_member and node_id not in signal.node_ids:
                 self._on_node_lost(Signal("node_lost", node_id, detail="absent from the snapshot"), now)
@@ -275,40 +298,85 @@ class IncidentTracker:
         # Upstream exo reports a node before its name, for which the ID stands in.
         name = self.host_names.get(node_id, node_id) if signal.detail == node_id else signal.detail
         _put_bounded(self.host_names, node_id, name, MAX_HOSTS)
-        _put_bounded(self.hosts, node_id, HostInfo(signal.incarnation, signal.addresses), MAX_HOSTS)
+        _put_bounded(self.hosts, node_id, HostInfo(signal.incarnation, signal.addresses, signal.endpoints), MAX_HOSTS)
         has_restarted = old is not None and old.incarnation != signal.incarnation
-        for incident in self._iter_uncleared("node_lost"):
+        # A node that advertises another of its known addresses has only changed links.
+        has_moved = bool(old and old.addresses and set(signal.addresses) - {*old.addresses, *old.endpoints})
+        move = f"{node_id} moved from {', '.join(old.addresses if old else ())} to {', '.join(signal.addresses)}"
+        for incident in self._iter_uncleared(*ABSENCE_KINDS):
             if incident.node_id == node_id:
                 incident.cleared = now
-                incident.cause += ", and it restarted" if has_restarted else " without a restart (sleep or network)"
+                if incident.kind != "node_lost":
+                    continue
+                if has_restarted:
+                    incident.cause += ", and it restarted"
+                elif has_moved:
+                    incident.root_cause, incident.cause, has_moved = "address", move, False
+                else:
+                    incident.root_cause = "partition"
+                    incident.cause = f"{incident.peer_id or 'the cluster'} could not reach {node_id}, which "
+                    incident.cause += "did not restart (a network outage or sleep)"
             elif now.at is None and not signal.addresses and self.host_names.get(incident.node_id) == name:
                 incident.cleared = now  # an upstream node gets a new ID at each start
-        if old is None:
-            return
-        if old.is_member and has_restarted:
-            restart = Incident("node_restarted", now, node_id, "the node process restarted", now)
+        if old is not None and old.is_member and has_restarted:
+            restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", now)
             self._open_node_outages(self._add_incident(restart), now)
-        if old.addresses and signal.addresses and old.addresses != signal.addresses:
-            cause = f"{node_id} moved from {', '.join(old.addresses)} to {', '.join(signal.addresses)}"
-            self._open_node_outages(self._add_incident(Incident("address_changed", now, node_id, cause, now)), now)
+        if has_moved:
+            incident = Incident("address_changed", "address", now, node_id, move, now)
+            self._open_node_outages(self._add_incident(incident), now)
 
     def _on_node_lost(self, signal: Signal, now: Position) -> None:
-        if (host := self.hosts.get(signal.node_id)) is not None:
+        node_id = signal.node_id
+        if (host := self.hosts.get(node_id)) is not None:
             if not host.is_member:
+                self.lost_instance_ids.clear()
                 return
             host.is_member = False
         if signal.detail == "left":
-            incident = Incident("node_left", now, signal.node_id, "it left the cluster", now)
+            incident = Incident("node_left", "stop", now, node_id, "it left the cluster", now)
+        elif signal.detail == "stopped":
+            incident = Incident("node_stopped", "stop", now, node_id, "it was shut down cleanly")
         else:
             cause = "its heartbeats stopped" if signal.detail == "silent" else signal.detail
-            incident = Incident("node_lost", now, signal.node_id, cause)
+            incident = Incident("node_lost", "host", now, node_id, cause, peer_id=signal.peer_id)
         self._open_node_outages(incident, now)
-        if incident.kind == "node_lost" or incident.outages:
+        if incident.kind != "node_left" or incident.outages:
             self._add_incident(incident)
 
+    def _on_node_refused(self, signal: Signal, now: Position) -> None:
+        if all(incident.node_id != signal.node_id for incident in self._iter_uncleared("version_mismatch")):
+            self._add_incident(Incident("version_mismatch", "version", now, signal.node_id, signal.detail))
+
+    def _on_link_fault(self, signal: Signal, now: Position) -> None:
+        """Open an outage for each instance whose ring needs a link that is lost or blocked."""
+        is_blocked = signal.kind == "port_blocked"
+        kind: IncidentKind = "port_blocked" if is_blocked else "link_lost"
+        known = {outage.instance_ids[-1] for incident, outage in self._list_open_outages() if incident.kind == kind}
+        incident = Incident(kind, "firewall" if is_blocked else "link", now, signal.node_id, signal.detail)
+        incident.peer_id, incident.address = signal.peer_id, signal.addresses[0]
+        for instance_id in signal.instance_ids:
+            if instance_id not in known and (instance := self.instances.get(instance_id)) is not None:
+                self._open_outage(incident, instance_id, instance)
+        if incident.outages:
+            self._add_incident(incident)
+
+    def _on_link_restored(self, signal: Signal, now: Position) -> None:
+        for incident in self._iter_uncleared("link_lost", "port_blocked"):
+            if (incident.node_id, incident.address) == (signal.node_id, signal.addresses[0]):
+                incident.cleared = now
+                for outage in incident.outages:  # an idle ring may have outlasted the fault
+                    instance = self.instances.get(outage.instance_ids[-1])
+                    if outage.end is None and instance and instance.was_ready and instance.down_since is None:
+                        outage.status, outage.end = "recovered", now
+
     def _on_master_changed(self, signal: Signal, now: Position) -> None:
-        note = f"{signal.node_ids[0]} became master"
-        self._add_incident(Incident("master_changed", now, signal.node_id, signal.detail, now, note=note))
+        # If the old master restarted or stayed away, that fault becomes the root cause.
+        cause = f"the master {signal.node_id} stopped or was unreachable"
+        incident = Incident("master_changed", "partition", now, signal.node_id, cause, now, peer_id=signal.peer_id)
+        if signal.detail == "transfer":
+            incident.root_cause, incident.cause = "other", "a transfer was requested"
+        incident.note = f"{signal.peer_id} became master"
+        self._add_incident(incident)
 
     def _on_instance_created(self, signal: Signal, _now: Position) -> None:
         known = self.instances.get(signal.instance_id)
@@ -327,7 +395,7 @@ class IncidentTracker:
         instance = InstanceInfo.from_signal(signal)
         instance.deleted, instance.delete_reason, instance.is_rescheduled = now, DeleteReason.NODE_LOST.value, True
         _put_bounded(self.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
-        incident = self._add_incident(Incident("placement_pending", now, "", signal.detail, now))
+        incident = self._add_incident(Incident("placement_pending", "other", now, "", signal.detail, now))
         self._open_outage(incident, signal.instance_id, instance)
 
     def _on_placement_blocked(self, signal: Signal, _now: Position) -> None:
@@ -345,7 +413,7 @@ class IncidentTracker:
             instance.was_ready, instance.down_since = True, None
             instance.interrupted.clear()
         for incident, outage in self._list_open_outages(signal.instance_id):
-            if incident.kind != "node_lost" or incident.cleared or incident.node_id not in outage.node_ids:
+            if incident.kind not in ABSENCE_KINDS or incident.cleared or incident.node_id not in outage.node_ids:
                 outage.status, outage.end = "recovered", now
 
     def _on_instance_down(self, signal: Signal, now: Position) -> None:
@@ -377,7 +445,7 @@ class IncidentTracker:
                 break
         else:
             instance = self.instances.get(signal.instance_id) or self.deleted_instances.get(signal.instance_id)
-            incident = self._add_incident(Incident("request_migrated", now, "", signal.detail, now))
+            incident = self._add_incident(Incident("request_migrated", "other", now, "", signal.detail, now))
             if instance is not None:
                 incident.node_id, incident.model_id = instance.node_ids[0], instance.model_id
                 incident.runner_id = instance.runner_ids[0]
@@ -412,7 +480,7 @@ class IncidentTracker:
         if signal.is_network and is_down and (incident is None or incident.end or incident.kind != kind):
             return  # a symptom of an open incident
         if incident is None:
-            incident = self._add_incident(Incident(kind, now, signal.node_id, signal.detail, now))
+            incident = self._add_incident(Incident(kind, "runner", now, signal.node_id, signal.detail, now))
         elif not signal.is_repeat:
             incident.count += 1
         elif signal.is_network or incident.kind != "connection_lost":
@@ -423,7 +491,8 @@ class IncidentTracker:
             self.incidents.remove(incident)
             incident = earlier
         incident.kind, incident.node_id, incident.cause = kind, signal.node_id, signal.detail
-        incident.runner_id = signal.runner_ids[0]
+        incident.root_cause = "link" if signal.is_network else "memory" if signal.is_exhausted else "runner"
+        incident.runner_id, incident.peer_id = signal.runner_ids[0], signal.peer_id
         incident.outages.clear()
         self._open_outage(incident, signal.instance_id, instance)
 
@@ -438,7 +507,8 @@ class IncidentTracker:
                 and incident.outages[0].instance_ids[0] == instance_id
             ):
                 end = incident.end
-                if end is None or (incident.kind == kind and now.is_within(CORRELATION_SECONDS, end)):
+                seconds = STABLE_CONNECTION_SECONDS if kind == "connection_lost" else CORRELATION_SECONDS
+                if end is None or (incident.kind == kind and now.is_within(seconds, end)):
                     return incident
         return None
 
@@ -447,7 +517,8 @@ class IncidentTracker:
             if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id) and incident.end is None:
                 incident.cause, incident.count = signal.detail, incident.count + (not signal.is_repeat)
                 return
-        incident = Incident("download_failed", now, signal.node_id, signal.detail, model_id=signal.model_id)
+        root_cause: RootCause = "disk" if signal.is_exhausted else "other"
+        incident = Incident("download_failed", root_cause, now, signal.node_id, signal.detail, model_id=signal.model_id)
         for instance_id, instance in self.instances.items():
             is_waiting = not instance.was_ready or instance.down_since is not None
             if is_waiting and instance.model_id == signal.model_id and signal.node_id in instance.node_ids:
@@ -465,6 +536,10 @@ _HANDLERS: Final[Mapping[SignalKind, Callable[[IncidentTracker, Signal, Position
     "snapshot": IncidentTracker._on_snapshot,
     "node_reported": IncidentTracker._on_node_reported,
     "node_lost": IncidentTracker._on_node_lost,
+    "node_refused": IncidentTracker._on_node_refused,
+    "link_lost": IncidentTracker._on_link_fault,
+    "port_blocked": IncidentTracker._on_link_fault,
+    "link_restored": IncidentTracker._on_link_restored,
     "master_changed": IncidentTracker._on_master_changed,
     "instance_created": IncidentTracker._on_instance_created,
     "instance_ready": IncidentTracker._on_instance_ready,

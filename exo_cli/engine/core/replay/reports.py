@@ -50,10 +50,22 @@ class StateDifference(TypedDict):
     theirs: Any
 
 
-class Incident(TypedDict):
-    """A fault and its effect. `status` is ongoing, recovered or ended. `next` and `remedy` are commands."""
+class Consequence(TypedDict):
+    """A further fault in the same outage."""
 
     kind: str
+    at: str | None
+    since_index: int
+    host: str | None
+    node_id: str | None
+    cause: str
+
+
+class Incident(TypedDict):
+    """An outage and its first cause. `status` is ongoing, recovered or ended. `next` and `remedy` are commands."""
+
+    kind: str
+    root_cause: str
     status: str
     at: str | None
     since_index: int | None
@@ -62,6 +74,8 @@ class Incident(TypedDict):
     recovery_seconds: float | None
     host: str | None
     node_id: str | None
+    peer: str | None
+    peer_id: str | None
     models: list[str]
     model_ids: list[str]
     instance_ids: list[str]
@@ -70,6 +84,7 @@ class Incident(TypedDict):
     migrated: int
     count: int
     cause: str
+    consequences: list[Consequence]
     effect: str
     next: str
     remedy: str | None

@@ -18,6 +18,7 @@ from exo_cli.engine.core.events import (
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeJoined,
+    NodeRefused,
     NodeTimedOut,
     PlacementBlocked,
     PlacementDeleted,
@@ -26,21 +27,32 @@ from exo_cli.engine.core.events import (
     TaskCreated,
     TaskStatusUpdated,
     TermStarted,
+    TopologyEdgeCreated,
+    TopologyEdgeDeleted,
 )
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
-from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.core.topology import Edge, NodeFacts, address_host, edge_key
 
 MAX_ERROR_CHARS = 400
 # Format 1 logs mark a network error only by its message.
 _FORMAT_1_NETWORK_ERROR = re.compile(r"rank \d+ (has lost|cannot join the ring|waited \S+ s for its group)")
+_RANK = re.compile(r"\brank (\d{1,4})\b")
+_OUT_OF_MEMORY = re.compile(r"(?i)malloc\]|out of memory|MemoryError|cannot allocate memory")
+_OUT_OF_DISK = re.compile(r"(?i)no space left|disk (is )?full")
+_SIGKILL = 9
 
 SignalKind = Literal[
     "snapshot",
     "node_reported",
     "node_lost",
+    "node_refused",
+    "link_lost",
+    "port_blocked",
+    "link_restored",
     "master_changed",
     "instance_created",
     "instance_ready",
@@ -62,9 +74,12 @@ class Signal(NamedTuple):
 
     Attributes:
         detail: An error message, a reason, or a node's name.
+        peer_id: The node at the other end of a connection, or the new master.
+        endpoints: All hosts that a node listens on. `addresses` has the advertised one.
         path: The location of a local model.
         placement_ids: The placements that still exist after a snapshot or a deletion.
         is_network: The runner failed because it lost its connection to another rank.
+        is_exhausted: The runner ran out of memory, or the download out of disk space.
         is_repeat: The failure was already reported, by another rank or before a snapshot.
         task_ids: The requests that were running on the instance.
     """
@@ -75,12 +90,15 @@ class Signal(NamedTuple):
     model_id: str = ""
     placement_id: str = ""
     detail: str = ""
+    peer_id: str = ""
     path: str = ""
     pause_seconds: float = 0.0
     incarnation: int = 0
     is_network: bool = False
+    is_exhausted: bool = False
     is_repeat: bool = False
     addresses: tuple[str, ...] = ()
+    endpoints: tuple[str, ...] = ()
     node_ids: tuple[str, ...] = ()
     instance_ids: tuple[str, ...] = ()
     placement_ids: tuple[str, ...] = ()
@@ -127,7 +145,8 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
 def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signal:
     # Ports are ignored, because a node may listen on a different one after each start.
     addresses = tuple(sorted({address.rpartition(":")[0] or address for address in facts.addresses}))
-    return Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
+    signal = Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
+    return signal._replace(endpoints=tuple(endpoint.address.rpartition(":")[0] for endpoint in facts.endpoints))
 
 
 def _make_instance_signal(instance: Instance) -> Signal:
@@ -147,23 +166,45 @@ def _make_pending_signal(instance: Instance, cause: str) -> Signal:
 
 
 def _make_failure_signal(state: State, instance: Instance, runner_id: str, status: RunnerFailed) -> Signal:
+    message, node_id = status.error_message or "", state.node_of_runner(runner_id) or ""
+    is_network = status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(message))
+    if is_network and (edge := find_blocked_hop(state, instance)) is not None:
+        return _make_link_signal(state, "port_blocked", edge, (instance.instance_id,))
+    hosts = {str(rank): host for rank, host in enumerate(instance.node_ids)}
+    named = [hosts[rank] for rank in _RANK.findall(message) if rank in hosts]
+    peers = [host for host in (*named, *(instance.node_ids if len(hosts) == 2 else ())) if host != node_id]
+    facts = state.nodes[node_id].facts if node_id in state.nodes else None
+    is_low_on_memory = facts is not None and facts.memory_available_bytes * 16 < facts.memory_bytes
+    is_oom_kill = status.signal == _SIGKILL and is_low_on_memory
+    detail = summarize_error(_RANK.sub(lambda match: hosts.get(match[1], match[0]), message))
     runners = (state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id)
     return Signal(
         "runner_failed",
-        state.node_of_runner(runner_id) or "",
+        node_id,
         instance.instance_id,
-        detail=summarize_error(status.error_message),
-        is_network=status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(status.error_message or "")),
+        detail=f"{detail}, while {node_id} was out of memory" if is_oom_kill else detail,
+        peer_id=peers[0] if is_network and peers else "",
+        is_network=is_network,
+        is_exhausted=is_oom_kill or bool(_OUT_OF_MEMORY.search(message)),
         is_repeat=any(runner is not None and type(runner.status) is RunnerFailed for runner in runners),
         runner_ids=(runner_id,),
         task_ids=_list_active_requests(state, instance.instance_id),
     )
 
 
+def _make_link_signal(state: State, kind: SignalKind, edge: Edge, instance_ids: tuple[str, ...] = ()) -> Signal:
+    link = ", ".join(filter(None, (edge.interface, address_host(edge.address))))
+    detail = f"the link from {edge.source} to {edge.sink} ({link}) went down"
+    detail = describe_blocked_port(state, edge) if kind == "port_blocked" else detail
+    signal = Signal(kind, edge.sink, detail=detail, peer_id=edge.source, addresses=(edge.address,))
+    return signal._replace(instance_ids=instance_ids)
+
+
 def _make_download_signal(progress: DownloadProgress) -> Signal | None:
     if progress.kind is DownloadKind.FAILED:
         error = summarize_error(progress.error_message)
-        return Signal("download_failed", progress.node_id, model_id=progress.model_id, detail=error)
+        is_full = bool(progress.missing_disk_bytes or _OUT_OF_DISK.search(error))
+        return Signal("download_failed", progress.node_id, "", progress.model_id, detail=error, is_exhausted=is_full)
     if progress.kind is DownloadKind.COMPLETED:
         return Signal("download_completed", progress.node_id, model_id=progress.model_id)
     return None
@@ -202,7 +243,7 @@ def _on_instance_deleted(state: State, event: InstanceDeleted) -> Signal:
     instance = state.instances.get(event.instance_id)
     if instance is None or instance.placement is None:
         return signal
-    is_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule
+    is_rescheduled = event.is_paused or (event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule)
     survives = is_rescheduled or len(placement_instances(state, instance.placement_id)) > 1
     return signal._replace(placement_ids=(instance.placement_id,)) if survives else signal
 
@@ -235,18 +276,45 @@ def _on_task_status(state: State, event: TaskStatusUpdated) -> Signal | None:
 
 
 def _on_node_info(state: State, event: NodeGatheredInfo) -> Signal | None:
-    node, facts = state.nodes.get(event.node_id), event.facts
-    if node is not None and node.facts.name == facts.name and node.facts.addresses == facts.addresses:
-        return None
-    return _make_node_signal(event.node_id, facts, node.incarnation if node is not None else 0)
+    if event.facts.is_stopping:
+        return Signal("node_lost", event.node_id, detail="stopped")
+    node = state.nodes.get(event.node_id)
+    signal = _make_node_signal(event.node_id, event.facts, node.incarnation if node is not None else 0)
+    return None if node and signal == _make_node_signal(event.node_id, node.facts, node.incarnation) else signal
+
+
+def _on_node_refused(_state: State, event: NodeRefused) -> Signal:
+    versions = f"peer protocol {event.protocol}, not {event.own_protocol}"
+    return Signal("node_refused", event.node_id, detail=f"it runs another version of exo ({versions})")
+
+
+def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted) -> Signal | None:
+    edge, is_deleted = event.edge, type(event) is TopologyEdgeDeleted
+    old = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
+    if edge.carries_ring and not is_deleted:
+        return None if old and old.carries_ring else _make_link_signal(state, "link_restored", edge)
+    is_lost = is_deleted or edge.is_broken
+    if is_lost and (old is None or old.is_broken or old.rtt_seconds is None):
+        return None  # it did not work before either
+    affected = tuple(key for key, instance in state.instances.items() if _needs_link(state, instance, edge, is_lost))
+    return _make_link_signal(state, "link_lost" if is_lost else "port_blocked", edge, affected) if affected else None
+
+
+def _needs_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> bool:
+    """Return whether an instance's ring runs over a link, or may try to. A firewall spares an established ring."""
+    if edge.source not in instance.node_ids or edge.sink not in instance.node_ids:
+        return False
+    runner = state.runners.get(instance.runner_ids[instance.node_ids.index(edge.sink)])
+    if not is_serving(state, instance):
+        return runner is None or address_host(runner.ring_endpoint or edge.address) == address_host(edge.address)
+    return is_lost and runner is not None and address_host(runner.ring_endpoint or "") == address_host(edge.address)
 
 
 def _on_term_started(state: State, event: TermStarted) -> Signal | None:
     if state.master in {"", event.master}:
         return None
-    is_transfer = state.successor == event.master
-    reason = "a transfer was requested" if is_transfer else f"the master {state.master} stopped or was unreachable"
-    return Signal("master_changed", state.master, detail=reason, node_ids=(event.master,))
+    detail = "transfer" if state.successor == event.master else "election"
+    return Signal("master_changed", state.master, detail=detail, peer_id=event.master)
 
 
 SIGNAL_EXTRACTORS: Final[Mapping[type, Callable[[State, Any], Signal | None]]] = {
@@ -263,7 +331,10 @@ SIGNAL_EXTRACTORS: Final[Mapping[type, Callable[[State, Any], Signal | None]]] =
     NodeDownloadProgress: lambda _, event: _make_download_signal(event.download_progress),
     NodeJoined: lambda _, event: _make_node_signal(event.node_id, event.facts, event.incarnation),
     NodeGatheredInfo: _on_node_info,
-    NodeTimedOut: lambda _, event: Signal("node_lost", event.node_id, detail=event.reason),
+    NodeTimedOut: lambda state, event: Signal("node_lost", event.node_id, detail=event.reason, peer_id=state.master),
+    NodeRefused: _on_node_refused,
+    TopologyEdgeCreated: _on_edge_changed,
+    TopologyEdgeDeleted: _on_edge_changed,
     TermStarted: _on_term_started,
 }
 """The extractor for each event type. It takes the state before the event."""
