@@ -26,7 +26,7 @@ MAX_DECODE_POSITIONS = 8
 """Up to this L, each position uses the decode kernel, so that verifying a draft gives the same logits as decoding."""
 _MIN_TASKS = 16
 """Per batch row. The work is not divided by the number of threads, because rounding would then depend on it."""
-_QUERY_MULTIPLE = 64
+_QUERY_MULTIPLE, _MERGE_TASK_FLOATS = 64, 1 << 15
 _NO_SINKS = np.full(1, -np.inf, np.float32)
 
 KeyRanges = tuple[Array, Array | None]
@@ -64,10 +64,12 @@ class AttentionOperation(Operation):
         kind, table, rows, kv_heads = self.kind, buffer_address(self.table), range(batch_size), range(self.n_kv_heads)
         if length <= MAX_DECODE_POSITIONS:
             parts = index_grid(rows, range(length), kv_heads, range(self._n_parts))
-            positions = index_grid(rows, range(length))
+            step = max(1, _MERGE_TASK_FLOATS // (self._n_parts * kind.value_width))
+            *positions, head = index_grid(rows, range(length), range(0, n_heads, step))
+            heads = head, np.minimum(head + step, n_heads)
             return [
                 build_tasks(compile_decode_attention(kind), table, *parts, self._n_parts),
-                build_tasks(compile_merge_parts(kind), table, *positions, n_heads, self._n_parts),
+                build_tasks(compile_merge_parts(kind), table, *positions, *heads, self._n_parts),
             ]
         n_queries = length * kind.group_size
         step = min(-(-n_heads * length // (_MIN_TASKS * _QUERY_MULTIPLE)) * _QUERY_MULTIPLE, MAX_TASK_QUERIES)

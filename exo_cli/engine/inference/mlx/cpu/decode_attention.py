@@ -167,14 +167,14 @@ class _DecodeEmitter:
 
 @cache
 def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a position, and the numbers of heads and parts."""
+    """Compile a kernel that takes the table, a batch row, a position, a range of heads and the number of parts."""
     lanes, width = vector_lanes(*kind[1:4]), kind.value_width
 
-    @jit(1, 4)
+    @jit(1, 5)
     def kernel(emitter: Emitter) -> None:
-        row, position, n_heads, n_parts = emitter.integers
+        row, position, first_head, end_head, n_parts = emitter.integers
         operands, zero = AttentionOperands(emitter, kind, row, row), emitter.constant([0.0] * lanes)
-        with emitter.loop(n_heads) as head:
+        with emitter.loop_between(first_head, end_head) as head:
             offset, out = head * (PARTIAL_HEADER + width), operands.out.at(row, head, position)
             sink = zero.like(operands.sinks.at(head).load() * LOG2_E)
             highest, total = Variable(sink.at_least(MASKED_SCORE)), Variable(zero)
