@@ -32,7 +32,7 @@ from exo_cli.engine.inference.mlx.model_runner import (
 )
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
 from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig
-from exo_cli.engine.inference.mlx.speculation import SpeculationConfig, estimate_verify_costs
+from exo_cli.engine.inference.mlx.speculation import CpuAttentionCost, SpeculationConfig, estimate_verify_costs
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
 from exo_cli.engine.system.resources import usable_cpu_count
@@ -124,7 +124,8 @@ class ShardLoader:
         if instance.effective_draft != "none":
             draft_model = self._load_draft_model(cancelled)
             costs = estimate_verify_costs(self._model, fast_kernels=self.precision.fast_kernels)
-            speculation = SpeculationConfig(costs, draft_model)
+            layout = None if self._all_on_gpu else instance.model_card.layout
+            speculation = SpeculationConfig(costs, draft_model, CpuAttentionCost(layout) if layout else None)
         if supports_image_input(folder.config):
             from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 

@@ -5,6 +5,7 @@ from acceptance rates and fixed cost estimates, never from timings, so that a se
 """
 
 import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, cycle, islice
@@ -13,6 +14,7 @@ from typing import Any, cast
 
 import mlx.core as mx
 
+from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.draft_model import DraftModel
 from exo_cli.engine.inference.mlx.request import Request
@@ -29,6 +31,8 @@ _MAX_NGRAM_TOKENS = 32
 _MODEL_PRIOR = 0.75
 _PROBE_INTERVAL_TOKENS = 48
 """How often a draft model that has backed off is tried again."""
+_BYTES_PER_MULTIPLY = 0.5
+"""The weights that a CPU core reads in the time of one multiply-add in attention."""
 
 
 def estimate_verify_costs(model: Any, *, fast_kernels: bool) -> VerifyCosts:
@@ -44,12 +48,33 @@ def estimate_verify_costs(model: Any, *, fast_kernels: bool) -> VerifyCosts:
     return {length: 1.1 + token_cost * length for length in (1, 3, MAX_DRAFT_TOKENS)}
 
 
+class CpuAttentionCost:
+    """Adjusts verification costs to the context. On a CPU, each position of a draft repeats attention's arithmetic."""
+
+    def __init__(self, layout: ModelLayout) -> None:
+        self._weight_bytes = max(1, sum(spec.weight_bytes - spec.inactive_bytes for spec in layout.layers))
+        self._layers = Counter(spec.attention for spec in layout.layers if spec.attention)
+
+    def adjust(self, costs: VerifyCosts, context_tokens: int) -> VerifyCosts:
+        first = further = 0.0  # The attention of one position, relative to the time for the weights.
+        for attention, count in self._layers.items():
+            keys = count * min(context_tokens, attention.window or context_tokens) / self._weight_bytes
+            # A latent vector serves as both key and value.
+            arithmetic = (
+                _BYTES_PER_MULTIPLY * attention.n_heads * attention.kv_size * (1 + bool(attention.expanded_size))
+            )
+            first += keys * max(arithmetic, 2 * attention.n_kv_heads * attention.kv_size)
+            further += keys * arithmetic
+        return {length: (cost + first + length * further) / (1 + first) for length, cost in costs.items()}
+
+
 @dataclass(frozen=True, slots=True)
 class SpeculationConfig:
     """The target model's verification costs, and its draft model if it has one."""
 
     costs: VerifyCosts
     draft_model: DraftModel | None = None
+    attention_cost: CpuAttentionCost | None = None
 
 
 class PromptLookup:
@@ -97,6 +122,8 @@ class Drafter:
 
     def __init__(self, request: Request, config: SpeculationConfig) -> None:
         self.request, self._costs, self._model = request, config.costs, config.draft_model
+        if config.attention_cost:
+            self._costs = config.attention_cost.adjust(config.costs, len(request.prompt) + len(request.output_tokens))
         self._lookup = PromptLookup(request.prompt + request.output_tokens)
         self._model_rate = _MODEL_PRIOR
         self._model_draft: list[int] = []

@@ -11,9 +11,10 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
 from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx.scheduler import Scheduler
-from exo_cli.engine.inference.mlx.speculation import Drafter, PromptLookup, SpeculationConfig
+from exo_cli.engine.inference.mlx.speculation import CpuAttentionCost, Drafter, PromptLookup, SpeculationConfig
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
+from tests.engine.core.placement.test_runtime_memory import GIB, make_4bit_card
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, write_model
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.rank_worker import load_stage
@@ -148,3 +149,9 @@ def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
         assert group.text("t-1") == server.texts[plain.task_id]
         assert 0 < usage.accepted_draft_tokens < usage.draft_tokens
         group.stop()
+
+
+def test_drafts_cost_more_on_a_cpu_as_the_context_grows():
+    cost = CpuAttentionCost(make_4bit_card("zai-org/GLM-4.7-Flash", 16 * GIB).layout)
+    assert cost.adjust(COSTS, 0) == COSTS
+    assert COSTS[7] < cost.adjust(COSTS, 1000)[7] < 7 < cost.adjust(COSTS, 30_000)[7] < 8

@@ -63,7 +63,8 @@ class AttentionOperation(Operation):
         self.table = describe_arrays(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
         kind, table, rows, kv_heads = self.kind, buffer_address(self.table), range(batch_size), range(self.n_kv_heads)
         if length <= MAX_DECODE_POSITIONS:
-            parts = index_grid(rows, range(length), kv_heads, range(self._n_parts))
+            # Positions vary fastest, so that a draft reads each part of the KV cache from memory once.
+            parts = index_grid(rows, kv_heads, range(self._n_parts), range(length))
             step = max(1, _MERGE_TASK_FLOATS // (self._n_parts * kind.value_width))
             *positions, head = index_grid(rows, range(length), range(0, n_heads, step))
             heads = head, np.minimum(head + step, n_heads)

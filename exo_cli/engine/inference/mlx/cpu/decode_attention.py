@@ -29,7 +29,7 @@ _KEY_BLOCK, _KEY_TILE, _MIN_PART_KEYS = 64, 4, 128
 
 @cache
 def compile_decode_attention(kind: AttentionKind) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a position, a KV head, a part and the number of parts."""
+    """Compile a kernel that takes the table, a batch row, a KV head, a part, a position and the number of parts."""
 
     @jit(1, 5)
     def kernel(emitter: Emitter) -> None:
@@ -43,7 +43,7 @@ class _DecodeEmitter:
 
     def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
         self._emitter, self._kind = emitter, kind
-        self._row, self._position, kv_head, part, n_parts = emitter.integers
+        self._row, kv_head, part, self._position, n_parts = emitter.integers
         self._operands = operands = AttentionOperands(emitter, kind, self._row, kv_head)
         self._first_head, self._lanes = kv_head * kind.group_size, vector_lanes(*kind[1:4])
         self._partial_width = PARTIAL_HEADER + kind.value_width

@@ -68,8 +68,8 @@ def check(mask_name, length, kv_len, dtype, heads=(6, 2), widths=(48, 0, 32), ha
     np.testing.assert_allclose(actual, expected, atol=tolerance, rtol=0)
 
 
-@pytest.mark.parametrize("dtype", ["float16", "float32"])
-@pytest.mark.parametrize(("length", "kv_len"), [(1, 1), (1, 1100), (3, 17), (9, 9), (75, 300)])
+@pytest.mark.parametrize("dtype", sample(["float16", "float32"], "float16"))
+@pytest.mark.parametrize(("length", "kv_len"), [(1, 1), (3, 700), (9, 9), (40, 300)])
 @pytest.mark.parametrize("mask", ["none", "causal", "window", "padded", "sparse", "additive"])
 def test_masks(mask, length, kv_len, dtype):
     check(mask, length, kv_len, dtype)
@@ -88,14 +88,17 @@ def test_latent_keys_and_soft_cap(length):
 @pytest.mark.parametrize("length", [1, 40])
 @pytest.mark.parametrize(
     "shape",
-    sample([((2, 2), (6, 0, 6)), ((3, 1), (5, 0, 3)), ((4, 4), (80, 0, 80)), ((20, 1), (512, 64, 512))]),
+    sample(
+        [((2, 2), (6, 0, 6)), ((3, 1), (5, 0, 3)), ((4, 4), (80, 0, 80)), ((20, 1), (512, 64, 512))],
+        rest=pytest.mark.accept,
+    ),
 )
 def test_head_shapes(shape, length):
     check("window", length, 100, "float16", *shape)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("missing", [{"avx512bw"}, {"avx512bw", "avx2"}])
+@pytest.mark.parametrize("missing", sample([{"avx512bw"}, {"avx512bw", "avx2"}], {"avx512bw"}, rest=pytest.mark.accept))
 def test_narrower_instruction_sets(missing, monkeypatch):
     compilers = prefill_attention.compile_prefill_attention, compile_decode_attention, compile_merge_parts
     for module in (strided, prefill_attention):
@@ -107,7 +110,7 @@ def test_narrower_instruction_sets(missing, monkeypatch):
 
 
 @pytest.mark.parametrize("length", [2, 40])
-@pytest.mark.parametrize("bits", sample([4, 8], 4))
+@pytest.mark.parametrize("bits", sample([4, 8]))
 def test_quantized_cache(bits, length):
     queries, mask = normal(1, 6, length, 64), make_mask("causal", 6, length, 150)
     keys, values = (mx.quantize(mx.array(normal(1, 2, 150, 64, seed=seed)), 32, bits) for seed in (1, 2))

@@ -10,6 +10,7 @@ pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linu
 from exo_cli.engine.inference.mlx.cpu.cached_attention import cached_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference.mlx.cpu.test_attention import INT16_TOLERANCE, SCALE, attend, normal
+from tests.support.tiers import sample
 
 caches = import_model_module("cache")
 WINDOW = 12
@@ -49,7 +50,7 @@ class Pair:
         return attend(*map(np.array, (q, keys, values, True if mask is None else mask)))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sample(list(KINDS), "rotating"))
 def test_chunks_and_steps(kind):
     pair = Pair(kind).step(3, 1, 1, 4, *[1] * 30, 2, 1, 250, 20, 1, 1)
     pair.step(1, 1, is_native=False).step(1, 1).step(5, is_native=False).step(1)

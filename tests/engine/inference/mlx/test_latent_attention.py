@@ -1,0 +1,29 @@
+"""Absorbed latent attention as a GPU runs it, compared with mlx-lm. test_architectures.py covers the CPU kernels."""
+
+import copy
+
+import mlx.core as mx
+import numpy as np
+import pytest
+
+from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from tests.engine.inference.reference_logits import TOLERANCE
+from tests.support.tiers import sample
+from tests.support.tiny_architectures import ALL_CONFIGS, build_tiny_model
+
+PROMPT, DRAFT = mx.arange(60)[None], mx.array([[7, 8, 9]])
+
+
+@pytest.mark.parametrize("name", sample(["deepseek_v3", "deepseek_v32", "glm4_moe_lite", "mistral4"], "glm4_moe_lite"))
+def test_a_draft_is_verified_without_expanding_the_cache(name, monkeypatch):
+    model, caches = build_tiny_model(ALL_CONFIGS[name]), import_model_module("cache")
+    cache = caches.make_prompt_cache(model)
+    model(PROMPT, cache=cache)
+    expected = model(DRAFT, cache=copy.deepcopy(cache))
+    absorb_latent_attention(model, has_kernels=False)
+    per_head, lengths = import_model_module("mla").MultiLinear, set()
+    multiply = per_head.__call__
+    monkeypatch.setattr(per_head, "__call__", lambda self, x, **kw: lengths.add(x.shape[2]) or multiply(self, x, **kw))
+    np.testing.assert_allclose(model(DRAFT, cache=cache), expected, atol=TOLERANCE)
+    assert lengths == {DRAFT.size}
