@@ -135,6 +135,8 @@ class Tool(RequestModel):
     description: str | None = None
     input_schema: dict[str, Any]
     strict: bool | None = None
+    # Accepted but ignored.
+    eager_input_streaming: bool | None = None
     cache_control: dict[str, JsonValue] | None = None
 
 

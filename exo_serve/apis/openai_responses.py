@@ -28,6 +28,7 @@ from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_
 from exo_serve.apis.openai import format_openai_error
 from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
+from exo_serve.http import MAX_BODY_BYTES
 from exo_serve.response_store import ResponseStore
 from exo_serve.streaming import (
     ResponseSerializer,
@@ -151,11 +152,20 @@ InputItem = Annotated[Turn | CallTurn | ResultTurn | ReasoningTurn | ToolsTurn |
 _INPUT_ITEMS = TypeAdapter[list[InputItem]](list[InputItem])
 
 
-def _load_items(store: ResponseStore, key: str, param: str, code: str) -> list[InputItem]:
-    if (data := store.get_items(key)) is None:
-        reason = "the server keeps only recent responses, until it restarts; resend the full history"
-        raise UsageError(f"{param}: {key[:128]!a} not found: {reason}", code=code, details={"param": param})
-    return _INPUT_ITEMS.validate_json(data)
+class _ItemLoader:
+    """Loads the stored items of one request, up to the size that the request itself could have had."""
+
+    def __init__(self, store: ResponseStore) -> None:
+        self._store, self._remaining_bytes = store, MAX_BODY_BYTES
+
+    def load(self, key: str, param: str, code: str) -> list[InputItem]:
+        if (data := self._store.get_items(key)) is None:
+            reason = "the server keeps only recent responses, until it restarts; resend the full history"
+            raise UsageError(f"{param}: {key[:128]!a} not found: {reason}", code=code, details={"param": param})
+        self._remaining_bytes -= len(data)
+        if self._remaining_bytes < 0:
+            raise UsageError(f"{param}: the stored items exceed {MAX_BODY_BYTES} bytes", code="too_large")
+        return _INPUT_ITEMS.validate_json(data)
 
 
 def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
@@ -255,15 +265,11 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
 
     def resolve_references(self, store: ResponseStore) -> "ResponseRequest":
         """Return this request with the whole conversation in `input`. Raises UsageError for an unknown ID."""
-        items = list[InputItem]()
+        items, loader = list[InputItem](), _ItemLoader(store)
         if self.previous_response_id:
-            items += _load_items(
-                store, self.previous_response_id, "previous_response_id", "previous_response_not_found"
-            )
+            items += loader.load(self.previous_response_id, "previous_response_id", "previous_response_not_found")
         for item in self.items:
-            items += (
-                _load_items(store, item.id, "input", "item_not_found") if isinstance(item, ItemReference) else [item]
-            )
+            items += loader.load(item.id, "input", "item_not_found") if isinstance(item, ItemReference) else [item]
         return self.model_copy(update={"input": items})
 
     def to_node_request(self, model: str | None) -> NodeRequest:

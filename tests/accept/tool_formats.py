@@ -1,4 +1,4 @@
-"""Check that a tool call rendered by each real chat template is parsed back, in its own format or the generic one.
+"""Check that a tool call rendered by each real chat template is streamed and parsed back, natively or generically.
 
 Usage: python -m tests.accept.tool_formats DIRECTORY, e.g. llama.cpp's models/templates.
 """
@@ -19,7 +19,7 @@ from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
 
 TYPES = {"path": "string", "code": "string", "line": "integer", "force": "boolean", "options": "object"}
-ARGUMENTS = {"path": "12", "code": "  if a < b: é} ", "line": 3, "force": True, "options": {"k": ["v"]}}
+ARGUMENTS = {"path": "12", "code": "  if a < b: é} " * 9, "line": 3, "force": True, "options": {"k": ["v"]}}
 PROPERTIES = {name: {"type": json_type, "description": name} for name, json_type in TYPES.items()}
 TOOL = Tool(
     name="mcp__fs-edit",
@@ -43,7 +43,7 @@ def check(source):
         template.render([QUESTION])
     except EngineError as error:
         return f"cannot chat: {error}"
-    prompt, parser = prepare_prompt("t", ChatParams(messages=(QUESTION,), tools=(TOOL,)), model)
+    prompt, parser = prepare_prompt("t", ChatParams(messages=(QUESTION,), tools=(TOOL,), stream_calls=True), model)
     history, _ = prepare_prompt("t", ChatParams(messages=(QUESTION, ANSWER, RESULT), tools=(TOOL,)), model)
     turn, result, _ = history.content.partition(QUESTION.content)[2].partition(RESULT.content)
     if TOOL.description not in prompt.content or not result:
@@ -52,9 +52,15 @@ def check(source):
     if not tool_format.end:  # Cut at the end-of-turn token, where generation would stop.
         output = output[: output.index("<", output.index('["v"]'))]
     outputs = [item for character in output for item in parser.feed(character)] + list(parser.close(is_complete=True))
-    calls = [(item.name, json.loads(item.arguments)) for item in outputs if isinstance(item, ToolCall)]
-    if calls != [(TOOL.name, ARGUMENTS)]:
+    calls = [item for item in outputs if isinstance(item, ToolCall)]
+    if [(call.name, json.loads(call.arguments or "null")) for call in calls] != [
+        (TOOL.name, None),
+        (TOOL.name, ARGUMENTS),
+    ]:
         return f"FAIL: parsed {calls} from {output!r}"
+    streamed = "".join(item.text for item in outputs if getattr(item, "kind", "") == "arguments")
+    if len(streamed) < 100 or not calls[1].arguments.startswith(streamed) or calls[0].id != calls[1].id:
+        return f"FAIL: streamed {streamed!r} from {output!r}"
     return "generic" if tool_format.is_generic else "native"
 
 

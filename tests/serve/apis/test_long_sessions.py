@@ -131,6 +131,11 @@ async def test_response_that_is_not_stored_cannot_be_continued(node, api):
     assert "resend the full history" in response.error["message"]
 
 
+async def test_references_cannot_exceed_the_body_limit(api, context):
+    context.responses.add_response("r", [], [{"id": "m", "role": "assistant", "content": "x" * (1 << 20)}])
+    assert (await post(api, "/v1/responses", input=[{"type": "item_reference", "id": "m"}] * 16)).status == 413
+
+
 def test_store_evicts_the_least_recently_used():
     store, history = ResponseStore(max_bytes=3000), [{"content": "x" * 1000}]
     store.add_response("a", history, [])
