@@ -57,4 +57,5 @@ def test_protocol_1_node_is_told_to_upgrade_but_its_cli_is_served(desktop):
 
     assert "upgrade exo on old" in request(messages.Hello(address="127.0.0.1:1", facts=make_node_facts("old"))).reason
     assert "upgrade exo on old" in desktop.node.err
+    wait_until(lambda: desktop.record_counts()["NodeRefused"] == 1, "the refusal in the log")
     assert isinstance(request(messages.ControlRequest(method="node")), messages.ControlResponse)
