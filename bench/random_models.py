@@ -56,8 +56,8 @@ RECIPES = {
         linear_key_head_dim=128, linear_value_head_dim=128, linear_conv_kernel_dim=4, partial_rotary_factor=0.25),
         period=4),
     "gpt-oss-20b": Recipe("gpt-oss", _dimensions(
-        "gpt_oss", 2880, 2880, 64, 8, head_dim=64, num_local_experts=32, num_experts_per_tok=4, sliding_window=128),
-        bits=8, period=2),
+        "gpt_oss", 2880, 2880, 64, 8, head_dim=64, num_local_experts=32, num_experts_per_tok=4, sliding_window=128,
+        attention_bias=True), bits=8, period=2),
     "glm-4.7-flash": Recipe("deepseek2", _dimensions(
         "glm4_moe_lite", 2048, 10240, 20, 20, q_lora_rank=768, kv_lora_rank=512, qk_nope_head_dim=192,
         qk_rope_head_dim=64, v_head_dim=256, n_routed_experts=64, n_shared_experts=1, num_experts_per_tok=4,
