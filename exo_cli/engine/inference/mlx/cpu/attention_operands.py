@@ -63,8 +63,8 @@ class QuantizedRow:
             levels = (levels & 15).shuffle(order, levels >> 4)
         return levels.convert("uitofp", FLOAT).multiply_add((self.scales + group).load(), (self.biases + group).load())
 
-    def prefetch_to_l2(self) -> None:
-        self._bytes.prefetch_to_l2()
+    def prefetch(self, level: int) -> None:
+        self._bytes.prefetch(level)
 
     @property
     def _bytes(self) -> Pointer:

@@ -97,7 +97,7 @@ class _DecodeEmitter:
             for rows, offset, width in operands.key_parts(indices):
                 with emitter.loop(width, lanes) as column:
                     for index in range(0, _KEY_TILE, 2):  # Two vectors of each row share a cache line.
-                        (rows[0] + (_KEY_BLOCK * width + index * lanes) + column * _KEY_TILE).prefetch_to_l2()
+                        (rows[0] + (_KEY_BLOCK * width + index * lanes) + column * _KEY_TILE).prefetch(level=2)
                     keys = [(row + column).load(lanes) for row in rows]
                     for query, head_totals in zip(queries, totals, strict=True):
                         features = (query + offset + column).load(lanes)
@@ -154,7 +154,7 @@ class _DecodeEmitter:
             with emitter.loop(count) as key:
                 row = self._operands.value(start + key) + first_column
                 for column in columns[::2]:
-                    (upcoming + key * columns.stop + column).prefetch_to_l2()
+                    (upcoming + key * columns.stop + column).prefetch(level=2)
                 values = [(row + column).load(lanes) for column in columns]
                 for head, head_totals in zip(heads, totals, strict=True):
                     weight = (self._weights + head * _KEY_BLOCK + key).load()

@@ -187,10 +187,6 @@ class Pointer:
         """Start loading this line into the cache of a level. The address need not be valid."""
         prefetch(self.builder, self.ir, level)
 
-    def prefetch_to_l2(self) -> None:
-        """Like `prefetch`, for a line so far ahead that it would evict others from the L1 cache."""
-        call_external(self.builder, "llvm.prefetch.p0", ir.VoidType(), self.ir, INT(0), INT(2), INT(1))
-
 
 class Variable:
     """A value that changes across loop iterations."""

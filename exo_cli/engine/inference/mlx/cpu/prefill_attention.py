@@ -139,7 +139,7 @@ class _PrefillEmitter:
         inverse = one / scale
         for source, offset, width in parts:
             with emitter.loop(width, lanes) as column:
-                (source + 4 * width + column).prefetch_to_l2()
+                (source + 4 * width + column).prefetch(level=2)
                 features = (source + column).load(lanes)
                 packed = _round(features, inverse).convert("trunc", SHORT) if self._is_int16 else features
                 (target + (column + offset) // self._per_word).store(packed)
@@ -157,7 +157,7 @@ class _PrefillEmitter:
                 largest = emitter.accumulator(lanes)
                 with emitter.loop(width, lanes) as column:
                     source = self._operands.value(index) + column
-                    (source + 4 * width).prefetch_to_l2()
+                    (source + 4 * width).prefetch(level=2)
                     largest.value = largest.value.at_least(source.load(lanes).math("fabs"))
                 scale = largest.value.reduce(Value.at_least).at_least(1e-8) * (1 / _MAX_VALUE)
                 (self._value_scales + key).store(scale)
