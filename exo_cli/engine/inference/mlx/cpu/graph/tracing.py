@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import mlx.core as mx
 import numpy as np
+from mlx.nn.layers import distributed
 
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.cached_attention import cached_attention
@@ -163,6 +164,7 @@ def _list_hooks() -> list[tuple[object, str, Callable[..., Any]]]:
     switch_layers = import_model_module("switch_layers")
     return [
         (mx, "contiguous", lambda x, **_options: x),  # The export rejects it, and programs choose their own layouts.
+        (distributed, "sum_gradients", lambda _group: lambda x: x),
         (mx, "sigmoid", patches.get_original(mx, "sigmoid")),
         (import_model_module("activations"), "swiglu", lambda gate, x: gate * mx.sigmoid(gate) * x),
         (mx.fast, "rms_norm", _rms_norm),
