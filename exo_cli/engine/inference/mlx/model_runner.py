@@ -144,7 +144,7 @@ class LocalModelRunner:
     num_microbatches = 1
 
     def __init__(self, model: ModelAdapter, *, eager: bool = False) -> None:
-        """Wrap a full model. `eager` means that its kernels compute single-token inputs immediately."""
+        """Wrap a full model. `eager` means that its kernels compute immediately."""
         self._model, self._eager = model, eager
         self.kv_caches = KVCacheStore(model.new_cache, allows_padded_prefill=model.allows_padded_prefill)
         self.rank_cache = RankCache(self.kv_caches, frozenset)
@@ -158,7 +158,7 @@ class LocalModelRunner:
 
     @property
     def is_lazy(self) -> bool:
-        return not self._eager or self.kv_caches.batch_size(0) > 1
+        return not self._eager
 
     def broadcast(self, method: RankMethod, *args: Any) -> None:
         self.rank_cache.call(method, *args)

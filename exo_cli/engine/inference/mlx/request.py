@@ -17,6 +17,7 @@ from exo_cli.engine.inference import (
     check_tokens,
 )
 from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
+from exo_cli.engine.inference.mlx.sampling_ops import to_mlx
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.partial_response import attach_tokens, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.prompt import prepare_prompt
@@ -80,7 +81,7 @@ class Request:
         self._update_grammar()
         processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
         if self._parser.uses_grammar:
-            processors.append(lambda logits: logits if self._grammar is None else self._grammar(logits))
+            processors.append(lambda logits: logits if self._grammar is None else self._grammar(to_mlx(logits)))
         self.sampler = Sampler(params.sampling, self._seed, processors, self._logprobs)
         # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
         self.draft_sampler = Sampler(params.sampling, self._seed)

@@ -4,11 +4,13 @@ Logprobs come from the raw logits. Sampling applies biases and penalties, then t
 The RNG key depends only on (seed, position), so other requests cannot affect the result.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import mlx.core as mx
+import numpy as np
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
 from exo_cli.engine.core.limits import MIN_SAMPLING_VALUE
@@ -16,9 +18,10 @@ from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
 from exo_cli.engine.core.tasks import Bias
 from exo_cli.engine.inference import check_tokens
 from exo_cli.engine.inference.mlx import sampling_ops
+from exo_cli.engine.inference.mlx.sampling_ops import Array, localize, namespace, to_mlx
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 
-LogitsProcessor = Callable[[mx.array], mx.array]
+LogitsProcessor = Callable[[Array], Array]
 """Transforms logits or logprobs of shape [1, V]."""
 
 
@@ -50,24 +53,27 @@ def _recent_token_ids(count: int, prompt: Sequence[int], output_tokens: Sequence
     return sorted({*output_tokens[-count:], *prompt[len(prompt) - min(prompt_count, len(prompt)) :]})
 
 
-def _apply_logit_bias(logits: mx.array, biases: dict[int, float]) -> mx.array:
+def _apply_logit_bias(logits: Array, biases: dict[int, float]) -> Array:
     check_tokens("logit_bias", biases, logits.shape[-1])
     return _add_to_logits(logits, biases)
 
 
-def _add_to_logits(logits: mx.array, biases: dict[int, float]) -> mx.array:
+def _add_to_logits(logits: Array, biases: dict[int, float]) -> Array:
     if not biases:
         return logits
-    tokens = mx.array([list(biases)])
-    bias = mx.array([list(biases.values())], logits.dtype)
-    return mx.put_along_axis(logits, tokens, mx.take_along_axis(logits, tokens, axis=-1) + bias, axis=-1)
+    xp = namespace(logits)
+    out = xp.array(logits)
+    out[0, xp.array(list(biases))] += xp.array(list(biases.values()), logits.dtype)
+    return out
 
 
-def _apply_repetition_penalty(logits: mx.array, penalty: float, token_ids: list[int]) -> mx.array:
+def _apply_repetition_penalty(logits: Array, penalty: float, token_ids: list[int]) -> Array:
     """Divide the positive logits of `token_ids` by `penalty` and multiply the negative ones."""
-    tokens = mx.array([token_ids])
-    selected = mx.take_along_axis(logits, tokens, axis=-1)
-    return mx.put_along_axis(logits, tokens, mx.where(selected < 0, selected * penalty, selected / penalty), axis=-1)
+    xp = namespace(logits)
+    out, tokens = xp.array(logits), xp.array(token_ids, xp.int32)
+    selected = out[0, tokens]
+    out[0, tokens] = xp.where(selected < 0, selected * penalty, selected / penalty)
+    return out
 
 
 class LogprobCollector(LogprobBuffer):
@@ -131,51 +137,55 @@ class Sampler:
         """Whether sampling is a bare argmax, which can be batched across requests."""
         return self._temperature == 0 and not self._processors and self._logprob_collector is None
 
-    def sample(self, logits: mx.array, position: int) -> tuple[mx.array, mx.array]:
+    def sample(self, logits: Array, position: int) -> tuple[mx.array, mx.array]:
         """Sample from `logits` [1, V]. Return the token [1] and a normalizer that is finite if the logits are valid."""
-        logits = logits.astype(mx.float32)
+        logits = localize(logits)
+        logits = logits.astype(namespace(logits).float32)
         # max detects non-finite logits as well as logsumexp does, in less time.
-        needs_logprobs = self._temperature > 0 or self._logprob_collector is not None
-        normalizer = sampling_ops.logsumexp(logits) if needs_logprobs else mx.max(logits, axis=-1, keepdims=True)
-        token = self._select_token(logits, normalizer, position)
-        if self._logprob_collector is not None:
-            self._logprob_collector.gather(logits - normalizer, token)
-        return token, normalizer
+        needs_logprobs = self._logprob_collector is not None
+        with np.errstate(all="ignore"):
+            normalizer = sampling_ops.logsumexp(logits) if needs_logprobs else logits.max(axis=-1, keepdims=True)
+            token = to_mlx(self._select_token(logits, position).astype(namespace(logits).uint32))
+            if self._logprob_collector is not None:
+                self._logprob_collector.gather(to_mlx(logits - normalizer), token)
+        return token, to_mlx(normalizer)
 
-    def _select_token(self, logits: mx.array, normalizer: mx.array, position: int) -> mx.array:
+    def _select_token(self, logits: Array, position: int) -> Array:
         for processor in self._processors:
-            logits = processor(logits)
+            logits = localize(processor(logits))
         if self._temperature == 0:
-            return mx.argmax(logits, axis=-1)
-        # Renormalize after processing, or the remaining probabilities could underflow.
-        logprobs = logits - (sampling_ops.logsumexp(logits) if self._processors else normalizer)
+            return logits.argmax(axis=-1)
+        # The filters and the noise need log probabilities only up to a constant. This one avoids underflow.
+        logprobs = logits - logits.max(axis=-1, keepdims=True)
         for apply_filter in self._filters:
             logprobs = apply_filter(logprobs)
         # Use the Gumbel-max trick. MLX's sampler uses cumulative sums, where rounding differences between batch sizes
         # change about one token in a hundred.
-        noise = sampling_ops.gumbel(logprobs.shape, key=mx.random.key((self._seed << 32) + position))
-        return mx.argmax(logprobs * (1 / self._temperature) + noise, axis=-1)
+        return sampling_ops.gumbel_argmax(logprobs * (1 / self._temperature), (self._seed << 32) + position)
 
 
-def _apply_top_k(logprobs: mx.array, count: int) -> mx.array:
+def _mask_below(logprobs: Array, threshold: Array) -> Array:
+    return namespace(logprobs).where(logprobs < threshold, _NEG_INF, logprobs)
+
+
+def _apply_top_k(logprobs: Array, count: int) -> Array:
     """Mask all but the `count` most likely tokens, keeping ties."""
-    if count >= logprobs.shape[-1]:
+    if (rank := logprobs.shape[-1] - count) <= 0:
         return logprobs
-    threshold = mx.min(mx.topk(logprobs, count, axis=-1), axis=-1, keepdims=True)
-    return mx.where(logprobs < threshold, _NEG_INF, logprobs)
+    return _mask_below(logprobs, namespace(logprobs).partition(logprobs, rank, axis=-1)[:, rank : rank + 1])
 
 
-def _apply_top_p(logprobs: mx.array, top_p: float) -> mx.array:
+def _apply_top_p(logprobs: Array, top_p: float) -> Array:
     """Keep the most likely tokens that cover `top_p` of the mass left by earlier filters."""
-    sorted_logprobs = sampling_ops.sort(logprobs)
-    probs = sampling_ops.exp(sorted_logprobs)
-    mass_above = mx.cumsum(probs, axis=-1, reverse=True, inclusive=False)
+    xp = namespace(logprobs)
+    sorted_logprobs = xp.sort(logprobs, axis=-1)
+    probs = xp.exp(sorted_logprobs)
+    mass_above = sampling_ops.sum_after(probs)
     total = mass_above[..., :1] + probs[..., :1]
-    dropped = mx.sum(mass_above >= top_p * total, axis=-1, keepdims=True)
-    return mx.where(logprobs < mx.take_along_axis(sorted_logprobs, dropped, axis=-1), _NEG_INF, logprobs)
+    dropped = xp.minimum((mass_above >= top_p * total).sum(axis=-1, keepdims=True), logprobs.shape[-1] - 1)
+    return _mask_below(logprobs, xp.take_along_axis(sorted_logprobs, dropped, axis=-1))
 
 
-def _apply_min_p(logprobs: mx.array, min_p: float) -> mx.array:
+def _apply_min_p(logprobs: Array, min_p: float) -> Array:
     """Mask tokens whose probability is below `min_p` times the highest."""
-    max_logprob = mx.max(logprobs, axis=-1, keepdims=True)
-    return mx.where(logprobs < max_logprob + mx.log(mx.array(min_p)), _NEG_INF, logprobs)
+    return _mask_below(logprobs, logprobs.max(axis=-1, keepdims=True) + math.log(min_p))

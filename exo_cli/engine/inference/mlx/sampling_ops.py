@@ -1,6 +1,9 @@
-"""Operations over the whole vocabulary, on float32 [B, V]. On a CPU they use NumPy, which is 3 to 20 times faster."""
+"""Operations over the whole vocabulary, on float32 [B, V] in MLX or NumPy.
 
-from collections.abc import Callable
+A CPU samples in NumPy. It is 3 to 20 times faster, and each MLX evaluation would wait for another thread to wake up.
+"""
+
+from collections.abc import Sequence
 from typing import Any
 
 import mlx.core as mx
@@ -8,35 +11,65 @@ import numpy as np
 
 from exo_cli.engine.inference.mlx import device
 
+Array = Any
+"""An MLX or NumPy array."""
+_GUMBEL_RANGE = 20.0
+"""Noise from 32 random bits lies between -3.1 and 16.7, so a token this far below the best is never sampled."""
 
-def _apply_numpy(function: Callable[[Any], Any], x: mx.array) -> mx.array:
+
+def localize(x: Array) -> Array:
+    """Return an array in the library that this device samples with."""
+    if device.on_gpu() or isinstance(x, np.ndarray):
+        return x
+    if x.dtype == mx.bfloat16:
+        x = x.astype(mx.float32)
     mx.eval(x)  # An error during NumPy's implicit evaluation would abort the process.
-    with np.errstate(all="ignore"):
-        return mx.array(function(np.asarray(x)))
+    return np.asarray(x)
 
 
-def exp(x: mx.array) -> mx.array:
-    """Return the elementwise exponential."""
-    return mx.exp(x) if device.on_gpu() else _apply_numpy(np.exp, x)
+def to_mlx(x: Array) -> mx.array:
+    """Return an array of either library as an MLX array."""
+    return x if isinstance(x, mx.array) else mx.array(x)
 
 
-def sort(x: mx.array) -> mx.array:
-    """Sort each row in ascending order."""
-    return mx.sort(x, axis=-1) if device.on_gpu() else _apply_numpy(np.sort, x)
+def namespace(x: Array) -> Any:
+    """Return the array's library."""
+    return mx if isinstance(x, mx.array) else np
 
 
-def logsumexp(x: mx.array) -> mx.array:
+def concatenate(arrays: Sequence[mx.array]) -> mx.array:
+    """Join arrays along their first axis."""
+    parts = [localize(array) for array in arrays]
+    return to_mlx(namespace(parts[0]).concatenate(parts))
+
+
+def sum_after(x: Array) -> Array:
+    """Return the sum of the elements that follow each one in its row."""
+    if isinstance(x, mx.array):
+        return mx.cumsum(x, axis=-1, reverse=True, inclusive=False)
+    sums = np.zeros_like(x)
+    np.cumsum(x[:, :0:-1], axis=-1, out=sums[:, -2::-1])
+    return sums
+
+
+def logsumexp(x: Array) -> Array:
     """Return each row's log normalizer [B, 1], which is finite only if the row's maximum is."""
-
-    def compute(rows: Any) -> Any:
-        maximum = rows.max(axis=-1, keepdims=True)
-        return maximum + np.log(np.exp(rows - maximum).sum(axis=-1, keepdims=True))
-
-    return mx.logsumexp(x, axis=-1, keepdims=True) if device.on_gpu() else _apply_numpy(compute, x)
+    if isinstance(x, mx.array):
+        return mx.logsumexp(x, axis=-1, keepdims=True)
+    maximum = x.max(axis=-1, keepdims=True)
+    return maximum + np.log(np.exp(x - maximum).sum(axis=-1, keepdims=True))
 
 
-def gumbel(shape: tuple[int, ...], key: mx.array) -> mx.array:
-    """Return Gumbel noise. A key gives the same values on every device, up to rounding."""
-    if device.on_gpu():
-        return mx.random.gumbel(shape, key=key)
-    return _apply_numpy(lambda uniform: -np.log(-np.log(uniform)), mx.random.uniform(shape=shape, key=key))
+def gumbel_argmax(scores: Array, seed: int) -> Array:
+    """Add Gumbel noise to scores [1, V] and return the best token [1]. All devices agree on a seed, up to rounding."""
+    if isinstance(scores, mx.array):
+        return mx.argmax(scores + mx.random.gumbel(scores.shape, key=mx.random.key(seed)), axis=-1)
+    [row] = scores
+    candidates = np.flatnonzero(~(row < row.max() - _GUMBEL_RANGE))
+    if device.has_cpu_kernels():
+        from exo_cli.engine.inference.mlx.cpu.random_kernel import uniform_at
+
+        uniform = uniform_at(seed, len(row), candidates)
+    else:
+        uniform = localize(mx.random.uniform(shape=row.shape, key=mx.random.key(seed)))[candidates]
+    return candidates[np.argmax(row[candidates] - np.log(-np.log(uniform)), keepdims=True)]

@@ -19,9 +19,11 @@ from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, Ca
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
+from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache_manager import KVCacheManager
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.sampling_ops import Array, concatenate, localize, to_mlx
 from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
@@ -40,20 +42,20 @@ def sample_batch(requests: list[Request], logits: mx.array) -> SampledTokens:
     if all(request.sampler.is_pure_greedy for request in requests):
         sampled = requests[0].sampler.sample(logits, 0)
     else:
-        sampled = concat_samples(
-            *(_sample_request(row, logits[index : index + 1]) for index, row in enumerate(requests))
-        )
-    mx.async_eval(*sampled)  # type: ignore[no-untyped-call]  # its stub has no types
+        rows = localize(logits)
+        sampled = concat_samples(*(_sample_request(row, rows[index : index + 1]) for index, row in enumerate(requests)))
+    if device.on_gpu():
+        mx.async_eval(*sampled)  # type: ignore[no-untyped-call]  # its stub has no types
     return sampled
 
 
 def concat_samples(*sampled: SampledTokens) -> SampledTokens:
     """Concatenate samples along the batch axis."""
     tokens, normalizers = zip(*sampled, strict=True)
-    return mx.concatenate(list(tokens)), mx.concatenate(list(normalizers))
+    return concatenate(tokens), concatenate(normalizers)
 
 
-def _sample_request(request: Request, logits: mx.array) -> SampledTokens:
+def _sample_request(request: Request, logits: Array) -> SampledTokens:
     """Sample one request's token. On failure, store the error on the request and return a NaN normalizer."""
     try:
         return request.sampler.sample(logits, len(request.output_tokens))
@@ -209,7 +211,7 @@ class DecodeBatch:
         if self._num_emitted == len(self.requests):
             return
         assert self._sampled is not None, "the batch is not empty"
-        tokens, normalizers = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._sampled)
+        tokens, normalizers = (cast("list[Any]", localize(part).reshape(-1).tolist()) for part in self._sampled)
         finished_rows = []
         for index, request in enumerate(self.requests[self._num_emitted :], self._num_emitted):
             try:
@@ -275,7 +277,7 @@ class DecodeBatch:
 
     def _start_forward(self) -> LogitsFuture:
         assert self._sampled is not None, "the batch is not empty"
-        logits_future = self._forward(self._sampled[0][:, None])
+        logits_future = self._forward(to_mlx(localize(self._sampled[0])[:, None]))
         for request in self.requests:
             request.num_computed_tokens += 1
         return logits_future

@@ -24,11 +24,12 @@ from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, trace
 from exo_cli.engine.inference.mlx.cpu.jit import host_features
 from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, numpy_view
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
+from exo_cli.engine.inference.mlx.model_runner import Stage
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 
-_MAX_PROGRAMS = 24
-"""Enough for every batch size and draft length, and for a few prefill lengths."""
+_MAX_PROGRAMS = 32
+"""Enough for the layers and the head at every batch size and draft length, and for a few prefill lengths."""
 _MAX_STALE_ARENA_BYTES = 8 << 20
 _CHECK_LENGTHS = (4, 1, 1)
 _CHECK_TOLERANCE = 0.1
@@ -49,9 +50,19 @@ class ModelReplayer:
 
     def install(self) -> None:
         """Replace the adapter's methods, unless this CPU cannot convert to float16."""
+        if host_features().isdisjoint({"f16c", "neon"}):
+            return
         for name in ("forward_tokens", "forward_prompt", "forward_hidden"):
-            if hasattr(self._adapter, name) and not host_features().isdisjoint({"f16c", "neon"}):
+            if hasattr(self._adapter, name):
                 setattr(self._adapter, name, self._wrap_layers(getattr(self._adapter, name)))
+        if isinstance(self._adapter, Stage):
+            self._adapter.compute_logits = self._wrap_head(self._adapter.compute_logits)
+
+    def _wrap_head(self, method: Callable[[mx.array], mx.array]) -> Callable[[mx.array], mx.array]:
+        def forward(arrays: Sequence[Any], _caches: PromptCache) -> mx.array:
+            return method(arrays[0])
+
+        return lambda hidden: self._call(forward, [hidden if hidden.shape[1] == 1 else hidden[:, -1:]], [])
 
     def _wrap_layers(self, method: Callable[[mx.array, PromptCache], mx.array]) -> Callable[..., mx.array]:
         def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
@@ -72,7 +83,7 @@ class ModelReplayer:
 
     def _call(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
         if forward not in self._is_trusted:
-            self._is_trusted[forward] = self._check(forward, arrays[0])
+            self._is_trusted[forward] = self._check(forward, arrays[0], has_caches=bool(caches))
             if self._is_sharded:  # The check's programs have no all-reduces.
                 self._programs.clear()
         if self._is_trusted[forward] and (out := self._replay(forward, arrays, caches, self._all_sum)) is not None:
@@ -135,14 +146,14 @@ class ModelReplayer:
         self._programs = dict(kept[1 - _MAX_PROGRAMS :])
         return program
 
-    def _check(self, forward: Forward, example: mx.array) -> bool:
+    def _check(self, forward: Forward, example: mx.array, *, has_caches: bool) -> bool:
         """Return whether programs agree with the ordinary path on a few steps. Other ranks take no part."""
 
         def skip_sum(x: mx.array, **_options: Any) -> mx.array:
             self._is_sharded = True
             return x
 
-        caches, ordinary_caches = self._adapter.new_cache(), self._adapter.new_cache()
+        caches, ordinary_caches = (self._adapter.new_cache() if has_caches else [] for _ in range(2))
         errors, attributes = [], []
         for x in _create_inputs(example):
             with self._running_model(skip_sum):

@@ -1,0 +1,51 @@
+"""MLX's uniform random numbers, computed only where they are needed.
+
+They come from Threefry-2x32 (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", 2011).
+"""
+
+from functools import cache
+
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, Array, CompiledKernel, buffer_address
+
+_LANES = 16
+_ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
+_KEY_PARITY, _KEY_INJECTIONS = 0x1BD11BDA, 5
+
+
+def uniform_at(seed: int, size: int, indices: Array) -> Array:
+    """Return `mx.random.uniform(shape=(size,), key=mx.random.key(seed))[indices]`, for at least one index."""
+    buffer = np.zeros(len(indices) + -len(indices) % _LANES, np.int32)
+    buffer[: len(indices)] = indices
+    _compile_uniform()(buffer_address(buffer), len(buffer), size, seed >> 32, seed & 0xFFFFFFFF)
+    return buffer.view(np.float32)[: len(indices)]
+
+
+@cache
+def _compile_uniform() -> CompiledKernel:
+    """Compile a kernel that replaces indices by numbers. It takes their count, the size and both words of the key."""
+
+    @jit(1, 4)
+    def kernel(emitter: Emitter) -> None:
+        [buffer], (count, *words) = emitter.pointers, emitter.integers
+        size, *key = (word.convert("trunc", INT).broadcast(_LANES) for word in words)
+        key.append(key[0] ^ key[1] ^ _KEY_PARITY)
+        half = (size + 1) >> 1
+        with emitter.loop(count, _LANES) as start:
+            # One hash gives a number to each half of the array. The middle of an odd size has no partner.
+            index = (buffer.cast("int32") + start).load(_LANES)
+            is_first = index.less_than(half)
+            counter = (index - half).replace(is_first, index)
+            partner = index.like(0).replace((counter + half).less_than(size), counter + half)
+            x, y = counter + key[0], partner + key[1]
+            for injection in range(1, _KEY_INJECTIONS + 1):
+                for bits in _ROTATIONS[(injection - 1) % 2]:
+                    x += y
+                    y = (y << bits | y >> 32 - bits) ^ x
+                x, y = x + key[injection % 3], y + key[(injection + 1) % 3] + injection
+            uniform = y.replace(is_first, x).convert("uitofp", FLOAT) * 2.0**-32
+            (buffer + start).store(uniform.at_most(1 - 2.0**-24))
+
+    return kernel
