@@ -16,11 +16,10 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import load_strategy
 
 # Fixed costs. The CPU figures are checked by `python -m bench speed`; the GPU figures are assumptions.
-_CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 4e-3, 1e-3
-_CPU_LAYER_SECONDS, _GPU_LAYER_SECONDS = 1.5e-4, 5e-5
+_CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 2e-3, 1e-3
+_CPU_LAYER_SECONDS, _GPU_LAYER_SECONDS = 1e-4, 5e-5
 _STAGE_SECONDS = 1e-3
 _DIRECT_STEP_SECONDS, _MLX_RING_STEP_SECONDS = 5e-5, 3e-4
-_DIRECT_ALL_REDUCE_FAMILIES = frozenset({"llama", "mistral", "qwen2", "qwen3"})
 
 _SAME_HOST_LINK, _UNMEASURED_LINK = (4e-5, 2e9), (4e-3, 12.5e6)
 """Round-trip seconds and bytes per second. A link counts as Wi-Fi until it is measured."""
@@ -82,8 +81,8 @@ class DecodeModel:
         return rtt_seconds / 2 + self._card.hidden_size * (2 if source in self._gpus else 4) / n_parts / bandwidth
 
     def _all_reduce_seconds(self, node_ids: Sequence[str]) -> float:
-        """Fused CPU decoders pass whole vectors in N - 1 steps. MLX's ring passes 1/N of one in twice as many."""
+        """CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of one in twice as many."""
         n, hops = len(node_ids), ring_hops(node_ids)
-        if self._card.family in _DIRECT_ALL_REDUCE_FAMILIES and self._gpus.isdisjoint(node_ids):
+        if self._gpus.isdisjoint(node_ids):
             return (n - 1) * (_DIRECT_STEP_SECONDS + max(self.transfer_seconds(*hop) for hop in hops))
         return 2 * (n - 1) * (_MLX_RING_STEP_SECONDS + max(self.transfer_seconds(*hop, n) for hop in hops))
