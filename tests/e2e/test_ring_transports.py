@@ -34,7 +34,7 @@ def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
         connections = runner.net_connections("tcp")
         listening = [each.laddr for each in connections if each.status == psutil.CONN_LISTEN]
         assert [peer_requires_tls(*address, 30) for address in listening] == [True] * is_encrypted
-        # Fused CPU ranks add the all-reduce connection to the two of MLX's ring.
+        # CPU ranks add the all-reduce connection to the two of MLX's ring.
         assert len(connections) == 3 or sys.platform != "linux"
         answers.append(home.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 12, "hello").ok().out)
         home.exo("delete", item["instance_id"]).ok()

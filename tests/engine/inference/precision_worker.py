@@ -21,8 +21,6 @@ from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.engine.runner.child_harness import make_instance
 
 PRECISION_VARIABLE = "TEST_PRECISION"
-INT8_TOLERANCE = 3e-2
-"""The largest error of a logit, relative to the largest logit."""
 PROMPT_LENGTHS, STEPS = (40, 9, 17), 2
 TOKENS = np.random.default_rng(0).integers(200, size=(len(PROMPT_LENGTHS), max(PROMPT_LENGTHS) + STEPS), dtype=np.int32)
 
@@ -45,9 +43,8 @@ def decode(runner, rows):
         runner.fork(1, 0, 0)
         logits.append(runner.prefill(1, mx.array(TOKENS[None, row, : PROMPT_LENGTHS[row]]), True))
         runner.add_to_batch(1, 1, 0)
-    steps = [mx.concatenate(logits)]
-    for step in range(STEPS):
-        steps.append(runner.decode(mx.array([[int(TOKENS[row, PROMPT_LENGTHS[row] + step])] for row in rows]), 0)())
+    tokens = mx.array(np.array([TOKENS[row, PROMPT_LENGTHS[row] :][:STEPS] for row in rows]))
+    steps = [mx.concatenate(logits), *(runner.decode(tokens[:, step, None], 0)() for step in range(STEPS))]
     runner.clear()
     return mx.stack(steps, axis=1).tolist()
 

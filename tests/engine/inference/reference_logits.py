@@ -10,6 +10,8 @@ from tests.engine.inference.engine_worker import SEQUENCES
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
+INT8_TOLERANCE = 3e-2
+"""The largest error of a logit on the int8 kernels, relative to the largest logit."""
 TOLERANCE = 2e-4
 WEIGHT_FORMATS = {
     "float32": {},

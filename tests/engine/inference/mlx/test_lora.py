@@ -18,12 +18,13 @@ from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated, import_model_module
 from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference.rank_groups import compute_sharded_logits
+from tests.engine.inference.reference_logits import INT8_TOLERANCE
 from tests.engine.inference.tiny_models import write_tokenizer
 from tests.oracle import cases
 from tests.oracle.adapter_cases import create_weights, load_adapter_cases, write_adapter, write_case
 
 CASES = load_adapter_cases()
-FLOAT16_KV_TOLERANCE, INT8_TOLERANCE = 2e-3, 3e-2
+FLOAT16_KV_TOLERANCE = 2e-3
 
 
 def write_peft_case(folder, name):
@@ -90,7 +91,7 @@ WRITERS = dict.fromkeys(CASES, write_peft_case) | {
     "int8": write_mlx_lm_case,
     "quantized_experts": write_mlx_lm_case,
 }
-FUSED = ("llama", "patterns", "qwen3_moe", "int8")
+CAPTURED = ("llama", "patterns", "qwen3_moe", "int8")
 UNSPLIT_LAYERS = {
     name
     for name, case in CASES.items()
@@ -103,7 +104,7 @@ UNSPLIT_LAYERS = {
 @pytest.mark.parametrize(("size", "strategy"), [(1, "pipeline"), (2, "pipeline"), (2, "tensor")])
 def test_logits_match_the_reference(tmp_path, size, strategy):
     runs = [(name, "stored") for name in WRITERS if strategy != "tensor" or name not in UNSPLIT_LAYERS]
-    runs += [(name, "auto") for name in FUSED] + [(name, "mlx") for name in ("llama", "int8", "quantized_experts")]
+    runs += [(name, "auto") for name in CAPTURED] + [(name, "mlx") for name in ("llama", "int8", "quantized_experts")]
     expected = {f"{name}@{mode}": WRITERS[name](tmp_path / f"{name}@{mode}", name) for name, mode in runs}
     folders = [tmp_path / name for name in expected]
     actual = compute_sharded_logits(
@@ -113,7 +114,7 @@ def test_logits_match_the_reference(tmp_path, size, strategy):
         name: actual[name] if isinstance(actual[name], str) else cases.relative_error(actual[name], logits)
         for name, logits in expected.items()
     }
-    limits = {f"{name}@auto": FLOAT16_KV_TOLERANCE for name in FUSED} | {"int8@auto": INT8_TOLERANCE}
+    limits = {f"{name}@auto": FLOAT16_KV_TOLERANCE for name in CAPTURED} | {"int8@auto": INT8_TOLERANCE}
     assert not {
         name: error
         for name, error in errors.items()

@@ -1,0 +1,35 @@
+"""The default CPU path against the float32 path, on the benchmark's models. Writes 12 GB to build/bench-models."""
+
+import functools
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from bench.random_models import RECIPES, RandomModel
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from tests.engine.inference.precision_worker import compute_logits, measure_errors
+from tests.engine.inference.reference_logits import INT8_TOLERANCE
+
+MODELS, LAYERS = Path(os.environ.get("BENCH_MODELS", "build/bench-models")).absolute(), 4
+
+
+@pytest.fixture(scope="module")
+def float32_logits(tmp_path_factory):
+    return functools.cache(lambda folder: compute_logits(tmp_path_factory.mktemp("blas"), [folder], "stored"))
+
+
+@pytest.mark.parametrize(("strategy", "size"), [("pipeline", 1), ("pipeline", 2), ("tensor", 2)])
+@pytest.mark.parametrize("name", RECIPES)
+def test_logits_stay_within_the_int8_tolerance(tmp_path, float32_logits, record_metric, name, strategy, size):
+    folder = RandomModel(MODELS, name, LAYERS).folder
+    architecture = ARCHITECTURES[json.loads((folder / "config.json").read_text())["model_type"]]
+    if strategy == "tensor" and not architecture.supports_tensor_parallel:
+        pytest.skip("the architecture has no tensor parallelism")
+    expected, _ = float32_logits(folder)[folder.name]
+    alone, batched = measure_errors(compute_logits(tmp_path, [folder], "auto", strategy, size)[folder.name], expected)
+    errors = f"{alone.max():.1e}, {batched.max():.1e}"
+    record_metric(f"logit error alone and batched, {name}, {strategy} of {size}", errors, f"< {INT8_TOLERANCE:.0e}")
+    assert alone.max() < INT8_TOLERANCE
+    assert batched.max() < INT8_TOLERANCE
