@@ -69,9 +69,10 @@ def _create_subclass(module_type: Any, forward: Callable[..., Any]) -> type:
 def _attend_in_window(self: Any, x: mx.array, *args: Any, **kwargs: Any) -> Any:
     """Attend to the last `mask_window` positions. Every caller passes the mask and the cache last."""
     *others, mask, layer_cache = (*args, *kwargs.values())
-    # A batch has an offset per row, and a quantized cache has no size.
+    # A batch has an offset per row, and a quantized cache has no size. Graph capture hides both.
     offset = getattr(layer_cache, "offset", 0)
-    if (offset if isinstance(offset, int) else layer_cache.size()) + x.shape[1] > self.mask_window:
+    length = offset if isinstance(offset, int) else getattr(layer_cache, "size", lambda: self.mask_window)()
+    if length + x.shape[1] > self.mask_window:
         mask = import_module("mlx_lm.models.base").create_attention_mask(x, layer_cache, self.mask_window, True)
     return self.original_forward(x, *others, mask, layer_cache)
 

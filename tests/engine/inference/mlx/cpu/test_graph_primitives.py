@@ -42,7 +42,7 @@ def scatter(x, indices):
 
 FUNCTIONS = {
     "exp": np.exp, "tanh": np.tanh, "log1p": np.log1p, "log": np.log, "log2": np.log2, "sqrt": np.sqrt, "sin": np.sin,
-    "abs": np.abs, "floor": np.floor, "round": np.round, "erf": np.vectorize(math.erf),
+    "expm1": np.expm1, "abs": np.abs, "floor": np.floor, "round": np.round, "erf": np.vectorize(math.erf),
     "sigmoid": lambda x: 1 / (1 + np.exp(-x)), "rsqrt": lambda x: 1 / np.sqrt(x),
 }  # fmt: skip
 

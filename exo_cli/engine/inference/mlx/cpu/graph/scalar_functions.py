@@ -93,6 +93,11 @@ def _exp(x: Value) -> Value:
     return _keep_nan(result.replace(x.like(_MAX_EXPONENT).less_than(exponent), math.inf), x)
 
 
+def _expm1(x: Value) -> Value:
+    series = x * (((x * (1 / 24) + 1 / 6) * x + 0.5) * x + 1.0)
+    return (_exp(x) - 1.0).replace(_abs(x).less_than(0.05), series)
+
+
 def _sigmoid(x: Value) -> Value:
     # The bound keeps products with the result out of the subnormal range, which is very slow.
     return _keep_nan(x.like(1.0) / ((x * (-1 / math.log(2))).at_most(100.0).exp2() + 1.0), x)
@@ -148,6 +153,7 @@ FUNCTIONS: dict[str, Callable[..., Any]] = {
     "Divide": operator.truediv,
     "Erf": _erf,
     "Exp": _exp,
+    "Expm1": _expm1,
     "FloorDivide": _floor_divide,
     "Log1p": _log1p,
     "LogAddExp": _log_add_exp,
