@@ -40,9 +40,10 @@ def estimate_verify_costs(model: Any, *, fast_kernels: bool) -> VerifyCosts:
     if not device.on_gpu() and not device.has_cpu_kernels():
         token_cost = 0.8
     elif any("Switch" in type(module).__name__ for module in model.modules()):
-        token_cost = 0.5  # Each position reads its own experts.
+        # Each position reads its own experts, and a captured step has little other cost to share.
+        token_cost = 0.6 if fast_kernels else 0.5
     elif fast_kernels:
-        return {3: 1.3, MAX_DRAFT_TOKENS: 2.0}  # The kernels compute four positions at once.
+        return {3: 1.3, MAX_DRAFT_TOKENS: 2.0}  # Up to four positions, reading the weights takes most of the time.
     else:
         token_cost = 0.2 if device.on_gpu() else 0.5
     return {length: 1.1 + token_cost * length for length in (1, 3, MAX_DRAFT_TOKENS)}
