@@ -11,7 +11,8 @@ import pytest
 from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
 from exo_cli.engine.inference.mlx.disk_cache.codec import decode_tree, encode_tree, to_device
 from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
-from exo_cli.engine.runner.protocol import LimitCache, Memory
+from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.runner.protocol import LimitCache, Memory, Step
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.mlx.test_checkpoints import FIRST, SECOND_TURN, Server, chat, write_model
 from tests.engine.inference.rank_groups import RunnerGroup
@@ -166,6 +167,30 @@ def test_new_split_restores_layers_from_any_files_that_cover_them(tmp_path):
     assert cluster.run_once("aaa", LONG_NEXT) > 300
     assert cluster.run_once("ab", LONG_NEXT) == 0
     assert cluster.run_once("a-", LONG_NEXT) == 0
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss"])
+def test_cpu_kernels_continue_from_disk_exactly_as_from_memory(tmp_path, name):
+    """These kernels update caches in place, while the files are still being written."""
+    folder, env, results = write_model(tmp_path / "m", name), blas_environment(tmp_path, 1), []
+    # A repeated prompt is prefilled in the same chunks from either tier, and so rounds alike.
+    for turns in ((LONG, LONG), (LONG,)):
+        with ExitStack() as stack:
+            child = partial(RunnerProcess, "--prefixes", str(tmp_path / "p"), str(1 << 30), env=env)
+            group = RunnerGroup(stack, folder, 2, child=child, model_card=card_from_folder(folder, "m", "folder"))
+            for index, params in enumerate(turns):
+                group.submit_params(task_id := f"t-{index}", params)
+                usage = group.done(task_id)[0].usage
+            steps = [report for report in group.children[0].reports if isinstance(report, Step)]
+            logprobs = [
+                each for step in steps for text in step.texts if text.task_id == task_id for each in text.logprobs
+            ]
+            results.append((usage.cached_tokens, logprobs))
+            group.stop()
+    cached_tokens, logprobs = results[0]
+    assert (cached_tokens > 300, len(logprobs)) == (True, 3)
+    assert results[1] == results[0]
 
 
 @pytest.mark.long
