@@ -282,14 +282,17 @@ def test_reasoning_ends_at_its_budget(child, budget, reasoning):
 
 
 @every_real_engine
-def test_constrained_arguments_are_streamed(child):
+@pytest.mark.long
+def test_constrained_arguments_are_streamed_and_resume(child):
     tool = Tool(name="go", parameters={"properties": {"n": {"const": "x" * 60}}, "required": ["n"]})
-    _, texts = generate(child, sampling={"max_tokens": 150}, tools=(tool,), tool_choice="go", stream_calls=True)
+    options = {"sampling": {"max_tokens": 150, "temperature": 0}, "tool_choice": "go", "stream_calls": True}
+    _, texts = generate(child, tools=(tool,), **options)
     header, call = (text.call for text in texts if text.call)
     deltas = [text.text for text in texts if text.kind == "arguments"]
     assert (header.id, header.arguments, json.loads(call.arguments)) == (call.id, "", {"n": "x" * 60})
     assert len(deltas) > 20
     assert call.arguments.startswith("".join(deltas))
+    assert_resumes_anywhere(child, ChatParams(messages=HELLO, tools=(tool,), **options), stride=35)
 
 
 @every_real_engine
@@ -437,6 +440,7 @@ def summarize(chunks, done):
     texts = [chunk for chunk in chunks if isinstance(chunk, TokenChunk)]
     return (
         ["".join(chunk.text for chunk in texts if chunk.kind == kind) for kind in ("reasoning", "text")],
+        "".join(chunk.text for chunk in texts if chunk.kind == "arguments"),
         [entry.token for chunk in texts for entry in chunk.logprobs],
         [chunk.call for chunk in chunks if isinstance(chunk, CallChunk)],
         (done.error, done.reason, done.stopped_by, done.seed, done.usage.prompt_tokens, done.usage.tokens),
