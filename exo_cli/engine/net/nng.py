@@ -1,4 +1,4 @@
-"""Typed wrappers around nng sockets. Only this module and `nng_patches` import pynng. It imports trio lazily.
+"""Typed wrappers around nng sockets. Only this module, `nng_patches` and `ring_link` import pynng.
 
 Observed pitfalls:
 
@@ -13,20 +13,17 @@ With a cluster secret, every connection uses mutually authenticated TLS-PSK. PSK
 which are checked at socket creation so that an incompatible version fails at startup.
 """
 
-import atexit
 import contextlib
-import os
 import socket
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import pynng
 
-from exo_cli.engine.core.desired_state import PAUSE_SECONDS
 from exo_cli.engine.core.errors import AuthError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, join_address, port_in_use_error, split_address
@@ -155,7 +152,7 @@ def _iter_child_stats(parent: Any) -> Iterator[tuple[bytes, Any]]:
         child = pynng.lib.nng_stat_next(child)
 
 
-_RECONNECT = {"reconnect_time_min": 50, "reconnect_time_max": 2000}
+RECONNECT_OPTIONS = {"reconnect_time_min": 50, "reconnect_time_max": 2000}
 _NO_RESEND = -1
 _MAX_RECEIVE_BATCH = 1024  # keeps a flood from starving other tasks
 _OVERSIZE_MARGIN_BYTES = 1 << 20  # slightly oversized requests are read so they can be counted
@@ -242,7 +239,7 @@ def open_reply_socket(host: str, port: int, limits: TransportLimits, secret: Sec
     """Listen for requests. The socket admits slightly oversized ones, which the caller must reject."""
     tls_config = psk_tls_config(secret, is_server=True)
     sock = pynng.Rep0(recv_max_size=limits.message_bytes + _OVERSIZE_MARGIN_BYTES, tls_config=tls_config)
-    _listen(sock, host, port, secret)
+    start_listening(sock, host, port, secret)
     return ReqRepSocket(sock)
 
 
@@ -265,8 +262,10 @@ def _dial(
     secret: Secret | None,
     on_pipe_event: Callable[[int, bool], None],
 ) -> pynng.Socket:
-    url, tls_config = _build_url(address, port_offset, secret), psk_tls_config(secret, is_server=False)
-    sock = pynng.Req0(recv_max_size=limits.message_bytes, resend_time=_NO_RESEND, tls_config=tls_config, **_RECONNECT)
+    url, tls_config = build_url(address, port_offset, secret), psk_tls_config(secret, is_server=False)
+    sock = pynng.Req0(
+        recv_max_size=limits.message_bytes, resend_time=_NO_RESEND, tls_config=tls_config, **RECONNECT_OPTIONS
+    )
     sock.add_post_pipe_connect_cb(lambda pipe: on_pipe_event(pipe.id, True))
     sock.add_post_pipe_remove_cb(lambda pipe: on_pipe_event(pipe.id, False))
     sock.dial(url, block=False)
@@ -280,7 +279,7 @@ class Publisher(NngSocket):
         self._socket = pynng.Pub0(
             send_buffer_size=limits.publish_buffer, tls_config=psk_tls_config(secret, is_server=True)
         )
-        _listen(self._socket, host, port, secret)
+        start_listening(self._socket, host, port, secret)
 
     def send(self, topic: str, payload: bytes) -> None:
         with _translate_to_trio_errors():
@@ -302,7 +301,7 @@ class Subscriber:
         self._unconnected_dialers = set[int]()
         tls_config = psk_tls_config(secret, is_server=False)
         self._socket = pynng.Sub0(
-            recv_max_size=limits.published_bytes, recv_buffer_size=buffer, tls_config=tls_config, **_RECONNECT
+            recv_max_size=limits.published_bytes, recv_buffer_size=buffer, tls_config=tls_config, **RECONNECT_OPTIONS
         )
         self._socket.subscribe(f"{topic}|".encode())
         self.descriptor: int = self._socket.recv_fd
@@ -312,7 +311,7 @@ class Subscriber:
         if address not in self._dialers:
             with _translate_to_trio_errors():
                 self._dialers[address] = self._socket.dial(
-                    _build_url(address, PUBLISH_PORT_OFFSET, self._secret), block=False
+                    build_url(address, PUBLISH_PORT_OFFSET, self._secret), block=False
                 )
 
     def unsubscribe(self, address: str) -> None:
@@ -377,7 +376,7 @@ class BlockingRequestSocket:
     def __init__(self, address: str, port_offset: int, limits: TransportLimits, secret: Secret | None) -> None:
         """Start connecting in the background. Raises OSError."""
         self._connected = threading.Event()
-        with _translate_to_os_errors():
+        with translate_to_os_errors():
             self._socket = _dial(address, port_offset, limits, secret, self._on_pipe_event)
 
     def _on_pipe_event(self, _pipe_id: int, connected: bool) -> None:
@@ -399,8 +398,8 @@ class BlockingRequestSocket:
 
     def send(self, payload: bytes, timeout_seconds: float) -> bool:
         """Send a request. Return False if the peer is busy or gone and nothing was sent. Raises OSError."""
-        self._socket.send_timeout = _to_milliseconds(timeout_seconds)
-        with _translate_to_os_errors():
+        self._socket.send_timeout = to_milliseconds(timeout_seconds)
+        with translate_to_os_errors():
             try:
                 self._socket.send(payload)
             except pynng.Timeout:
@@ -409,8 +408,8 @@ class BlockingRequestSocket:
 
     def receive(self, timeout_seconds: float) -> bytes:
         """Wait for the response. Raises TimeoutError or ConnectionError."""
-        self._socket.recv_timeout = _to_milliseconds(timeout_seconds)
-        with _translate_to_os_errors():
+        self._socket.recv_timeout = to_milliseconds(timeout_seconds)
+        with translate_to_os_errors():
             response: bytes = self._socket.recv_msg().bytes  # recv() fails on an empty message
         return response
 
@@ -418,159 +417,9 @@ class BlockingRequestSocket:
         close_socket(self._socket)
 
 
-class RingLink:
-    """Blocking TLS connections from the previous rank of a ring and to the next one, which outlast a dropout.
-
-    Messages are numbered, kept until the receiver acknowledges them, and sent again on each new connection. A thread
-    sends the acknowledgments, which double as heartbeats, and redials when they stop, because TCP's own backoff would
-    nearly double the length of an outage. Call `send` and `receive` from one thread.
-    """
-
-    _POLL_SECONDS = 0.2
-    _REDIAL_SECONDS = 3.0
-    _GIVE_UP_SECONDS = PAUSE_SECONDS + 40.0
-    _SEQUENCE_BYTES = 8
-
-    def __init__(
-        self,
-        own: tuple[str, int],
-        following: tuple[str, int],
-        key: Secret,
-        receive_buffer: int,
-        is_interrupted: Callable[[], bool] = lambda: False,
-    ) -> None:
-        """Listen and start dialing, with room for `receive_buffer` unread messages. Raises ExoError or OSError.
-
-        Every wait ends with ConnectionError once `is_interrupted()`.
-        """
-        timeout = _to_milliseconds(self._POLL_SECONDS)
-        server, client = psk_tls_config(key, is_server=True), psk_tls_config(key, is_server=False)
-        self._own, self._following, self._is_interrupted = join_address(*own), join_address(*following), is_interrupted
-        self._url = _build_url(self._following, 0, key)
-        self._unacknowledged = deque[bytes]()
-        self._acknowledged = self._sent = self._queued = self._received = 0
-        self._outgoing_pipes: list[int] = []
-        self._newest_incoming_pipe: int | None = None
-        self._heard_at = self._dialed_at = time.monotonic()
-        self._send_lock, self._closed = threading.Lock(), threading.Event()
-        self._incoming = pynng.Pair0(
-            tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
-        )
-        self._incoming.add_pre_pipe_connect_cb(self._on_incoming_pipe)
-        _listen(self._incoming, *own, key)
-        self._outgoing = pynng.Pair0(tls_config=client, send_timeout=timeout, **_RECONNECT)
-        with _translate_to_os_errors():
-            self._outgoing.dial(self._url, block=False)
-        self._thread = threading.Thread(target=self._maintain, name="ring link", daemon=True)
-        self._thread.start()
-        atexit.register(self._stop_thread)  # before pynng shuts nng down
-
-    def wait_connected(self, timeout_seconds: float) -> None:
-        """Wait until both neighbors have authenticated. Raises OSError."""
-        start = time.monotonic()
-        while not all(pipes := (self._incoming.pipes, self._outgoing.pipes)):
-            if time.monotonic() > start + timeout_seconds:
-                neighbor, address = ("previous", self._own) if pipes[1] else ("next", self._following)
-                raise TimeoutError(
-                    f"no authenticated connection to the {neighbor} rank within {timeout_seconds:g} s;"
-                    f" a firewall may block TCP {address}"
-                )
-            self._check_wait(start)
-            time.sleep(0.01)
-
-    def send(self, payload: bytes) -> None:
-        """Queue a message for the next rank, waiting while the connection is busy or down."""
-        start = time.monotonic()
-        with self._send_lock:
-            self._unacknowledged.append(self._queued.to_bytes(self._SEQUENCE_BYTES) + payload)
-            self._queued += 1
-            while not self._flush(block=True):
-                self._check_wait(start)
-
-    def receive(self, spin_seconds: float = 0.0) -> memoryview:
-        """Wait for the previous rank's next message, without sleeping for the first `spin_seconds`."""
-        start = time.monotonic()
-        while True:
-            blocks = time.monotonic() >= start + spin_seconds
-            with _translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
-                message = memoryview(self._incoming.recv(block=blocks))
-                if int.from_bytes(message[: self._SEQUENCE_BYTES]) == self._received:
-                    self._received += 1
-                    return message[self._SEQUENCE_BYTES :]
-                continue  # A duplicate, or it overtook a lost message and will be sent again after it.
-            if blocks:
-                self._check_wait(start)
-            else:
-                os.sched_yield()
-
-    def close(self) -> None:
-        """Close both connections, dropping any queued messages."""
-        self._stop_thread()
-        atexit.unregister(self._stop_thread)
-        close_socket(self._outgoing)
-        close_socket(self._incoming)
-
-    def _check_wait(self, start: float) -> None:
-        if self._is_interrupted():
-            raise ConnectionError("the runner was told to leave its group")
-        if time.monotonic() - max(start, self._heard_at) > self._GIVE_UP_SECONDS:
-            raise ConnectionError(f"{self._following} has not answered for {self._GIVE_UP_SECONDS:g} s")
-
-    def _flush(self, *, block: bool) -> bool:
-        """Send what the current connection has not carried yet, and return whether that is done. Needs the lock."""
-        if (pipes := [pipe.id for pipe in self._outgoing.pipes]) != self._outgoing_pipes:
-            self._outgoing_pipes, self._sent = pipes, 0
-        first = self._queued - len(self._unacknowledged)
-        while first < self._acknowledged and self._unacknowledged:
-            self._unacknowledged.popleft()
-            first += 1
-        self._sent = max(self._sent, first)
-        with _translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
-            while self._sent < self._queued:
-                self._outgoing.send(self._unacknowledged[self._sent - first], block=block)
-                self._sent += 1
-        return self._sent == self._queued
-
-    def _on_incoming_pipe(self, pipe: pynng.Pipe) -> None:
-        self._newest_incoming_pipe = pipe.id
-
-    def _maintain(self) -> None:
-        while not self._closed.wait(self._POLL_SECONDS):
-            with contextlib.suppress(pynng.NNGException, ConnectionError):
-                self._exchange_acknowledgments()
-                self._replace_dead_connections()
-                if self._send_lock.acquire(blocking=False):  # Otherwise `send` is flushing.
-                    try:
-                        self._flush(block=False)
-                    finally:
-                        self._send_lock.release()
-
-    def _exchange_acknowledgments(self) -> None:
-        with contextlib.suppress(pynng.TryAgain):
-            self._incoming.send(self._received.to_bytes(self._SEQUENCE_BYTES), block=False)
-        with contextlib.suppress(pynng.TryAgain):
-            while True:
-                self._acknowledged = int.from_bytes(self._outgoing.recv(block=False))
-                self._heard_at = time.monotonic()
-
-    def _replace_dead_connections(self) -> None:
-        # A pair socket refuses a second connection, so one that the previous rank has given up must make room.
-        for pipe in self._incoming.pipes:
-            if pipe.id != self._newest_incoming_pipe:
-                pipe.close()
-        if time.monotonic() - max(self._heard_at, self._dialed_at) > self._REDIAL_SECONDS:
-            for dialer in self._outgoing.dialers:
-                close_endpoint(dialer, BLOCKING_GRACE_SECONDS)
-            self._dialed_at = time.monotonic()
-            self._outgoing.dial(self._url, block=False)
-
-    def _stop_thread(self) -> None:
-        self._closed.set()
-        self._thread.join()
-
-
 @contextlib.contextmanager
-def _translate_to_os_errors() -> Iterator[None]:
+def translate_to_os_errors() -> Iterator[None]:
+    """Raise nng's errors as TimeoutError or ConnectionError."""
     try:
         yield
     except pynng.Timeout as error:
@@ -579,11 +428,13 @@ def _translate_to_os_errors() -> Iterator[None]:
         raise ConnectionError(f"connection lost: {error}") from error
 
 
-def _to_milliseconds(seconds: float) -> int:
+def to_milliseconds(seconds: float) -> int:
+    """Convert a timeout for nng, which treats 0 as non-blocking."""
     return max(1, int(seconds * 1000))
 
 
-def _build_url(address: str, port_offset: int, secret: Secret | None) -> str:
+def build_url(address: str, port_offset: int, secret: Secret | None) -> str:
+    """Return the URL of the socket `port_offset` ports above `host:port`, with TLS if there is a secret."""
     host, port = split_address(address)
     return _format_url(host, port + port_offset, secret)
 
@@ -606,7 +457,8 @@ def _format_url(host: str, port: int, secret: Secret | None) -> str:
     return f"{'tcp' if secret is None else 'tls+tcp'}://{join_address(_resolvable_host(host), port)}"
 
 
-def _listen(sock: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:
+def start_listening(sock: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:
+    """Listen on `host:port`, or close the socket and raise ExoError."""
     try:
         sock.listen(_format_url(host, port, secret))
     except pynng.NNGException as error:

@@ -73,7 +73,7 @@ class TlsChannel(Channel):
         self, addresses: Sequence[str], rank: int, key: Secret, is_interrupted: Callable[[], bool] = lambda: False
     ) -> None:
         """Block until all ranks have proved that they hold `key`. Raises EngineError."""
-        from exo_cli.engine.net.nng import RingLink
+        from exo_cli.engine.net.ring_link import RingLink
 
         self._size, self._unread = len(addresses), memoryview(b"")
         self._spin_seconds = 0.0 if device.on_gpu() else _CPU_SPIN_SECONDS

@@ -13,7 +13,8 @@ import pytest
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel, split_ring_address
-from exo_cli.engine.net.nng import RingLink, count_rejections
+from exo_cli.engine.net.nng import count_rejections
+from exo_cli.engine.net.ring_link import RingLink
 from tests.e2e.cluster import free_port, wait_until
 
 SECRET = Secret(bytes(range(32)))

@@ -1,0 +1,174 @@
+"""The reliable, encrypted connection between neighboring ranks of a pipeline."""
+
+import atexit
+import contextlib
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+
+import pynng
+
+from exo_cli.engine.core.desired_state import PAUSE_SECONDS
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.net.addresses import join_address
+from exo_cli.engine.net.nng import (
+    RECONNECT_OPTIONS,
+    build_url,
+    start_listening,
+    to_milliseconds,
+    translate_to_os_errors,
+)
+from exo_cli.engine.net.nng_patches import BLOCKING_GRACE_SECONDS, close_endpoint, close_socket, psk_tls_config
+
+
+class RingLink:
+    """Blocking TLS connections from the previous rank of a ring and to the next one, which outlast a dropout.
+
+    Messages are numbered, kept until the receiver acknowledges them, and sent again on each new connection. A thread
+    sends the acknowledgments, which double as heartbeats, and redials when they stop, because TCP's own backoff would
+    nearly double the length of an outage. Call `send` and `receive` from one thread.
+    """
+
+    _POLL_SECONDS = 0.2
+    _REDIAL_SECONDS = 3.0
+    _GIVE_UP_SECONDS = PAUSE_SECONDS + 40.0
+    _SEQUENCE_BYTES = 8
+
+    def __init__(
+        self,
+        own: tuple[str, int],
+        following: tuple[str, int],
+        key: Secret,
+        receive_buffer: int,
+        is_interrupted: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Listen and start dialing, with room for `receive_buffer` unread messages. Raises ExoError or OSError.
+
+        Every wait ends with ConnectionError once `is_interrupted()`.
+        """
+        timeout = to_milliseconds(self._POLL_SECONDS)
+        server, client = psk_tls_config(key, is_server=True), psk_tls_config(key, is_server=False)
+        self._own, self._following, self._is_interrupted = join_address(*own), join_address(*following), is_interrupted
+        self._url = build_url(self._following, 0, key)
+        self._unacknowledged = deque[bytes]()
+        self._acknowledged = self._sent = self._queued = self._received = 0
+        self._outgoing_pipes: list[int] = []
+        self._newest_incoming_pipe: int | None = None
+        self._heard_at = self._dialed_at = time.monotonic()
+        self._send_lock, self._closed = threading.Lock(), threading.Event()
+        self._incoming = pynng.Pair0(
+            tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
+        )
+        self._incoming.add_pre_pipe_connect_cb(self._on_incoming_pipe)
+        start_listening(self._incoming, *own, key)
+        self._outgoing = pynng.Pair0(tls_config=client, send_timeout=timeout, **RECONNECT_OPTIONS)
+        with translate_to_os_errors():
+            self._outgoing.dial(self._url, block=False)
+        self._thread = threading.Thread(target=self._maintain, name="ring link", daemon=True)
+        self._thread.start()
+        atexit.register(self._stop_thread)  # before pynng shuts nng down
+
+    def wait_connected(self, timeout_seconds: float) -> None:
+        """Wait until both neighbors have authenticated. Raises OSError."""
+        start = time.monotonic()
+        while not all(pipes := (self._incoming.pipes, self._outgoing.pipes)):
+            if time.monotonic() > start + timeout_seconds:
+                neighbor, address = ("previous", self._own) if pipes[1] else ("next", self._following)
+                raise TimeoutError(
+                    f"no authenticated connection to the {neighbor} rank within {timeout_seconds:g} s;"
+                    f" a firewall may block TCP {address}"
+                )
+            self._check_wait(start)
+            time.sleep(0.01)
+
+    def send(self, payload: bytes) -> None:
+        """Queue a message for the next rank, waiting while the connection is busy or down."""
+        start = time.monotonic()
+        with self._send_lock:
+            self._unacknowledged.append(self._queued.to_bytes(self._SEQUENCE_BYTES) + payload)
+            self._queued += 1
+            while not self._flush(block=True):
+                self._check_wait(start)
+
+    def receive(self, spin_seconds: float = 0.0) -> memoryview:
+        """Wait for the previous rank's next message, without sleeping for the first `spin_seconds`."""
+        start = time.monotonic()
+        while True:
+            blocks = time.monotonic() >= start + spin_seconds
+            with translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
+                message = memoryview(self._incoming.recv(block=blocks))
+                if int.from_bytes(message[: self._SEQUENCE_BYTES]) == self._received:
+                    self._received += 1
+                    return message[self._SEQUENCE_BYTES :]
+                continue  # A duplicate, or it overtook a lost message and will be sent again after it.
+            if blocks:
+                self._check_wait(start)
+            else:
+                os.sched_yield()
+
+    def close(self) -> None:
+        """Close both connections, dropping any queued messages."""
+        self._stop_thread()
+        atexit.unregister(self._stop_thread)
+        close_socket(self._outgoing)
+        close_socket(self._incoming)
+
+    def _check_wait(self, start: float) -> None:
+        if self._is_interrupted():
+            raise ConnectionError("the runner was told to leave its group")
+        if time.monotonic() - max(start, self._heard_at) > self._GIVE_UP_SECONDS:
+            raise ConnectionError(f"{self._following} has not answered for {self._GIVE_UP_SECONDS:g} s")
+
+    def _flush(self, *, block: bool) -> bool:
+        """Send what the current connection has not carried yet, and return whether that is done. Needs the lock."""
+        if (pipes := [pipe.id for pipe in self._outgoing.pipes]) != self._outgoing_pipes:
+            self._outgoing_pipes, self._sent = pipes, 0
+        first = self._queued - len(self._unacknowledged)
+        while first < self._acknowledged and self._unacknowledged:
+            self._unacknowledged.popleft()
+            first += 1
+        self._sent = max(self._sent, first)
+        with translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
+            while self._sent < self._queued:
+                self._outgoing.send(self._unacknowledged[self._sent - first], block=block)
+                self._sent += 1
+        return self._sent == self._queued
+
+    def _on_incoming_pipe(self, pipe: pynng.Pipe) -> None:
+        self._newest_incoming_pipe = pipe.id
+
+    def _maintain(self) -> None:
+        while not self._closed.wait(self._POLL_SECONDS):
+            with contextlib.suppress(pynng.NNGException, ConnectionError):
+                self._exchange_acknowledgments()
+                self._replace_dead_connections()
+                if self._send_lock.acquire(blocking=False):  # Otherwise `send` is flushing.
+                    try:
+                        self._flush(block=False)
+                    finally:
+                        self._send_lock.release()
+
+    def _exchange_acknowledgments(self) -> None:
+        with contextlib.suppress(pynng.TryAgain):
+            self._incoming.send(self._received.to_bytes(self._SEQUENCE_BYTES), block=False)
+        with contextlib.suppress(pynng.TryAgain):
+            while True:
+                self._acknowledged = int.from_bytes(self._outgoing.recv(block=False))
+                self._heard_at = time.monotonic()
+
+    def _replace_dead_connections(self) -> None:
+        # A pair socket refuses a second connection, so one that the previous rank has given up must make room.
+        for pipe in self._incoming.pipes:
+            if pipe.id != self._newest_incoming_pipe:
+                pipe.close()
+        if time.monotonic() - max(self._heard_at, self._dialed_at) > self._REDIAL_SECONDS:
+            for dialer in self._outgoing.dialers:
+                close_endpoint(dialer, BLOCKING_GRACE_SECONDS)
+            self._dialed_at = time.monotonic()
+            self._outgoing.dial(self._url, block=False)
+
+    def _stop_thread(self) -> None:
+        self._closed.set()
+        self._thread.join()
