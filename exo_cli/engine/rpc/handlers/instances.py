@@ -429,26 +429,16 @@ class InstanceHandlers:
     async def _submit_placement(
         self, requested: PlaceInstance, command: PlaceInstance, params: rpc.PlaceParams
     ) -> CommandResult:
-        """Submit `command`, which may add a default context to `requested`, and wait until it is applied.
-
-        The master cannot tell that default from a requirement, so races with other placements are resolved here.
-        """
-        followup_params: rpc.PlaceParams = {**params, "command_id": None}
+        """Submit `command`, which may add a default context to `requested`, and wait until it is applied."""
         try:
             result = await self.submit(command, params)
         except InfeasibleError:
             if command is requested:
                 raise
             # Memory was taken after the default context was chosen, so let the master choose a shorter one.
-            result = await self.submit(requested, followup_params)
+            result = await self.submit(requested, {**params, "command_id": None})
         await self.wait_applied(result)
-        placed, first = self._get_placed_instance(result), find_existing_instance(self._node.state, requested)
-        if command is requested or first is None or first.context_tokens >= placed.context_tokens:
-            return result
-        # A concurrent placement with a shorter context came first, which makes this instance a duplicate.
-        if result.changed == "created":
-            await self.wait_applied(await self.submit(DeleteInstance(instance_id=placed.instance_id), followup_params))
-        return result.model_copy(update={"subject": first.instance_id, "changed": "unchanged"})
+        return result
 
     async def wait_applied(self, result: CommandResult) -> None:
         """Wait up to 5 seconds for the local state to reach a command's commit index."""

@@ -5,10 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
-from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
-from exo_cli.engine.core.scheduler.instances import decide_delete, decide_place
+from exo_cli.engine.core.scheduler.instances import decide_place
 from exo_cli.engine.rpc.handlers import instances
 from exo_cli.engine.store.models import ModelStore, hashing_error
 from tests.engine.store.test_locations import make_store, write_model
@@ -35,12 +34,10 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
             apply(state, make_record(event, state.index + 1))
 
     async def submit(command, _params):
-        if isinstance(command, DeleteInstance):
-            commit(decide_delete(state, command))
-        else:
-            commit(decide_place(state, make_place_command(card, context_tokens=16_384), "rival", ()))
-            commit(decide_place(state, command, "x", ()))
-        return CommandResult(command_id="x", status="committed", subject=[*state.instances][-1], changed="created")
+        commit(decide_place(state, make_place_command(card, context_tokens=16_384), "rival", ()))
+        commit(events := decide_place(state, command, "x", ()))
+        changed = "created" if events else "unchanged"
+        return CommandResult(command_id="x", status="committed", subject=[*state.instances][-1], changed=changed)
 
     async def resolve(_name):
         return card.model_copy(update={"commit": "c" * 40})
