@@ -436,7 +436,8 @@ class InstanceHandlers:
             if command is requested:
                 raise
             # Memory was taken after the default context was chosen, so let the master choose a shorter one.
-            result = await self.submit(requested, {**params, "command_id": None})
+            retry_params: rpc.PlaceParams = {**params, "command_id": None}
+            result = await self.submit(requested, retry_params)
         await self.wait_applied(result)
         return result
 
