@@ -153,15 +153,22 @@ def test_pipeline_stages_have_the_same_bits_as_the_whole_model(name):
 
 
 @pytest.mark.long
-def test_image_positions_are_inputs_of_a_program():
+def test_images_are_inputs_of_a_program():
     spec = StageSpec(range(LAYERS))
     stages = capture(build_tiny_model(LLAMA), spec), Stage(build_tiny_model(LLAMA), spec)
     caches = [stage.new_cache() for stage in stages]
-    for position in (5, 90, 17):
-        for stage in stages:
-            stage.image_inputs = ImageInputs(positions=mx.full((1, 1, 1), position, mx.float32))
-        np.testing.assert_allclose(*map(lambda *args: step(*args, 1, seed=position), stages, caches), atol=0.02)
+    for seed in range(2):
+        embeddings, deepstack = mx.random.normal((1, 4, 64)), mx.random.normal((2, 4, 64))
+        positions, axes = mx.random.randint(0, 90, (1, 4, 3)).astype(mx.float32), mx.arange(16.0)[None, None] % 3
+        image = ImageInputs(embeddings, mx.arange(4)[None, :, None] > seed, positions, axes, None, deepstack)
+        for length, inputs in ((4, image), (1, ImageInputs(positions=positions[:, :1, :1]))):
+            for stage in stages:
+                stage.image_inputs = inputs
+            actual, expected = (step(*pair, length, seed=seed) for pair in zip(stages, caches, strict=True))
+            np.testing.assert_allclose(actual, expected, atol=0.02)
     assert not stages[0].replayer.failures
+    stages[0].image_inputs, stages[1].image_inputs = [ImageInputs(is_bidirectional=mx.ones((1, 1, 1)))] * 2
+    np.testing.assert_allclose(*(step(*pair, 4) for pair in zip(stages, caches, strict=True)), atol=0.02)
 
 
 def branch_on_data(layer, x, cache):
