@@ -83,16 +83,16 @@ async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
 
 
 async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
-    """Delete a stored model or a preset, as `exo models rm` does."""
+    """Delete a model that can be downloaded again. Anything else may be the only copy."""
     name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
     if not context.may_place(name) or name in context.aliases:
         raise _read_only_error(context, "delete", name, "exo models rm")
     try:
-        await context.node.call(rpc.remove_model(model=name))
+        await context.node.call(rpc.remove_download(model=name))
     except NotFoundError as error:
         if error.details.get("full_name") != name.replace(":", "-"):  # Accept Ollama's spelling, but no abbreviation.
             raise
-        await context.node.call(rpc.remove_model(model=name.replace(":", "-")))
+        await context.node.call(rpc.remove_download(model=name.replace(":", "-")))
     await exchange.reply(200, {})
 
 

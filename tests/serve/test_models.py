@@ -35,7 +35,7 @@ def fake(node, context):
         tasks=reply_with({"items": []}),
         chat=reply_with_chat("x"),
         pull_model=reply_with_events(DOWNLOAD, outcome={"item": {}}),
-        **dict.fromkeys(("keep", "delete", "remove_model"), reply_with({"item": {}})),
+        **dict.fromkeys(("keep", "delete", "remove_download"), reply_with({"item": {}})),
     )
 
 
@@ -110,7 +110,7 @@ async def test_pull_streams_progress(fake, api):
 
 @pytest.mark.parametrize(("name", "attempts"), [("qwen3:0.6b", 2), ("QWEN3-0.6B", 1)])
 async def test_delete_accepts_an_ollama_tag_but_no_abbreviation(fake, api, name, attempts):
-    fake.methods["remove_model"] = fail_with(NotFoundError("inexact", details={"full_name": "qwen3-0.6b"}))
+    fake.methods["remove_download"] = fail_with(NotFoundError("inexact", details={"full_name": "qwen3-0.6b"}))
     await api.request("DELETE", "/api/delete", {"model": name})
     assert [params["model"] for _, params in list_changes(fake)] == [name, "qwen3-0.6b"][:attempts]
 

@@ -52,6 +52,7 @@ from exo_cli.engine.store.manifest import (
     count_downloaded_bytes,
     file_size,
     is_checksum,
+    is_commit,
     is_intact,
     lock_model_folder,
     read_manifest,
@@ -287,6 +288,19 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
             add_progress(size)
     intact, damaged, unknown = (tuple(by_result[result]) for result in (True, False, None))
     return Verification(folder, intact, damaged, unknown, model.missing, model.layers)
+
+
+def is_hub_download(folder: Path, name: str) -> bool:
+    """Return whether a directory holds only what downloading `name` from the hub would restore."""
+    manifest = None if folder.is_symlink() else read_manifest(folder)
+    # The replica of a peer's local model has a digest in place of the commit.
+    if manifest is None or manifest.repository != name.partition("@")[0] or not is_commit(manifest.commit):
+        return False
+    return all(
+        manifest.files.get(relative_name(folder, path)) == file_size(path)
+        for path in folder.rglob("*")
+        if not path.is_dir() and not path.name.startswith(".")
+    )
 
 
 def remove_model(locations: Sequence[ModelLocation], name: str) -> list[Path]:

@@ -483,6 +483,13 @@ class ModelStore:
         if existing := find_gguf_file(self._locations, name) or next(self._find_folders(name), None):
             raise ConflictError(f"{name} already exists in {existing}", f"exo models rm {name}", details=PERMANENT)
 
+    def is_download(self, name: str) -> bool:
+        """Return whether `remove` would delete something, and only files that the hub can supply again."""
+        self._check_name(name)
+        name = self._expand_name(name)
+        folders = [folder for folder in writable_folders(self._locations, name) if folder.exists()]
+        return bool(folders) and all(inventory.is_hub_download(folder, name) for folder in folders)
+
     def remove(self, name: str) -> list[Path]:
         """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.
 

@@ -4,6 +4,7 @@ They need only a `ModelHost`, so they also work without a running node. Disk acc
 """
 
 import re
+import shlex
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -138,11 +139,7 @@ class LocalModelHandlers:
         An abbreviation raises NotFoundError with the `full_name` in its details. It could be the name of a preset or
         import that is already deleted, and must not take a similarly named download with it.
         """
-        name = normalize_hub_name(params.get("model") or "")
-        if not name.startswith("/") and (full_name := await expand_alias(self._node, name)) != name:
-            raise NotFoundError(
-                f"no model is named exactly {name!a}", f"exo models rm {full_name}", details={"full_name": full_name}
-            )
+        name = await self._require_full_name(params)
         if preset := await find_preset(self._node, name):
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
             item: rpc.Model = {"model": name, "deleted": [str(file)], "kept": preset.model}
@@ -154,6 +151,26 @@ class LocalModelHandlers:
             "revision": self._node.state.index,
             "item": {"model": name, "deleted": [str(path) for path in directories]},
         }
+
+    async def remove_download(self, params: rpc.ModelParams, emit: object) -> rpc.ItemResult[rpc.Model]:
+        """Like `remove_model`, but refuse whatever the hub cannot supply again, such as an import or a preset."""
+        name, store = await self._require_full_name(params), self._node.store
+        is_preset = await find_preset(self._node, name) is not None
+        if not is_preset and await trio.to_thread.run_sync(store.is_download, name):
+            return await self.remove_model({"model": name}, emit)
+        if not is_preset and not await trio.to_thread.run_sync(store.models, name):
+            raise not_stored_error(name)
+        raise UsageError(
+            f"cannot delete {name}: it is not an unmodified download by exo", f"exo models rm {shlex.quote(name)}"
+        )
+
+    async def _require_full_name(self, params: rpc.ModelParams) -> str:
+        name = normalize_hub_name(params.get("model") or "")
+        if not name.startswith("/") and (full_name := await expand_alias(self._node, name)) != name:
+            raise NotFoundError(
+                f"no model is named exactly {name!a}", f"exo models rm {full_name}", details={"full_name": full_name}
+            )
+        return name
 
     def _instances_using(self, name: str) -> list[str]:
         """Return the IDs of the instances that run a model on this node."""
@@ -334,6 +351,7 @@ def model_methods(node: ModelHost) -> dict[str, RpcMethod]:
         **bind(rpc.pull_model, local.pull_model),
         **bind(rpc.verify_model, local.verify_model),
         **bind(rpc.remove_model, local.remove_model),
+        **bind(rpc.remove_download, local.remove_download),
         **bind(rpc.search_models, search.search_models),
         **bind(rpc.fit_models, search.fit_models),
         **bind(rpc.import_model, imports.import_model),

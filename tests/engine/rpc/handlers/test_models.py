@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.errors import ConflictError, NotFoundError
+from exo_cli.engine.core.errors import ConflictError, NotFoundError, UsageError
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.manifest import Manifest
@@ -106,3 +106,39 @@ async def test_remove_rejects_model_placed_on_this_node(tmp_path, folder):
     assert not folder.exists()
     with pytest.raises(NotFoundError):
         await make_handlers(tmp_path).remove_model({"model": "org/tiny"}, None)
+
+
+@pytest.mark.parametrize("kind", ["import", "copy", "replica", "added", "edited", "link", "lm studio"])
+async def test_remove_download_keeps_what_the_hub_cannot_restore(tmp_path, folder, kind):
+    name = "org/tiny"
+    match kind:
+        case "import":
+            (folder / ".exo-files.json").unlink()
+        case "copy":
+            name, folder = "mine", folder.rename(folder.with_name("mine"))
+        case "replica":
+            write_manifest(folder, commit="a" * 64)
+        case "added":
+            (folder / "data").mkdir()
+            (folder / "data/train.jsonl").touch()
+        case "edited":
+            (folder / "config.json").write_bytes(REQUIRED_FILES["config.json"] + b" ")
+        case "link":
+            folder.symlink_to(folder.rename(tmp_path / "elsewhere"))
+        case _:
+            (parent := tmp_path / ".lmstudio/models/org").mkdir(parents=True)
+            folder = folder.rename(parent / "tiny")
+    with pytest.raises(UsageError, match="not an unmodified download"):
+        await make_handlers(tmp_path).remove_download({"model": name}, None)
+    assert (folder / WEIGHTS_FILE).is_file()
+
+
+async def test_remove_download_deletes_a_download_but_not_its_preset(tmp_path, folder):
+    handlers = make_handlers(tmp_path)
+    (presets := tmp_path / "models/.presets").mkdir()
+    (presets / "brief.json").write_text('{"name": "brief", "model": "org/tiny"}')
+    with pytest.raises(UsageError, match="not an unmodified download"):
+        await handlers.remove_download({"model": "brief"}, None)
+    assert (await handlers.remove_download({"model": "org/tiny"}, None))["item"]["deleted"] == [str(folder)]
+    with pytest.raises(NotFoundError):
+        await handlers.remove_download({"model": "org/tiny"}, None)

@@ -289,6 +289,7 @@ model_info = Method("model_info", ModelParams, ItemResult[items.ModelInfo], Neve
 pull_model = Method("pull_model", ModelParams, ItemResult[items.Model], ProgressEvent)
 verify_model = Method("verify_model", ModelParams, ItemResult[items.Model], ProgressEvent)
 remove_model = Method("remove_model", ModelParams, ItemResult[items.Model], Never)
+remove_download = Method("remove_download", ModelParams, ItemResult[items.Model], Never)
 import_model = Method("import_model", NewModelParams, ItemResult[items.Model], ProgressEvent)
 convert_model = Method("convert_model", NewModelParams, ItemResult[items.Model], ProgressEvent)
 add_preset = Method("add_preset", PresetParams, ItemResult[items.Model], Never)
