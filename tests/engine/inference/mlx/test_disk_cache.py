@@ -64,6 +64,16 @@ def test_directory_is_keyed_by_weights_and_precision(tmp_path):
     assert keys.fingerprint_model(tmp_path, "stored") != key
 
 
+def test_key_tells_fine_tunes_with_equal_times_apart_and_ignores_download_state(tmp_path):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        (weights := tmp_path / name / "model.safetensors").write_text(name)
+        os.utime(weights, (1, 1))
+    key = keys.fingerprint_model(tmp_path / "a", "stored")
+    (tmp_path / "a/.lock").touch()
+    assert keys.fingerprint_model(tmp_path / "a", "stored") == key != keys.fingerprint_model(tmp_path / "b", "stored")
+
+
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss", rest=pytest.mark.accept))
 def test_new_process_continues_a_conversation(tmp_path, name):

@@ -14,6 +14,7 @@ from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, PartialResponse
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta, mlx_vlm_imports
+from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.speculation import Drafter
 from exo_cli.engine.inference.mlx.vision import encoder
@@ -43,9 +44,9 @@ def models(tmp_path_factory):
     return cache(lambda name: write_vlm(tmp_path_factory.mktemp("vlm") / name, name, quantized=name == "qwen3_5_moe"))
 
 
-def load_engine(folder):
+def load_engine(folder, **options):
     instance = make_instance("mlx", layers=LAYERS, draft="lookup")
-    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "stored", folder.parent), "")
+    engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "stored", folder.parent, **options), "")
     engine.load(folder, lambda *_: None, lambda: False)
     engine.warmup(lambda: False)
     return engine
@@ -126,6 +127,29 @@ def test_prefix_cache_keys_on_image_content(models, name, monkeypatch):
     monkeypatch.delattr(encoder.VisionEncoder, "encode")
     [(_, deltas)] = generate(engine, make_params(others))
     assert to_scores(deltas) == reference(models(name), others)[1]
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param("qwen3_vl", marks=pytest.mark.long), pytest.param("gemma3", marks=pytest.mark.accept)]
+)
+def test_migrated_request_restores_only_its_own_images_from_disk(models, name, monkeypatch, tmp_path):
+    for module in (keys, coordinator):
+        monkeypatch.setattr(module, "BLOCK_TOKENS", 8)
+
+    def run(params):
+        engine = load_engine(models(name), prefixes_folder=tmp_path, prefixes_bytes=1 << 30)
+        [result] = generate(engine, params)
+        engine.close()
+        return result
+
+    checkpoint, others = PartialResponse(request_id="r", seed=0), (random_image(3), IMAGES[1])
+    tokens = [token for delta in run(make_params(checkpoint=checkpoint))[1] for token in delta.generated]
+    usage, deltas = run(make_params(others))
+    assert usage.cached_tokens < len("[user]" + TEXT)
+    assert to_scores(deltas) == reference(models(name), others)[1]
+    usage, deltas = run(make_params(checkpoint=checkpoint.model_copy(update={"tokens": tuple(tokens[:2])})))
+    assert usage.cached_tokens >= usage.prompt_tokens - 16
+    assert to_scores(deltas) == reference(models(name))[1]
 
 
 @pytest.mark.long

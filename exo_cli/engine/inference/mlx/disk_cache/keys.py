@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
 from typing import Literal
@@ -14,15 +15,29 @@ _CORRECTIONS_VERSION = "corrections 1"
 """Change this when `model_config` or `mlx_lm_fixes` changes what a model computes, so that saved prefixes expire."""
 
 
-def fingerprint_model(model: Path, compute_mode: str, adapter: Path | None = None) -> str:
-    """Hash what determines KV values: the metadata of model and adapter files, library versions and compute mode."""
+def identify_files(folder: Path) -> list[tuple[object, ...]]:
+    """Describe a model's files without reading them. Hidden files hold only download state.
+
+    Sizes and modification times are not enough: fine-tunes have equal sizes, and archives, container images and Nix
+    give all files the same time.
+    """
+    statuses = ((file, file.stat()) for file in sorted(folder.glob("[!.]*.*")))
+    return [(str(file.resolve()), status.st_size, status.st_mtime_ns, status.st_ctime_ns) for file, status in statuses]
+
+
+def fingerprint_model(
+    model: Path,
+    compute_mode: str,
+    adapter: Path | None = None,
+    identify: Callable[[Path], list[tuple[object, ...]]] = identify_files,
+) -> str:
+    """Hash what determines KV values: the model and adapter files, library versions and compute mode."""
     if adapter is not None:
-        compute_mode += f", adapter {fingerprint_model(adapter, str(adapter))}"
-    file_stats = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(model.glob("*.*"))]
+        compute_mode += f", adapter {fingerprint_model(adapter, str(adapter), None, identify)}"
     libraries = [version(name) for name in ("mlx", "mlx-lm")]
     if may_need_correction(load_optional_model_json(model, "config.json")):
         libraries.append(_CORRECTIONS_VERSION)
-    return _hash([file_stats, libraries, compute_mode])
+    return _hash([identify(model), libraries, compute_mode])
 
 
 class PrefixKeys:

@@ -23,7 +23,7 @@ def read_legacy_prefixes(
     files: list[Path] = []
     for mode in (compute_mode, compute_mode.replace(FAST_KERNELS_MODE, "")):
         with suppress(OSError):
-            found = (folder / fingerprint_model(model, mode, adapter)).glob("*.safetensors")
+            found = (folder / fingerprint_model(model, mode, adapter, _identify_files)).glob("*.safetensors")
             files = files or sorted(found, key=lambda file: file.stat().st_mtime_ns)
     for file in files:
         try:
@@ -34,3 +34,7 @@ def read_legacy_prefixes(
                 file.unlink()
             continue
         yield tokens, cache
+
+
+def _identify_files(folder: Path) -> list[tuple[object, ...]]:
+    return [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(folder.glob("*.*"))]
