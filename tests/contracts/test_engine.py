@@ -8,9 +8,10 @@ import pytest
 
 from exo_cli.engine.core.chunks import CallChunk, PromptChunk, TokenChunk
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, TokenizerQuery
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.dataplane.response import ResponseTracker
+from exo_cli.engine.rpc.handlers.context_fit import fit_conversation
 from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Step, Stop
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
@@ -32,7 +33,7 @@ def start_runner(tmp_path_factory):
     def spawn(engine, model=model, **instance):
         child = RunnerProcess(cache=directory / "cache", env=require_llamacpp_env() if engine == "llamacpp" else {})
         name = f"scripted:{directory / 'script'}" if engine == "scripted" else engine
-        child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT, **instance)
+        child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT, reports_prefill=True, **instance)
         return child
 
     return spawn
@@ -152,6 +153,48 @@ def run_request(child, task_id, text, **fields):
     params = make_chat_params(text, temperature=0, max_tokens=4)
     child.send(Generate(task_id=task_id, params=params.model_copy(update=fields)))
     return child.wait_for_done(task_id)
+
+
+@every_real_engine
+def test_tokenizer_queries_describe_the_billed_prompt(child, request):
+    def query(form):
+        return run_request(child, form, "one two", count_only=True, tokenizer_query=TokenizerQuery(form=form))
+
+    billed, tokens = run_request(child, "t", "one two").usage.prompt_tokens, query("tokens")
+    assert query("text").error is None
+    text = json.loads(child.generated_text("text"))["text"]
+    assert "one two" in text
+    assert run_request(child, "raw", text, raw=True).usage.prompt_tokens == billed
+    if request.node.callspec.params["child"] == "llamacpp":
+        assert tokens.code == "unsupported"
+    else:
+        assert len(json.loads(child.generated_text("tokens"))["tokens"]) == billed
+
+
+@every_real_engine
+async def test_conversation_without_its_old_turns_fits(child):
+    turns = [ChatMessage(role=("user", "assistant")[index % 2], content="one two " * 8) for index in range(41)]
+
+    async def count_tokens(params):
+        return run_request(child, "count", "", messages=params.messages, count_only=True).usage.prompt_tokens
+
+    fitted = await fit_conversation(ChatParams(messages=tuple(turns)), CONTEXT, count_tokens)
+    assert run_request(child, "whole", "", messages=tuple(turns)).code == "context_overflow"
+    assert CONTEXT // 4 < run_request(child, "t", "", messages=fitted.messages).usage.prompt_tokens <= CONTEXT * 7 // 8
+
+
+@every_real_engine
+def test_prefill_progress_counts_cached_tokens(child):
+    for task_id, text in (("first", "p" * 120), ("longer", "p" * 120 + "q" * 330)):
+        child.reports.clear()
+        usage = run_request(child, task_id, text).usage
+    steps = [report for report in child.reports if isinstance(report, Step)]
+    progress = [text.progress for step in steps for text in step.texts if text.progress]
+    assert {(each.prompt_tokens, each.cached_tokens) for each in progress} == {
+        (usage.prompt_tokens, usage.cached_tokens)
+    }
+    counts = [100, usage.cached_tokens, *(each.prefilled_tokens for each in progress), usage.prompt_tokens]
+    assert counts == sorted(counts)
 
 
 @every_engine

@@ -78,6 +78,7 @@ class NodeFacts(FrozenModel):
         max_memory_bytes: The limit that `--max-memory` sets for all its runners.
         free_disk_bytes: The free space for downloads. Null from older versions.
         is_stopping: Whether it has begun a clean shutdown.
+        saves_prefixes: Whether it runs with `--save-prefixes`.
     """
 
     name: str = Field(max_length=128)
@@ -105,6 +106,7 @@ class NodeFacts(FrozenModel):
     max_memory_bytes: int | None = omitted_if_unset(None)
     free_disk_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
     is_stopping: bool = omitted_if_unset(False)
+    saves_prefixes: bool = omitted_if_unset(False)
     rdma: RdmaFacts | None = Field(default=None, exclude_if=lambda value: value is None)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
 

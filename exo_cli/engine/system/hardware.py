@@ -116,6 +116,7 @@ def probe_node(
         rdma=rdma,
         max_memory_bytes=options.max_memory_bytes,
         trusts_code=options.trust_remote_code or None,
+        saves_prefixes=bool(options.prefix_cache_bytes),
         votes=None if options.votes else False,
         founds_strict=options.strict or None,
         protocol=PROTOCOL_VERSION,

@@ -28,6 +28,7 @@ from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.explain import (
     explain_speed,
@@ -155,7 +156,20 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
 
 def _describe_instance(state: State, instance: Instance, *, has_secret: bool) -> rpc.Instance:
     item = instance_item(state, instance)
+    if reason := _explain_unsaved_prefixes(state, instance):
+        item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
     return {**item, "encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else item
+
+
+def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
+    """Say why `--save-prefixes` has no effect on a chat model, if any of its nodes has the option."""
+    hosts = [state.nodes[node_id].facts for node_id in instance.node_ids if node_id in state.nodes]
+    others = [facts.name for facts in hosts if not facts.saves_prefixes]
+    if len(others) == len(hosts) or "completion" not in instance_capabilities(state, instance):
+        return None
+    if instance.engine != "mlx":
+        return "--save-prefixes needs the mlx engine"
+    return f"--save-prefixes is not set on {', '.join(others)}" if others else None
 
 
 def _resolve_node_id(name: str, nodes: list[rpc.Node], fields: dict[str, object]) -> str:

@@ -107,3 +107,14 @@ async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_na
     assert (await place(params | {"model": first}, None))["item"]["changed"] == "unchanged"
     with pytest.raises(ConflictError, match=f"already placed from {first}"):
         await place(params | {"model": second}, None)
+
+
+@pytest.mark.parametrize(
+    ("saving", "engine", "reason"),
+    [("", "mlx", ""), ("ab", "mlx", ""), ("a", "mlx", "is not set on b"), ("ab", "llamacpp", "needs the mlx engine")],
+)
+def test_placement_says_why_prefixes_are_not_saved(saving, engine, reason):
+    instance = make_instance("i", "ab", engine=engine)
+    nodes = {name: make_node_facts(name, saves_prefixes=name in saving) for name in "abc"}
+    item = instances._describe_instance(make_state(nodes=nodes, instances=[instance]), instance, has_secret=False)
+    assert item.get("prefix_warning", "").partition("--save-prefixes ")[2] == reason

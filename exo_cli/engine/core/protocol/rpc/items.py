@@ -338,6 +338,7 @@ class Instance(Outcome, Warned, total=False):
     tokens_per_second: float | None
     links: list[Edge]
     unmeasured_nodes: list[str]
+    prefix_warning: str
 
 
 class PlanOption(TypedDict):
