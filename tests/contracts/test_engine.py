@@ -173,9 +173,10 @@ def test_tokenizer_queries_describe_the_billed_prompt(child, request):
 
 @every_real_engine
 async def test_conversation_without_its_old_turns_fits(child):
-    turns = [ChatMessage(role=("user", "assistant")[index % 2], content="one two " * 8) for index in range(41)]
+    turns = [ChatMessage(role=("user", "assistant")[index % 2], content="one two " * 8) for index in range(45)]
 
     async def count_tokens(params):
+        child.reports.clear()
         return run_request(child, "count", "", messages=params.messages, count_only=True).usage.prompt_tokens
 
     fitted = await fit_conversation(ChatParams(messages=tuple(turns)), CONTEXT, count_tokens)
