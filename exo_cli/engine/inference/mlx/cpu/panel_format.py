@@ -16,8 +16,6 @@ from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Value, jit
 from exo_cli.engine.inference.mlx.cpu.jit import BYTE, INT, SHORT, Array, CompiledKernel, WeightFormat
 
 PANEL_ROWS, RUN_COLUMNS = 32, 32
-MAX_BLOCK_COLUMNS = 64
-"""Longer activation blocks need fewer float operations, but an outlier coarsens more values."""
 SCALE_WORD, SUM_WORD, OFFSET_WORD, HEADER_WORDS = range(4)
 FP4_ZERO_POINT = 12
 """FP4 values are multiples of 0.5 up to 6, so doubling them and adding this gives unsigned codes."""
@@ -88,8 +86,9 @@ class InputFormat(NamedTuple):
 def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> InputFormat | None:
     """Return the input format of the panel kernel for these weights, or None if there is no such kernel."""
     if weight_format.bits:
-        is_supported = weight_format.mode in ("affine", "mxfp4")
-        return InputFormat("int8", min(weight_format.group_size, MAX_BLOCK_COLUMNS)) if is_supported else None
+        # A block of 64 is a fifth faster, but an outlier coarsens more values. That shows only next to 8-bit weights.
+        block_columns = min(weight_format.group_size, 32 if weight_format.bits == 8 else 64)
+        return InputFormat("int8", block_columns) if weight_format.mode in ("affine", "mxfp4") else None
     has_dot_product = weight_format.dtype == "bfloat16" and "avx512bf16" in isa.features
     return InputFormat("bfloat16" if has_dot_product else "float32")
 

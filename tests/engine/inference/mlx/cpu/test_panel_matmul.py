@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(HOST is None, reason="needs int8 dot products")
 ROWS, COLUMNS = 544, 640
 FORMATS = {
     "4-bit": (mx.float16, 64, 4),
-    "8-bit": (mx.bfloat16, 32, 8),
+    "8-bit": (mx.bfloat16, 64, 8),
     "mxfp4": (mx.bfloat16, 32, 4, "mxfp4"),
     "bfloat16": (mx.bfloat16,),
     "2-bit": (mx.float16, 64, 2),
