@@ -49,5 +49,6 @@ def test_ollama_manages_a_model(new_home, tmp_path):
         assert "minutes from now" in running
         ollama("stop", "org/tiny")
         assert ollama("ps").splitlines()[1:] == []
-        ollama("rm", "brief", "org/tiny")
+        home.exo("models", "rm", "brief").ok()
+        ollama("rm", "org/tiny")
         assert list_names() == others
