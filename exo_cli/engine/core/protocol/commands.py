@@ -105,8 +105,8 @@ class ReconcilePlacement(FrozenModel):
     placement_id: Identifier
     allow_download: bool = False
     is_expired: bool = False
-    is_rejoin_overdue: bool = False
-    is_pause_over: bool = False
+    is_rejoin_overdue: bool = omitted_if_unset(False)
+    is_pause_over: bool = omitted_if_unset(False)
 
 
 class MergePlacements(FrozenModel):
