@@ -43,7 +43,8 @@ _INFRASTRUCTURE_ERROR_CODES = frozenset({"runner_failed", "group_lost", "node_lo
 """Failures not caused by the request or its client. Their messages name the phase that was interrupted."""
 _READER_LOST = "lost contact with the node that accepted the request"
 _ANNOUNCE_SECONDS, _ANNOUNCE_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
-_MAX_ANNOUNCED_TASKS = 1024
+_MAX_REMEMBERED_TASKS = 1024
+"""A peer repeats an admission if its link goes silent, and the copy can arrive after the task has ended."""
 
 InputSink = Callable[[Input], Awaitable[None]]
 
@@ -64,7 +65,7 @@ class RequestManager:
         self.params: dict[str, GenerationParams] = {}
         self._tasks: dict[str, GenerationTask] = {}
         self._abandoned: set[str] = set()
-        self._announced = deque[str](maxlen=_MAX_ANNOUNCED_TASKS)
+        self._admitted_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
         self.on_abort: Callable[[GenerationTask], None] = lambda _task: None
         self._node_id, self._submit_input, self._send_request, self._state = node_id, submit_input, send_request, state
         self.remote = RemoteRequests(send_request, nursery)
@@ -90,6 +91,7 @@ class RequestManager:
             raise BadStateError(
                 f"instance {instance_id} is not ready to serve requests on this node", "exo runners", code="not_ready"
             )
+        self._admitted_ids.append(task_id)
         stream = self.streams.open(task_id, instance_id)
         stream.started_at = trio.current_time()
         kind = GENERATION_TYPES_BY_KIND[params.kind]
@@ -107,9 +109,7 @@ class RequestManager:
         return stream
 
     async def admit_as_worker(self, admit: AdmitTask) -> None:
-        if admit.task_id in self._announced:
-            return  # The acknowledgment was lost.
-        self._announced.append(admit.task_id)
+        self._admitted_ids.append(admit.task_id)
         task = GENERATION_TYPES_BY_KIND[admit.kind](task_id=admit.task_id, instance_id=admit.instance_id)
         self._tasks[admit.task_id] = task
         await self._submit_input(TaskAdmitted(task, is_owner=False))
@@ -253,6 +253,8 @@ class RequestManager:
 
     async def handle_peer_request(self, body: Message) -> Message:
         match body:
+            case StartGeneration() | AdmitTask() if body.task_id in self._admitted_ids:
+                pass
             case StartGeneration():
                 try:
                     stream = await self.admit(body.task_id, body.instance_id, body.params, body.client, body.migration)

@@ -7,7 +7,7 @@ import trio
 
 from exo_cli.engine.core.consensus.effects import TaskCancelled
 from exo_cli.engine.core.errors import FailedError, UnavailableError
-from exo_cli.engine.core.protocol.messages import Ack, ErrorResponse, PollRequest
+from exo_cli.engine.core.protocol.messages import Ack, AdmitTask, ErrorResponse, PollRequest, StartGeneration
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.dataplane.streams import (
@@ -170,3 +170,20 @@ async def test_only_a_client_cancellation_is_logged_as_one(code, status):
         await manager.clean_up()
     await manager.handle_done(Done(task_id="t", reason="cancelled"), 0)
     assert (stream.read_nowait(-1)[-1].code, inputs[-1].task.task_status) == (code, status)
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+async def test_admission_that_arrives_over_several_links_runs_once(rank):
+    inputs, state = [], make_state(instances=[make_instance()], runners={"i-0": "Ready"})
+
+    async def submit_input(item):
+        inputs.append(type(item).__name__)
+
+    manager, ids = RequestManager("a", submit_input, None, lambda: state, None), {"task_id": "t", "instance_id": "i"}
+    params = ChatParams(messages=[{"role": "user", "content": "hi"}])
+    message = AdmitTask(**ids) if rank else StartGeneration(**ids, params=params)
+    responses = [await manager.handle_peer_request(message) for _ in range(2)]
+    await manager.handle_done(Done(task_id="t", reason="stop"), rank)
+    manager.streams.close("t")
+    responses.append(await manager.handle_peer_request(message))
+    assert (responses, inputs) == ([Ack()] * 3, ["TaskAdmitted", "TaskEnded"])

@@ -9,6 +9,7 @@ from exo_cli.engine.core.consensus.effects import Subscribe
 from exo_cli.engine.core.protocol.messages import (
     Ack,
     AdmitTask,
+    ControlRequest,
     Envelope,
     InvalidMessageError,
     PeerHeartbeat,
@@ -83,19 +84,20 @@ async def test_own_address_is_never_dialed(pair):
         await pair.network.request(BRIDGE, POLL, 5)
 
 
-async def test_poll_leaves_a_link_that_goes_silent(pair):
+@pytest.mark.parametrize("message", [POLL, ADMIT], ids=["poll", "admit"])
+async def test_request_leaves_a_link_that_goes_silent(pair, message):
     await pair.network.request(LAN, POLL, 5)
     pair.cut(CABLE)
     with trio.fail_after(1.2):
-        await pair.network.request(LAN, POLL, 5)
+        await pair.network.request(LAN, message, 5)
     assert pair.served == [CABLE, LAN]
 
 
-async def test_admission_is_sent_once_and_then_avoids_the_silent_link(pair):
+async def test_control_request_is_sent_once_and_then_avoids_the_silent_link(pair):
     pair.cut(CABLE)
     with pytest.raises(trio.TooSlowError):
-        await pair.network.request(LAN, ADMIT, 5)
-    await pair.network.request(LAN, ADMIT, 5)
+        await pair.network.request(LAN, ControlRequest(method="stop"), 5)
+    await pair.network.request(LAN, ControlRequest(method="stop"), 5)
     assert pair.served == [LAN]
 
 

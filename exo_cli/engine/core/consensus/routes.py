@@ -11,20 +11,18 @@ from dataclasses import dataclass, field
 from exo_cli.engine.core.consensus.effects import Subscribe
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS, SUSPECT_SECONDS
 from exo_cli.engine.core.links import rank_addresses
-from exo_cli.engine.core.protocol import messages
-from exo_cli.engine.core.protocol.messages import Envelope, Hello, Message, PeerHeartbeat, Welcome
+from exo_cli.engine.core.protocol.messages import ControlRequest, Envelope, Hello, Message, PeerHeartbeat, Welcome
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import MAX_ENDPOINTS, NodeFacts, address_host
 
 MAX_LAG_SECONDS = 1.8 * HEARTBEAT_INTERVAL_SECONDS
 """A link is skipped once it has missed two heartbeats that another link delivered."""
 _MAX_ENTRIES = 1024
-_UNREPEATABLE = messages.StartGeneration | messages.AdmitTask | messages.ControlRequest
 
 
 def is_idempotent(message: Message) -> bool:
     """Return whether a request may be sent over several links at once."""
-    return not isinstance(message, _UNREPEATABLE)
+    return not isinstance(message, ControlRequest)
 
 
 @dataclass(slots=True)

@@ -264,7 +264,7 @@ class StartGeneration(FrozenModel):
 class AdmitTask(FrozenModel):
     """A notification from rank 0's node to another rank's node that a task was queued.
 
-    Each message admits one more task on the receiver. Rank 0 determines the execution order for all ranks.
+    Each task ID admits one more task on the receiver. Rank 0 determines the execution order for all ranks.
     """
 
     type: Literal["Admit"] = "Admit"
