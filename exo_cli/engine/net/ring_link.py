@@ -40,18 +40,20 @@ class RingLink:
         self,
         own: tuple[str, int],
         following: tuple[str, int],
-        key: Secret,
+        keys: tuple[Secret, Secret],
         receive_buffer: int,
         is_interrupted: Callable[[], bool] = lambda: False,
     ) -> None:
         """Listen and start dialing, with room for `receive_buffer` unread messages. Raises ExoError or OSError.
 
-        Every wait ends with ConnectionError once `is_interrupted()`.
+        `keys` are those of the incoming and the outgoing hop. Each must be unique to its hop and group, or a redial
+        that reaches another rank would deliver its messages there. Every wait ends with ConnectionError once
+        `is_interrupted()`.
         """
         timeout = to_milliseconds(self._POLL_SECONDS)
-        server, client = psk_tls_config(key, is_server=True), psk_tls_config(key, is_server=False)
+        server, client = psk_tls_config(keys[0], is_server=True), psk_tls_config(keys[1], is_server=False)
         self._own, self._following, self._is_interrupted = join_address(*own), join_address(*following), is_interrupted
-        self._url = build_url(self._following, 0, key)
+        self._url = build_url(self._following, 0, keys[1])
         self._unacknowledged = deque[bytes]()
         self._acknowledged = self._sent = self._queued = self._received = 0
         self._outgoing_pipes: list[int] = []
@@ -62,7 +64,7 @@ class RingLink:
             tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
         )
         self._incoming.add_pre_pipe_connect_cb(self._on_incoming_pipe)
-        start_listening(self._incoming, *own, key)
+        start_listening(self._incoming, *own, keys[0])
         self._outgoing = pynng.Pair0(tls_config=client, send_timeout=timeout, **RECONNECT_OPTIONS)
         with translate_to_os_errors():
             self._outgoing.dial(self._url, block=False)

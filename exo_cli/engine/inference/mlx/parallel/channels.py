@@ -80,8 +80,10 @@ class TlsChannel(Channel):
         # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
         buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
         own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
+        ports = [split_ring_address(address)[1] for address in addresses]  # The ranks' views of the hosts differ.
+        keys = key.derive_hop_key(ports, rank), key.derive_hop_key(ports, (rank + 1) % self._size)
         try:
-            self._link = RingLink(own, following, key, buffer, is_interrupted)
+            self._link = RingLink(own, following, keys, buffer, is_interrupted)
             self._link.wait_connected(_TLS_CONNECT_SECONDS)
             # The planner starts the last rank only while all others are still connecting.
             self.all_agree(True)

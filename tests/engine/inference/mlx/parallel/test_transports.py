@@ -88,7 +88,9 @@ def test_one_vote_against_reaches_every_tls_rank(own):
 
 def test_rank_is_not_connected_until_the_whole_ring_is(own, monkeypatch):
     addresses, wait_connected = make_addresses(4), RingLink.wait_connected
-    previous, _ = (own(RingLink(*map(split_ring_address, addresses[rank : rank + 2]), KEY, 1)) for rank in (0, 2))
+    ends = list(map(split_ring_address, addresses))
+    keys = [KEY.derive_hop_key([port for _, port in ends], rank) for rank in range(4)]
+    previous, _ = (own(RingLink(*ends[rank : rank + 2], keys[rank : rank + 2], 1)) for rank in (0, 2))
 
     interrupted = []
 
@@ -105,18 +107,26 @@ def test_rank_is_not_connected_until_the_whole_ring_is(own, monkeypatch):
 @pytest.mark.parametrize("key", [None, Secret(bytes(32)), SECRET.derive_ring_key("i-2")])
 def test_host_without_the_key_cannot_take_the_place_of_a_rank(key, own):
     addresses = [("127.0.0.1", free_port()) for _ in range(3)]
-    first = own(RingLink(addresses[0], addresses[1], KEY, 1))
+    first = own(RingLink(addresses[0], addresses[1], (KEY, KEY), 1))
     if key is None:
         own(pynng.Pair0()).dial(f"tcp://127.0.0.1:{addresses[0][1]}", block=False)
     else:
-        own(RingLink(addresses[2], addresses[0], key, 1))
+        own(RingLink(addresses[2], addresses[0], (key, key), 1))
     wait_until(lambda: count_rejections(first._incoming).total(), "a rejected connection", 60)
     assert not first._incoming.pipes
-    second = own(RingLink(addresses[1], addresses[0], KEY, 1))
+    second = own(RingLink(addresses[1], addresses[0], (KEY, KEY), 1))
     for link in (first, second):
         link.wait_connected(60)
     second.send(b"activations")
     assert first.receive() == b"activations"
+
+
+def test_redial_that_reaches_the_wrong_rank_is_rejected(own):
+    _, links = connect_tls(3, own)
+    links[0]._url, links[0]._REDIAL_SECONDS = links[1]._url, -1.0  # as if two hosts had swapped addresses
+    wait_until(lambda: count_rejections(links[2]._incoming).total(), "a rejected connection", 20)
+    links[1].send(b"from rank 1")
+    assert links[2].receive() == b"from rank 1"
 
 
 def test_messages_arrive_once_and_in_order_across_resets(own):
@@ -136,7 +146,7 @@ def test_messages_arrive_once_and_in_order_across_resets(own):
 
 def test_wait_for_a_lost_rank_ends_when_interrupted_or_overdue(own, monkeypatch):
     addresses, interrupted = [("127.0.0.1", free_port()) for _ in range(2)], [True]
-    link = own(RingLink(*addresses, KEY, 1, lambda: interrupted[0]))
+    link = own(RingLink(*addresses, (KEY, KEY), 1, lambda: interrupted[0]))
     with pytest.raises(ConnectionError, match="told to leave"):
         link.receive()
     interrupted[0] = False
