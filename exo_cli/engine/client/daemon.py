@@ -217,7 +217,7 @@ def _try_connect(endpoint: Endpoint) -> Client | None:
 def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], None]) -> None:
     """Stop the node and wait for it to exit. `report` receives a progress line. Raises WaitTimeoutError."""
     pid = client.call(rpc.stop()).get("pid")
-    report(f"stopping node {client.hello.get('node_id')}, pid {pid}")
+    report(f"stopping the node, pid {pid}")  # An ID would make the console ask the stopping node for its name.
     deadline = time.monotonic() + timeout_seconds
     while not _has_node_stopped(client, pid):
         if time.monotonic() > deadline:
