@@ -42,7 +42,7 @@ MAX_ERROR_CHARS = 400
 _FORMAT_1_NETWORK_ERROR = re.compile(r"rank \d+ (has lost|cannot join the ring|waited \S+ s for its group)")
 _RANK = re.compile(r"\brank (\d{1,4})\b")
 _OUT_OF_MEMORY = re.compile(r"(?i)malloc\]|out of memory|MemoryError|cannot allocate memory")
-_OUT_OF_DISK = re.compile(r"(?i)no space left|disk (is )?full")
+_OUT_OF_DISK = re.compile(r"(?i)no space left|not enough disk space|disk (is )?full")
 _SIGKILL = 9
 
 SignalKind = Literal[
