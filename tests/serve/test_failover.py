@@ -52,10 +52,12 @@ async def test_master_failure_interrupts_only_streams_running_on_master(pair, co
         assert (await api.chat(model="on-follower", max_tokens=1)).status == 200
         with trio.fail_after(60):
             complete = (await follower_client.read_response()).events
-            with pair[1].fast_forward():  # through the pause
-                interrupted = (await master_client.read_response()).events
+            with pair[1].fast_forward():
+                wait_until(lambda: len(pair[1].nodes()) == 1, "the master to time out", 30)
+            pair[0].start("--max-memory", "1MiB")  # Its model no longer fits, which ends the pause.
+            interrupted = (await master_client.read_response()).events
     assert interrupted[-1]["error"]["code"] == "node_lost"
-    assert "not resumed: lost " in interrupted[-1]["error"]["message"]
+    assert "not resumed: needs " in interrupted[-1]["error"]["message"]
     context.auto_place = True
     for path, body in PENDING_REQUESTS:
         rejected = await api.request("POST", path, {"model": "on-master", "stream": True, **body})
