@@ -9,6 +9,7 @@ from exo_cli.engine.system.cluster_files import generate_secret, write_secret
 from tests.accept.home_network import CHAT, CONTEXT_TOKENS, RECOVERY_SECONDS, boot, health, power_off
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.model
 
@@ -27,10 +28,14 @@ def pair(tmp_path_factory):
         yield machines
 
 
+def delete_all(machine: Machine) -> None:
+    for instance_id in machine.call("state")["item"]["instances"]:
+        machine.exo("delete", instance_id, seconds=60).ok()
+
+
 def place(pair: list[Machine], *options: object) -> str:
     """Replace any placement, and return the uninterrupted answer."""
-    for instance_id in pair[0].call("state")["item"]["instances"]:
-        pair[0].exo("delete", instance_id, seconds=60).ok()
+    delete_all(pair[0])
     pair[0].exo("place", "smollm2", "--context", CONTEXT_TOKENS, *options, seconds=RECOVERY_SECONDS).ok()
     pair[0].exo(*STORY, "--max-tokens", 1, seconds=RECOVERY_SECONDS).ok()  # A cached prompt rounds differently.
     return pair[0].exo(*STORY, seconds=RECOVERY_SECONDS).ok().out
@@ -101,6 +106,26 @@ def test_survivor_keeps_its_weights_while_the_other_machine_restarts(pair, answe
     assert (list_pids(desk) == pids) == ("tls" in request.node.name)
     wait_until_healthy(pair)
     assert how != "stop" or '"reason": "stopped"' in json.dumps(desk.records(), default=dict)
+
+
+def test_dropout_under_tensor_parallelism(pair, tmp_path):
+    """SmolLM2-135M has three KV heads, so this splits a random mixture of experts."""
+    desk, lap = pair
+    delete_all(desk)
+    model = write_tiny_model(tmp_path / "tiny", "qwen3_moe")
+    desk.exo("place", model, "--strategy", "tensor", "--min-nodes", 2, seconds=RECOVERY_SECONDS).ok()
+    request = ("chat", "hi", "--no-place", "--temperature", 0, "--max-tokens", 400)
+    desk.exo(*request, "--max-tokens", 1, seconds=RECOVERY_SECONDS)  # A cached prompt rounds differently.
+    expected, pids = desk.exo(*request, seconds=RECOVERY_SECONDS).ok().out, list_pids(*pair)
+    chat = desk.spawn(*request)
+    wait_until(lambda: chat.out, "the first token", 60)
+    lap.set_connected(False)
+    time.sleep(15)
+    assert chat.process.poll() is None
+    lap.set_connected(True)
+    assert chat.wait(RECOVERY_SECONDS).ok().out == expected
+    wait_until_healthy(pair)
+    assert list_pids(*pair) == pids
 
 
 def test_master_that_drops_out_does_not_take_the_model(pair):
