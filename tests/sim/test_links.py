@@ -193,6 +193,7 @@ def test_link_heals_although_its_bandwidth_test_fails(monkeypatch):
     links.cable = "dropping"
     cluster.run(15)
     monkeypatch.setattr(links, "_probe", lambda *_: ProbeStatus.OK)
+    links.cable = "up"
     cluster.settle()
     assert (ring_hosts(cluster), problems(cluster)) == ({"n0.cable", "n1.cable"}, [])
 
