@@ -73,6 +73,13 @@ def test_survivor_keeps_its_weights_while_the_other_node_restarts(seconds):
     assert losses == ["stopped"] * (seconds > 10)
 
 
+def test_new_address_restarts_the_ring_without_a_reload():
+    cluster, _ = start_split()
+    cluster.nodes[1].change_address("moved:7101")
+    cluster.settle()
+    assert count_loads(cluster) == [1, 1]
+
+
 @pytest.mark.parametrize("ending", ["timeout", "delete", "memory", "no-reschedule"])
 def test_pause_ends_and_frees_the_memory(ending):
     cluster, instance = start_split(reschedule=ending != "no-reschedule")
@@ -102,6 +109,43 @@ def test_instance_that_served_through_a_partition_is_kept(host):
     assert cluster.nodes[1 - host].executor.processes
     assert [instance.instance_id for instance in cluster.settle()] == [instance_id]
     assert [*cluster.nodes[host].executor.processes.values()] == [process]
+
+
+@pytest.mark.parametrize("meanwhile", sample(["nothing", "placed anew", "host dies"], "nothing"))
+def test_no_reschedule_instance_outlives_a_cut_off_master(meanwhile):
+    cluster = Cluster(2)
+    master, host = cluster.nodes
+    expected = [cluster.place(nodes=("n1",), reschedule=False)]
+    cluster.isolate("n0")
+    assert not master.replica.state.instances
+    if meanwhile == "placed anew":
+        expected = [cluster.place()]
+    elif meanwhile == "host dies":
+        cluster.world.partitions.clear()
+        deadline = cluster.world.now + 20
+        while not master.replica.state.pending_placements:
+            assert cluster.world.now < deadline
+            cluster.run(0.005)
+        host.kill()
+        cluster.run(20)
+        host.start()
+        expected = []
+    assert [instance.instance_id for instance in cluster.settle()] == expected
+    assert (host.executor.load_attempts <= 1, master.replica.state.pending_placements) == (True, {})
+
+
+def test_master_that_boots_before_its_network_yields_to_the_survivor():
+    cluster = Cluster(2)
+    former, survivor = cluster.nodes
+    former.kill()
+    cluster.run(25)
+    instance_id = cluster.place(via=1)
+    cut(cluster)
+    former.start()
+    cluster.run(3)
+    assert former.replica.is_master
+    assert [instance.instance_id for instance in cluster.settle()] == [instance_id]
+    assert survivor.replica.is_master
 
 
 def test_model_stays_where_it_moved_while_its_host_slept():

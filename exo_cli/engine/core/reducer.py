@@ -290,6 +290,7 @@ def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at:
 
 def _on_placement_restored(state: State, event: PlacementRestored, index: int, at: datetime | None) -> None:
     _record_tombstone(state, event.instance, DeleteReason.NODE_LOST)
+    state.ended_placements.pop(event.instance.placement_id, None)
     reason = PendingReason.REJOINING if event.incarnations else PendingReason.RESCHEDULING
     _mark_pending(state, event.instance, at, event.incarnations, reason)
 

@@ -8,7 +8,7 @@ from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Subscribe
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.protocol.messages import AddressUpdate, Envelope
-from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.core.tasks import Shutdown
 from exo_cli.engine.core.topology import Endpoint, NodeFacts, address_host
@@ -61,7 +61,12 @@ class AddressAnnouncer:
             is_exiting = runner.pending_command == "Shutdown" or isinstance(runner.status, RunnerFailed)
             if runner.shard.world_size > 1 and not is_exiting and not self._avoids_advertised_address(runner):
                 runner.pending_command = "Shutdown"
-                effects.actions.append(Shutdown(instance_id=runner.instance.instance_id, runner_id=runner.runner_id))
+                keeps_weights = self._context.protocol_version >= 4 and runner.status_name in SERVING
+                effects.actions.append(
+                    Shutdown(
+                        instance_id=runner.instance.instance_id, runner_id=runner.runner_id, keeps_weights=keeps_weights
+                    )
+                )
 
     def _avoids_advertised_address(self, runner: LocalRunner) -> bool:
         """Return whether both ring connections of a runner are known to use other interfaces."""

@@ -29,10 +29,14 @@ class RoleTransitions:
         context = self._context
         if not context.is_master:
             since = term
-            if context.state.term == self._suspended_term:
-                # Re-elected after waking, perhaps before the network is up. Lose a tie against a node that took over
-                # meanwhile, which it did in the next epoch.
+            has_restarted = context.protocol_version >= 4 and not context.is_member and len(context.state.nodes) > 1
+            is_unopposed = sole_voter or len(context.state.voters) == 1
+            if context.state.term == self._suspended_term or (has_restarted and is_unopposed):
+                # Elected after waking or booting, perhaps before the network is up. Lose a tie against a node that
+                # took over meanwhile, which it did in the next epoch.
                 since = next_epoch_term(next_epoch_term(term, context.node_id), context.node_id)
+            elif context.protocol_version >= 4 and context.state.master == context.node_id:
+                since = max(since, context.master_since_term)  # It stepped down, but has not reached the winner yet.
             context.master_since_term = context.follower.master_since_term = since
         context.log.become_master(term)
         context.discard_tentative()

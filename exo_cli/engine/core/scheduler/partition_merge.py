@@ -42,10 +42,14 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
                 duplicates.append(placement_id)
             else:
                 restored.append(instance)
+    # A `--no-reschedule` placement is never restored, but its instance is kept unless the model was placed anew.
+    pinned = [each for each in ours.values() if _is_pinned(each) and not unmatched[each.served_card.model_id]]
     kept = [
         instance
         for placement_id, instance in ours.items()
-        if is_running and (placement_id in theirs or instance in restored) and _should_keep(local, snapshot, instance)
+        if is_running
+        and (placement_id in theirs or instance in restored or (may_restore and instance in pinned))
+        and _should_keep(local, snapshot, instance)
     ]
     if not (deleted or restored or duplicates or kept):
         return None
@@ -74,11 +78,14 @@ def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
     )
 
 
+def _is_pinned(instance: Instance) -> bool:
+    return instance.placement is not None and not instance.placement.reschedule
+
+
 def _can_take_over(state: State, instance: Instance) -> bool:
     return (
         instance.placement is not None
-        and instance.placement.reschedule
-        and instance.placement_id not in state.ended_placements
+        and state.ended_placements.get(instance.placement_id) in {None, DeleteReason.NODE_LOST}
         and instance.instance_id not in state.instances
         and find_pause(state, instance) is None
         and state.cordons.keys().isdisjoint(instance.node_ids)

@@ -80,6 +80,8 @@ def _reconcile_pending(
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
     if pending.reason is PendingReason.REJOINING and not (is_complete or command.is_rejoin_overdue):
         return ()
+    if not _placement(lost).reschedule:
+        return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
     ends_pause = pending.is_paused and (is_complete or command.is_pause_over)
     plan = _plan_return(
         state, lost, allow_download=command.allow_download, may_shorten=ends_pause or not pending.is_paused
