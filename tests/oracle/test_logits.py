@@ -157,6 +157,17 @@ def test_converted_model_keeps_its_settings(tmp_path, model_type):
     assert cases.relative_error(runner.compute_logits(runner.load(converted)), expected) < 0.05
 
 
+@pytest.mark.parametrize("model_type", ["seed_oss", "llama4_text"])
+def test_quantized_embedding_serves_as_a_tied_head(tmp_path, model_type):
+    case = cases.load_cases(model_type)["base"]
+    tensors = {name: value for name, value in case["tensors"].items() if not name.startswith("lm_head")}
+    path = cases.write_checkpoint(tmp_path / "model", case["config"] | {"tie_word_embeddings": True}, tensors)
+    expected, model = runner.compute_logits(runner.load(path)), runner.load(path)
+    backbone = model._model.model
+    backbone.embed_tokens = backbone.embed_tokens.to_quantized(32, 8)
+    assert cases.relative_error(runner.compute_logits(model), expected) < 0.05
+
+
 def test_refusal_names_the_setting_and_its_supported_values(tmp_path):
     with pytest.raises(EngineError, match='llama with hidden_act = "relu": it must be "silu" or "swish"') as refusal:
         runner.load(write_case(tmp_path, "llama", "hidden_act")[0])

@@ -26,11 +26,9 @@ def find_reference_kernels(root, names, kv_bits=0):
     from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
     sizes = {"head_dim": 32, "hidden_size": 128} if kv_bits else {}
-    # mlx-lm's Seed-OSS cannot use a quantized embedding as its head.
-    overrides = {"seed_oss": {"tie_word_embeddings": False}}
     folders = [
         (write_tiny_model if name in ALL_CONFIGS else tiny_models.write_model)(
-            root / name, name, quantized=True, **sizes, **overrides.get(name, {})
+            root / name, name, quantized=True, **sizes
         )
         for name in names
     ]

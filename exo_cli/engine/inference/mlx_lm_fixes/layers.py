@@ -55,6 +55,16 @@ def fix_layers(model: Any, fields: Config, family: str) -> None:
         _share_indexers(model.layers, fields["indexer_types"])
 
 
+def fix_tied_head(model: Any, model_type: str) -> None:
+    """Make a tied LM head call its embedding. These models read its weight, which fails once that is quantized."""
+    if model_type in ("llama4_text", "minicpm", "seed_oss") and model.keys().isdisjoint({"lm_head", "output"}):
+        _override_forward(model, _forward_tied)
+
+
+def _forward_tied(model: Any, inputs: mx.array, cache: Any = None) -> Any:
+    return model.model.embed_tokens.as_linear(model.model(inputs, cache))
+
+
 def _override_forward(module: Any, forward: Callable[..., Any], **attributes: object) -> None:
     """Replace a module's `__call__`, keeping its parameter names. The original remains as `original_forward`."""
     patches.replace_class(module, _create_subclass(module.__class__, forward))
