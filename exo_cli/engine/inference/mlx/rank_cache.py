@@ -157,7 +157,7 @@ def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> No
     for cache in caches:
         cache.is_placeholder = True
         if hasattr(cache, "defer"):  # A stand-in, during graph capture.
-            cache.defer(lambda real: advance_placeholders([real], rows, positions))
+            cache.defer(lambda real, n_fillers: advance_placeholders([real], rows, positions - n_fillers))
         elif is_recurrent(cache):
             # Rows can be extracted from a batch only if every state exists.
             cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]

@@ -59,7 +59,8 @@ class _CachedAttention(AttentionOperation):
         (queries, keys, values, *sinks), bounds = inputs, outputs[2]
         self._key_shape, self._value_width, self._buffers = keys.shape, values.shape[3], None
         batch_size, n_kv_heads, length, key_width = keys.shape
-        self._cursor = np.zeros(4 + batch_size, np.int32)  # The first new index, the oldest, capacity, window, padding.
+        # The first new index, the oldest, the number of fillers, the capacity, the window, and each row's padding.
+        self._cursor = np.zeros(5 + batch_size, np.int32)
         self._append_table = describe_arrays(keys, values, bounds, self._cursor, None, None)
         row, first = index_grid(range(batch_size), range(0, length, _TASK_POSITIONS))
         count, kernel = np.minimum(_TASK_POSITIONS, length - first), _compile_append(key_width, self._value_width)
@@ -68,16 +69,18 @@ class _CachedAttention(AttentionOperation):
             *self.plan_attention(queries, sinks[0] if sinks else None, outputs, (bounds, None), None, None, None),
         ]
 
-    def bind(self, cache: Any) -> None:
-        buffers = cache.buffers if self._is_shared else reserve_positions(cache, self._key_shape, self._value_width)
+    def bind(self, cache: Any, n_fillers: int = 0) -> None:
+        batch_size, n_kv_heads, length, key_width = self._key_shape
+        key_shape = batch_size, n_kv_heads, length - n_fillers, key_width
+        buffers = cache.buffers if self._is_shared else reserve_positions(cache, key_shape, self._value_width)
         if buffers is not self._buffers:
             self._buffers, self._append_table[-2:] = buffers, buffers.rows
             self.table[-3:] = buffers.rows[[0, 0, 1] if self.kind.rope_width else [0, 1, 1]]
-            self._cursor[2:] = 0
-            self._cursor[2:4] = buffers.capacity, min(self._window, getattr(cache, "max_size", _NO_WINDOW))
-        self._cursor[0], self._cursor[1] = buffers.start, buffers.oldest
+            self._cursor[5:] = 0
+            self._cursor[3:5] = buffers.capacity, min(self._window, getattr(cache, "max_size", _NO_WINDOW))
+        self._cursor[0], self._cursor[1], self._cursor[2] = buffers.start, buffers.oldest, n_fillers
         if hasattr(cache, "left_padding"):
-            self._cursor[4:] = np.asarray(cache.left_padding)
+            self._cursor[5:] = np.asarray(cache.left_padding)
 
 
 @cache
@@ -91,15 +94,18 @@ def _compile_append(key_width: int, value_width: int) -> CompiledKernel:
         keys, values, bounds, cursor, key_cache, value_cache = (
             StridedArray(emitter, *each) for each in enumerate(dtypes)
         )
-        start, oldest, capacity, window, padding = (
-            (cursor.at() + field).load().convert("sext", LONG) for field in (0, 1, 2, 3, row + 4)
+        start, oldest, n_fillers, capacity, window, padding = (
+            (cursor.at() + field).load().convert("sext", LONG) for field in (0, 1, 2, 3, 4, row + 5)
         )
         with emitter.loop(count) as offset:
             position = first + offset
-            index = start + position
+            index = start + position - n_fillers
             first_key = (oldest + padding.at_least(0)).at_least(index + 1 - window)
-            for field, value in enumerate((first_key, index + 1, capacity)):
+            end = (index + 1).replace(position.less_than(n_fillers), 0)
+            for field, value in enumerate((first_key, end, capacity)):
                 (bounds.at(row, position) + field).store(value.convert("trunc", INT))
+        with emitter.loop_between(first.at_least(n_fillers), first + count) as position:
+            index = start + position - n_fillers
             slot = (index - capacity).replace(index.less_than(capacity), index)
             for source, target, width in ((keys, key_cache, key_width), (values, value_cache, value_width)):
                 lanes = vector_lanes(width)

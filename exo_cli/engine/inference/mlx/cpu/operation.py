@@ -39,8 +39,11 @@ class Operation:
         """
         raise NotImplementedError
 
-    def bind(self, cache: Any) -> None:
-        """Advance the cache given to `apply` and point the planned steps at it. This precedes every run."""
+    def bind(self, cache: Any, n_fillers: int = 0) -> None:
+        """Advance the cache given to `apply` and point the planned steps at it. This precedes every run.
+
+        The first `n_fillers` positions only bring the input to the planned length, and must leave no trace.
+        """
 
     def finish(self) -> None:
         """Raise an error if a collective operation has failed. This follows every run."""

@@ -9,7 +9,8 @@ import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.cpu import recurrence
+from exo_cli.engine.inference.mlx.cpu import matmul, recurrence
+from exo_cli.engine.inference.mlx.cpu.graph import replay
 from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
@@ -63,6 +64,10 @@ def capture(model, stage_spec=None):
 
 def make_adapters(name, change=lambda model: None):
     reference = build_tiny_model(CONFIGS[name])
+    # Gemma 4 learns to scale its scores. Random norms do not, and amplify float16's rounding beyond the tolerance.
+    for module in reference.modules():
+        if name.startswith("gemma4") and "q_norm" in module:
+            module.scale = module.head_dim**-0.5
     change(reference)
     captured = capture(copy.deepcopy(reference))
     use_float16_caches(reference)
@@ -124,6 +129,33 @@ def test_forks_do_not_overwrite_each_other(name):
             yield step(adapter, cache, int(rng.choice([1, 4])), seed=seed)
 
     assert_same(scenario, name)
+
+
+@pytest.mark.parametrize("name", sample(["gpt_oss", "llama", "gemma4", "glm4_moe_lite"], "gpt_oss"))
+def test_prompts_of_similar_lengths_share_a_program(name, monkeypatch):
+    def scenario(adapter, cache):
+        for length in (9, 14, 16, 11):
+            yield np.array(adapter.forward_prompt(make_tokens(length), cache))
+            yield step(adapter, cache, 1)
+
+    lengths, trace = [], replay.trace
+    monkeypatch.setattr(replay, "trace", lambda *args: lengths.append(args[1][0].shape[1]) or trace(*args))
+    assert_same(scenario, name)
+    assert [length for length in lengths if length > 4] == [16]
+
+
+def test_fillers_combine_with_the_left_padding_of_a_batch(monkeypatch):
+    monkeypatch.setattr(matmul, "MAX_JIT_POSITIONS", 32)
+
+    def scenario(adapter, _cache):
+        store = KVCacheStore(adapter.new_cache)
+        for padding in (0, 5):
+            store.fork(1, 0, padding)
+        for length in (10, 13):
+            yield np.array(adapter.forward_prompt(make_tokens(length, 2), store.get(1)))
+        yield step(adapter, store.get(1), 1, 2)
+
+    assert_same(scenario, "llama")
 
 
 def test_a_draft_has_the_same_bits_as_single_steps_and_can_be_trimmed():
@@ -188,6 +220,11 @@ def use_unsupported_primitive(layer, x, cache):
     return mx.cumsum(x, axis=-1)
 
 
+def rotate_by_length(layer, x, cache):
+    freqs = (cache.offset + mx.arange(1.0, 33.0)) * 10
+    return mx.fast.rope(x, 64, traditional=False, base=None, scale=1.0, offset=0, freqs=freqs)
+
+
 def insert(function):
     def change(model):
         layer_type = type(model.layers[0])
@@ -205,6 +242,7 @@ def insert(function):
     [
         (insert(branch_on_data), "eval an array"),
         (insert(branch_on_offset), "eval an array"),
+        (insert(rotate_by_length), "eval an array"),
         (insert(use_unsupported_primitive), "Scan is not supported"),
     ],
 )

@@ -71,7 +71,8 @@ def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: i
     source = schedule.evaluate(x)
     if not (source.buffer.is_temporary and source.fills_buffer):
         source = schedule.copy(source)
-    source.buffer.padding_bytes = 4 * matmul.input_floats(positions, columns) - source.buffer.size_bytes
+    padding_bytes = 4 * matmul.input_floats(positions, columns) - source.buffer.size_bytes
+    source.buffer.padding_bytes = max(source.buffer.padding_bytes, padding_bytes)  # Another shape may need more.
     out = View.allocate((*x.shape[:-1], width), mx.float32)
     out.buffer.padding_bytes = 4 * (matmul.padded_positions(positions) - positions) * width
     schedule.calls.append(Call(operation, [source.reshape((positions, columns))], [out]))

@@ -70,7 +70,9 @@ class GraphProgram:
         self._planned = [self._plan(call, placeholders) for call in self._calls]
         self._link = None if self._state_specs else self._create_link(())
 
-    def run(self, inputs: Sequence[Any], leaves: Sequence[Any], recurrent: Sequence[Any], states: Any) -> mx.array:
+    def run(
+        self, inputs: Sequence[Any], leaves: Sequence[Any], recurrent: Sequence[Any], states: Any, n_fillers: int = 0
+    ) -> mx.array:
         """Advance the leaf caches and return the output. `states` are the buffers of the `recurrent` ones, if any."""
         for target, source in zip(self._inputs, inputs, strict=True):
             target[...] = source
@@ -81,7 +83,7 @@ class GraphProgram:
             if (link := states.links.get(self)) is None:
                 link = states.links[self] = self._create_link(states.memory)
         for index, bind in link.bindings:
-            bind(leaves[index])
+            bind(leaves[index], n_fillers)
         for function in link.functions:
             function()
         return from_numpy(self._output, self._dtype)

@@ -1,7 +1,8 @@
 """Replace a model's forward passes with programs, each captured at the first call with its shapes.
 
 A call that cannot be captured takes the ordinary path. So does every call of a function that fails a first comparison
-with that path.
+with that path. A small model takes longer to capture than to prefill a short prompt, so its prompts share programs:
+filler positions in front round their lengths up.
 """
 
 import dataclasses
@@ -17,6 +18,7 @@ import numpy as np
 
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce, all_sum
+from exo_cli.engine.inference.mlx.cpu.attention import MAX_DECODE_POSITIONS
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, describe, get_states
@@ -28,8 +30,11 @@ from exo_cli.engine.inference.mlx.model_runner import Stage
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 
-_MAX_PROGRAMS = 32
-"""Enough for the layers and the head at every batch size and draft length, and for a few prefill lengths."""
+_MAX_PROGRAMS = 48
+"""Enough for the layers and the head at every batch size and draft length, and for the common prefill lengths."""
+_MIN_LENGTH_STEP, _STEPS_PER_DOUBLING = 16, 8
+_CAPTURE_MULTIPLIES = 400_000_000
+"""The multiplications that take as long as capturing one layer."""
 _MAX_STALE_ARENA_BYTES = 8 << 20
 _CHECK_LENGTHS = (4, 1, 1)
 _CHECK_TOLERANCE = 0.1
@@ -45,6 +50,9 @@ class ModelReplayer:
         self._arena, self._is_busy, self._is_sharded = Arena(), False, False
         self._programs: dict[tuple[Any, ...], GraphProgram | None] = {}
         self._is_trusted: dict[Forward, bool] = {}
+        self._prompt_forward: Forward | None = None
+        matrices = [module.cpu_matmul.matrix for module in model.modules() if hasattr(module, "cpu_matmul")]
+        self._n_weights = sum(matrix.experts * matrix.rows * matrix.columns for matrix in matrices)
         self.failures: list[str] = []
         """Why calls take the ordinary path."""
 
@@ -54,7 +62,7 @@ class ModelReplayer:
             return
         for name in ("forward_tokens", "forward_prompt", "forward_hidden"):
             if hasattr(self._adapter, name):
-                setattr(self._adapter, name, self._wrap_layers(getattr(self._adapter, name)))
+                setattr(self._adapter, name, self._wrap_layers(name))
         if isinstance(self._adapter, Stage):
             self._adapter.compute_logits = self._wrap_head(self._adapter.compute_logits)
 
@@ -64,7 +72,9 @@ class ModelReplayer:
 
         return lambda hidden: self._call(forward, [hidden if hidden.shape[1] == 1 else hidden[:, -1:]], [])
 
-    def _wrap_layers(self, method: Callable[[mx.array, PromptCache], mx.array]) -> Callable[..., mx.array]:
+    def _wrap_layers(self, name: str) -> Callable[..., mx.array]:
+        method: Callable[[mx.array, PromptCache], mx.array] = getattr(self._adapter, name)
+
         def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
             x, *image = arrays
             self._adapter.image_inputs = ImageInputs(*image) if image else None
@@ -75,10 +85,12 @@ class ModelReplayer:
                 return method(x, caches)
             image = self._adapter.image_inputs
             try:
-                return self._call(forward, [x, *(getattr(image, name) for name in _IMAGE_FIELDS if image)], caches)
+                return self._call(forward, [x, *(getattr(image, field) for field in _IMAGE_FIELDS if image)], caches)
             finally:
                 self._adapter.image_inputs = None
 
+        if name == "forward_prompt":
+            self._prompt_forward = forward
         return call
 
     def _call(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
@@ -107,6 +119,10 @@ class ModelReplayer:
         recurrent, offsets = [], []
         for leaf in leaves:
             recurrent.append(leaf) if is_recurrent(leaf) else offsets.append(getattr(leaf, "offset", None))
+        # Only attention can ignore fillers, and images come with positions of their own.
+        can_fill = forward is self._prompt_forward and not recurrent and len(arrays) == 1
+        if n_fillers := self._count_fillers(arrays[0].shape, len(leaves)) if can_fill else 0:
+            arrays = [mx.pad(arrays[0], [(0, 0), (n_fillers, 0)])]
         states = StateBuffers.find(recurrent)
         specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
         key = forward, describe(arrays), tuple(map(type, leaves)), specs
@@ -121,7 +137,14 @@ class ModelReplayer:
             return None
         mx.eval(arrays, offset)  # An error during NumPy's implicit evaluation would abort the process.
         inputs = [numpy_view(array) for array in arrays if array is not None]
-        return program.run([*inputs, np.asarray(offset)], leaves, recurrent, states)
+        return program.run([*inputs, np.asarray(offset) - n_fillers], leaves, recurrent, states, n_fillers)
+
+    def _count_fillers(self, shape: Sequence[int], n_layers: int) -> int:
+        """Return the positions to add to prompts [B, L], or 0 if they could take longer than a capture."""
+        batch_size, length = shape
+        step = max(_MIN_LENGTH_STEP, 2 ** (length.bit_length() - 1) // _STEPS_PER_DOUBLING)
+        is_cheaper = batch_size * step * self._n_weights <= n_layers * _CAPTURE_MULTIPLIES
+        return -length % step if is_cheaper and length > MAX_DECODE_POSITIONS else 0
 
     def _capture(
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any

@@ -35,10 +35,10 @@ class CachedArray:
 
 
 class CacheBinding(NamedTuple):
-    """A function to call with the leaf cache at `index` before each replay."""
+    """A function to call before each replay, with the leaf cache at `index` and the number of filler positions."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
-    function: Callable[[Any], None]
+    function: Callable[[Any, int], None]
 
 
 class TracedKVCache:
@@ -64,8 +64,8 @@ class TracedKVCache:
         self.fetched = CachedArray(self, keys), CachedArray(self, values)
         return self.fetched
 
-    def defer(self, function: Callable[[Any], None]) -> None:
-        """Have `function` called with the real cache at each replay."""
+    def defer(self, function: Callable[[Any, int], None]) -> None:
+        """Bind `function` to the real cache; see `CacheBinding`."""
         self.deferred.append(CacheBinding(self.index, function))
 
 

@@ -198,6 +198,7 @@ def _rope(
     freqs: Any = None,
 ) -> mx.array:
     """Apply RoPE to x [B, ..., L, D]. Layers share their cosines and sines through `rotations`."""
+    mx.eval(freqs)  # If they depend on the position, NumPy's implicit evaluation would abort the process.
     base_or_freqs = base if freqs is None else np.asarray(freqs.astype(mx.float32)).tobytes()
     key = id(offset), x.ndim, x.shape[-2], dims, scale, base_or_freqs
     if key not in rotations:
