@@ -15,6 +15,7 @@ from exo_cli.engine.inference.mlx.cpu.jit import (
     compile_kernel,
     emit_loop,
     exp2,
+    extend_float16,
     ir,
     prefetch,
 )
@@ -170,7 +171,7 @@ class Pointer:
         value = Value(self.builder, self.builder.load(self.ir, typ=vector_type(IR_TYPES[self.dtype], lanes), align=1))
         if self.dtype == "bfloat16":
             return (value.convert("zext", INT) << 16).view(FLOAT, lanes)
-        return value.convert("fpext", FLOAT) if self.dtype == "float16" else value
+        return Value(self.builder, extend_float16(self.builder, value.ir)) if self.dtype == "float16" else value
 
     def store(self, value: Value) -> None:
         """Store a value. float16 saturates instead of overflowing."""

@@ -100,6 +100,11 @@ def host_features() -> frozenset[str]:
     return frozenset(features)
 
 
+def converts_float16() -> bool:
+    """Return whether this CPU has instructions for float16. Otherwise LLVM calls functions that the JIT cannot link."""
+    return not host_features().isdisjoint({"f16c", "neon"})
+
+
 def _compile_for_host(source: str) -> Any:
     llvm.initialize_native_target()
     llvm.initialize_native_asmprinter()
@@ -215,7 +220,7 @@ class WeightDecoder:
             return builder.bitcast(
                 builder.shl(builder.zext(values, int_type), constant_vector(16, int_type)), float_type
             )
-        return values if ir_type == FLOAT else builder.fpext(values, float_type)
+        return values if ir_type == FLOAT else extend_float16(builder, values)
 
     def _quantized_pointer(self, offset: Any) -> Any:
         """Return a pointer to the quantized weight at `offset`. Eight n-bit weights always occupy n bytes."""
@@ -271,6 +276,17 @@ class WeightDecoder:
 def load_vector(builder: Any, pointer: Any, offset: Any) -> Any:
     """Emit a load of eight float32 values at element `offset`."""
     return builder.load(builder.gep(pointer, [offset], source_etype=FLOAT), typ=FLOAT_VECTOR, align=4)
+
+
+def extend_float16(builder: Any, values: Any) -> Any:
+    """Emit the conversion of a finite float16 scalar or vector to float32."""
+    count = getattr(values.type, "count", 0)
+    shorts, ints, floats = (ir.VectorType(element, count) if count else element for element in (SHORT, INT, FLOAT))
+    if converts_float16():
+        return builder.fpext(values, floats)
+    # Move the sign, exponent and mantissa into place, then correct the exponent's bias.
+    bits = builder.shl(builder.sext(builder.bitcast(values, shorts), ints), ints(_MANTISSA_BITS - 10))
+    return builder.fmul(builder.bitcast(builder.and_(bits, ints(0x8FFFE000)), floats), floats(2.0 ** (127 - 15)))
 
 
 def store_floats(builder: Any, value: Any, pointer: Any, offset: Any) -> None:

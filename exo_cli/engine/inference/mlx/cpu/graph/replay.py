@@ -23,7 +23,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, describe, get_states
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, trace
-from exo_cli.engine.inference.mlx.cpu.jit import host_features
+from exo_cli.engine.inference.mlx.cpu.jit import converts_float16
 from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, numpy_view
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.model_runner import Stage
@@ -58,7 +58,7 @@ class ModelReplayer:
 
     def install(self) -> None:
         """Replace the adapter's methods, unless this CPU cannot convert to float16."""
-        if host_features().isdisjoint({"f16c", "neon"}):
+        if not converts_float16():
             return
         for name in ("forward_tokens", "forward_prompt", "forward_hidden"):
             if hasattr(self._adapter, name):
