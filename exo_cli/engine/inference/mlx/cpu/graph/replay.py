@@ -64,7 +64,7 @@ class ModelReplayer:
             if hasattr(self._adapter, name):
                 setattr(self._adapter, name, self._wrap_layers(name))
         if isinstance(self._adapter, Stage):
-            self._adapter.compute_logits = self._wrap_head(self._adapter.compute_logits)
+            vars(self._adapter)["compute_logits"] = self._wrap_head(self._adapter.compute_logits)
 
     def _wrap_head(self, method: Callable[[mx.array], mx.array]) -> Callable[[mx.array], mx.array]:
         def forward(arrays: Sequence[Any], _caches: PromptCache) -> mx.array:
