@@ -1,6 +1,5 @@
 """Memory estimates compared with a runner's peak RSS at full context."""
 
-import json
 import os
 import sys
 from pathlib import Path
@@ -8,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.placement.memory import RUNNER_MARGIN_BYTES
-from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
 from tests.engine.inference.tiny_models import write_model
 from tests.support.tiers import sample
@@ -36,14 +34,6 @@ MODELS = {
     "qwen3_moe": {**LARGE, "quantized": True, "group_size": 64, "num_experts": 8, "moe_intermediate_size": 1024},
     "qwen2": {"hidden_size": 256, "num_attention_heads": 32, "max_position_embeddings": 4 * CONTEXT},
 }
-FUSED = {"llama", "qwen3", "qwen3_moe"}
-
-
-def unused_kv_bytes(model, context_tokens):
-    """Placement reserves 4 bytes per KV value, of which the fused decoder uses 2."""
-    config = json.loads((model / "config.json").read_text())
-    values_per_token = 2 * config["num_hidden_layers"] * config["num_key_value_heads"] * config["head_dim"]
-    return 2 * values_per_token * (context_tokens + CACHE_GROWTH_TOKENS)
 
 
 @pytest.fixture(scope="module")
@@ -70,5 +60,4 @@ def test_peak_rss_matches_memory_estimate(home, tmp_path, architecture):
     summary = f"planned {plan['needed_bytes'] // MIB} MiB, peak {peak // MIB} MiB"
     print(summary)
     assert peak <= plan["needed_bytes"], summary
-    unused = unused_kv_bytes(model, plan["context_tokens"]) if architecture in FUSED else 0
-    assert abs(plan["needed_bytes"] - RUNNER_MARGIN_BYTES - unused - peak) <= max(0.1 * peak, 40 * MIB), summary
+    assert abs(plan["needed_bytes"] - RUNNER_MARGIN_BYTES - peak) <= max(0.1 * peak, 40 * MIB), summary
