@@ -51,23 +51,24 @@ def program(pytestconfig):
 def get_cluster(program, model_cache, tmp_path_factory):
     """A function that returns the nodes for a model size and engine, starting them on first use."""
 
-    def start_node(env, peer=None):
+    def start_node(env, peer=None, options=()):
         home = tmp_path_factory.mktemp("node")
         for folder in ("cache", "models"):  # Gigabytes of weights. The logs stay.
             stack.callback(shutil.rmtree, home / "exo" / folder, ignore_errors=True)
-        node = stack.enter_context(Node(program, home, env, peer))
+        node = stack.enter_context(Node(program, home, env, peer, options))
         (peer or node).exo("wait", f"node/{node.name}")
         [node.backends] = [item["backends"] for item in node.exo("node", "list") if item["node_id"] == node.id]
         return node
 
     @cache
-    def get(size, engine, n_nodes):
+    def get(size, engine, n_nodes, cpu_dtype):
         if engine == "llamacpp":
             return [start_node(require_llamacpp_env())]
         # exo downloads the small model itself, which covers its own store. It reads the large one from the cache.
         env = {} if size == "135m" else {"HF_HUB_CACHE": str(model_cache.hub)}
-        others = get(size, engine, n_nodes - 1) if n_nodes > 1 else []
-        return [*others, start_node(env, peer=others[0] if others else None)]
+        others = get(size, engine, n_nodes - 1, cpu_dtype) if n_nodes > 1 else []
+        options = ("--cpu-dtype", cpu_dtype) if cpu_dtype else ()
+        return [*others, start_node(env, others[0] if others else None, options)]
 
     with ExitStack() as stack:
-        yield get
+        yield lambda size, engine, n_nodes, cpu_dtype=None: get(size, engine, n_nodes, cpu_dtype)

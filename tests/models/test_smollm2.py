@@ -54,13 +54,16 @@ class Case:
     variant: str
     engine: str = "mlx"
     n_nodes: int = 1
+    cpu_dtype: str | None = None
 
     def __str__(self):
-        return f"{self.size}-{self.variant}-{self.engine}-{self.n_nodes}node"
+        return "-".join(filter(None, (self.size, self.variant, self.engine, f"{self.n_nodes}node", self.cpu_dtype)))
 
 
 CASES = [
     *(Case("135m", variant, engine) for variant in TENSOR_TYPES for engine in ("mlx", "llamacpp")),
+    # Without int8 rounding, the float32 limit checks how each tensor type is read.
+    *(Case("135m", variant, cpu_dtype="stored") for variant in TENSOR_TYPES if variant not in FLOAT_VARIANTS),
     Case("135m", "Q4_K_M", n_nodes=2),
     Case("135m", "published", n_nodes=2),
     Case("135m", "converted"),
@@ -121,7 +124,7 @@ def prepare_model(case, model_cache, node):
 
 @pytest.fixture(scope="module")
 def run(case, model_cache, get_cluster):
-    nodes = get_cluster(case.size, case.engine, case.n_nodes)
+    nodes = get_cluster(case.size, case.engine, case.n_nodes, case.cpu_dtype)
     exo, backends = nodes[0].exo, nodes[0].backends
     model, path = prepare_model(case, model_cache, nodes[0])
     if case.variant == "converted":
@@ -165,7 +168,7 @@ def test_logprobs_match_reference(case, run, model_cache, record_property):
     assert run.answer["usage"]["prompt_tokens"] == len(prompt)
     steps = run.answer["logprobs"]["content"]
     completion = tuple(step["token_id"] for step in steps)
-    cpu_tolerance = FLOAT32_TOLERANCE if case.variant in FLOAT_VARIANTS else INT8_TOLERANCE
+    cpu_tolerance = FLOAT32_TOLERANCE if case.variant in FLOAT_VARIANTS or case.cpu_dtype else INT8_TOLERANCE
     tolerance = cpu_tolerance if case.engine == "mlx" and is_linux_cpu(run.backends) else LOW_PRECISION_TOLERANCE
     if case.engine == "llamacpp":
         expected = reference.llama_cpp_logprobs(model_cache.program("llama-server"), run.path, prompt, completion)
