@@ -51,6 +51,7 @@ ITEM = {
     "term": 1,
     "target": "instance/i-1",
     "strategy": "pipeline",
+    "state": "up",
 }
 REPLY = {"revision": 1, "item": ITEM, "items": [ITEM], "silent": []}
 # Commands that call a node, with their exit code when the RPC succeeds.
@@ -80,6 +81,7 @@ TESTED_ELSEWHERE = {
     "doctor network": "test_cluster", "node service install": "test_node_service",
     "node service uninstall": "test_node_service", "node start": "test_node_start", "replay": "test_replay",
     "serve": "test_serve", "bench": "test_bench", "embed": "test_embed", "image": "test_diffusion",
+    "launch": "test_launch",
 }  # fmt: skip
 RPC_ERRORS = (
     NotFoundError(f"{HOSTILE_NAME} not found", "exo runners"),
