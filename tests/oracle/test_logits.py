@@ -169,7 +169,9 @@ def test_quantized_embedding_serves_as_a_tied_head(tmp_path, model_type):
 
 
 def test_refusal_names_the_setting_and_its_supported_values(tmp_path):
-    with pytest.raises(EngineError, match='llama with hidden_act = "relu": it must be "silu" or "swish"') as refusal:
+    with pytest.raises(
+        EngineError, match='llama with hidden_act = "relu" is not supported: it must be "silu"'
+    ) as refusal:
         runner.load(write_case(tmp_path, "llama", "hidden_act")[0])
     assert refusal.value.code == "unsupported_model"
 

@@ -81,7 +81,7 @@ def test_hostile_log_text_cannot_inject_markup(text):
     assert script == ParsedPage(make_page()).text("script")[1]
     [lane] = json.loads(data)["lanes"]
     assert lane["id"] == lane["instance_id"] == lane["spans"][0]["row"]["what"] == sanitize(text)
-    assert parsed.text("title")[0] == parsed.text("h1")[0] == sanitize(text)
+    assert parsed.text("title")[0] == parsed.text("h1")[0] == f"exo replay: {sanitize(text)}"
 
 
 def test_html_attributes_contain_no_log_data():
@@ -130,7 +130,7 @@ def test_html_option_writes_and_overwrites_page(exo, tmp_path):
     first = exo("replay", LOST, "--html", str(file), "--check")
     assert (first.code, first.out) == (1, "")
     assert first.err == f"timeline written to {file}; open it in a browser\n"
-    assert "<title>node-lost.bin.zst</title>" in file.read_text()
+    assert "<title>exo replay: host-a, host-b (node-lost.bin.zst)</title>" in file.read_text()
     assert exo("replay", CLEAN, "--html", str(file), "--timeline").out.startswith("node ")
     assert "<title>clean.bin</title>" in file.read_text()
     assert [path.name for path in tmp_path.iterdir()] == ["page.html"]
