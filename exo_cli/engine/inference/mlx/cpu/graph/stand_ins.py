@@ -33,6 +33,16 @@ class CachedArray:
     cache: "TracedKVCache"
     new: mx.array
 
+    @property
+    def dtype(self) -> mx.Dtype:
+        return self.new.dtype
+
+    def astype(self, dtype: mx.Dtype) -> "CachedArray":
+        """Accept a conversion to float32, in which attention is computed anyway."""
+        if dtype != mx.float32:
+            raise CaptureError(f"a cache is converted to {dtype}")
+        return self
+
 
 class CacheBinding(NamedTuple):
     """A function to call before each replay, with the leaf cache at `index` and the number of filler positions."""
