@@ -2,6 +2,7 @@
 
 import copy
 from contextlib import ExitStack
+from functools import cache as memoize
 
 import mlx.core as mx
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.cpu import matmul, recurrence
+from exo_cli.engine.inference.mlx.cpu import attention, matmul, prefill_attention, recurrence
 from exo_cli.engine.inference.mlx.cpu.graph import replay
 from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
@@ -25,6 +26,7 @@ from tests.support.tiny_architectures import ALL_CONFIGS, build_tiny_model
 
 CACHE = import_model_module("cache")
 SCALING = {"factor": 4.0, "original_max_position_embeddings": 32}
+STABLELM = {"model_type": "stablelm", "use_qkv_bias": True, "partial_rotary_factor": 0.5, "layer_norm_eps": 1e-5}
 LLAMA, DEEPSEEK = ALL_CONFIGS["llama"], ALL_CONFIGS["deepseek_v3"]
 CONFIGS = ALL_CONFIGS | {
     "gguf": LLAMA | {"rope_traditional": True},
@@ -32,8 +34,10 @@ CONFIGS = ALL_CONFIGS | {
     "llama3": LLAMA | {"rope_scaling": SCALING | {"rope_type": "llama3"}},
     "linear": LLAMA | {"rope_scaling": SCALING | {"rope_type": "linear"}},
     "qwen2-yarn": LLAMA | {"model_type": "qwen2", "rope_scaling": SCALING | {"type": "yarn"}},
+    "stablelm": LLAMA | STABLELM,
     "expert-groups": DEEPSEEK | {"n_routed_experts": 8, "n_group": 4, "topk_group": 2},
 }
+compile_float_attention = memoize(prefill_attention.compile_prefill_attention.__wrapped__)
 UNCAPTURED = {"deepseek_v32", "glm_moe_dsa"}
 """Their sparse attention scores every cached position in Python."""
 
@@ -64,10 +68,6 @@ def capture(model, stage_spec=None):
 
 def make_adapters(name, change=lambda model: None):
     reference = build_tiny_model(CONFIGS[name])
-    # Gemma 4 learns to scale its scores. Random norms do not, and amplify float16's rounding beyond the tolerance.
-    for module in reference.modules():
-        if name.startswith("gemma4") and "q_norm" in module:
-            module.scale = module.head_dim**-0.5
     change(reference)
     captured = capture(copy.deepcopy(reference))
     use_float16_caches(reference)
@@ -112,7 +112,10 @@ def batch(adapter, _cache):
 @pytest.mark.parametrize(
     "name", sample([name for name in CONFIGS if name not in UNCAPTURED], "qwen3_moe", rest=pytest.mark.accept)
 )
-def test_every_architecture_is_captured_and_matches_mlx_lm(name):
+def test_every_architecture_is_captured_and_matches_mlx_lm(name, monkeypatch):
+    # Rounding to int16, which test_attention.py covers, flips near ties in random routers.
+    monkeypatch.setattr(prefill_attention, "host_features", frozenset)
+    monkeypatch.setattr(attention, "compile_prefill_attention", compile_float_attention)
     assert_same(lambda *args: [*chat(*args), *batch(*args)], name)
 
 
