@@ -78,7 +78,7 @@ def render_html_timeline(name: str, timeline: Timeline) -> str:
         f"default-src 'none'; script-src '{_csp_hash(script)}'; style-src '{_csp_hash(style)}'; base-uri 'none'; "
         "form-action 'none'"
     )
-    hosts = list(dict.fromkeys(filter(None, (lane.get("host") for lane in timeline["lanes"]))))
+    hosts = sorted({host for lane in timeline["lanes"] if (host := lane.get("host"))})
     subject = ", ".join(hosts) if len(hosts) <= MAX_TITLE_HOSTS else f"{len(hosts)} nodes"
     name = f"exo replay: {subject} ({name})" if hosts else f"exo replay: {name}"
     title = html.escape(sanitize(name)).encode("ascii", "xmlcharrefreplace").decode()
