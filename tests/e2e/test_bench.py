@@ -57,11 +57,9 @@ def test_warns_about_other_requests(home, script):
     assert "other requests" in bench(home)[-1]["warnings"][0]
 
 
-@pytest.mark.parametrize(
-    ("architecture", "strategy", "is_timed"),
-    [("llama", "pipeline", True), ("llama", "tensor", sys.platform == "linux"), ("qwen3_moe", "tensor", False)],
-)
-def test_split_model_ignores_eos_and_times_its_ranks(home, nodes, tmp_path, architecture, strategy, is_timed):
+@pytest.mark.parametrize(("architecture", "strategy"), [("llama", "pipeline"), ("qwen3_moe", "tensor")])
+def test_split_model_ignores_eos_and_times_its_ranks(home, nodes, tmp_path, architecture, strategy):
+    is_timed = strategy == "pipeline" or sys.platform == "linux"
     model = write_tiny_model(tmp_path / "model", architecture, quantized=True, eos_token_id=list(range(256)))
     home.exo("place", model, "--strategy", strategy, "--min-nodes", 2, seconds=120).ok()
     items = bench(nodes[1], model)

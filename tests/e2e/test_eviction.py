@@ -16,7 +16,7 @@ RESIDENT_STATUSES = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "Runner
 @pytest.fixture
 def home(new_home):
     home = new_home()
-    home.start(name="only")
+    home.start("--cpu-dtype", "stored", name="only")  # Its reservations grow with the number of heads.
     yield home
     home.clear()
 
