@@ -398,9 +398,8 @@ class ResponsesApiSerializer(ResponseSerializer):
         details = format_openai_error(get_http_status(error), error)["error"]
         response = {**self._response, "status": "failed", "error": details, "output": self._output, "usage": None}
         failed = self._encode_event("response.failed", response=response)
-        # OpenAI documents the fields at the top level, but sends them under `error`.
         fields = {name: details[name] for name in ("code", "message", "param")}
-        return failed + self._encode_event("error", **fields, error=details)
+        return failed + self._encode_event("error", **fields)
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends

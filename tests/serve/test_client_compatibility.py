@@ -181,6 +181,7 @@ def openapi_url(node, context):
     record = {"type": "record", "record": {"index": 7}}
     events = reply_with_events({"type": "begun", "after": 6}, record, outcome={"item": {}})
     queries = {"instances": reply_with(MODELS), "status": reply_with({"item": {}}), "state": reply_with({"item": {}})}
+    queries |= dict.fromkeys(("runners", "tasks", "models"), reply_with({"items": []}))
     queries["embed"] = reply_with({"item": CHAT_RESULT | {"vectors": ["AACAPw=="], "truncated": []}})
     node(chat=reply_with_chat("a"), image=images, events=events, model_info=reply_with(MODEL_INFO), **queries)
     with serve_in_thread(context) as url:

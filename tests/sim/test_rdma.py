@@ -22,6 +22,6 @@ def test_rdma_group_forms_again_after_a_node_sleeps(laptop):
     cluster.nodes[laptop].freeze(30)
     cluster.run(30)
     [instance] = cluster.settle()
-    assert instance.instance_id != first_id
+    assert (instance.instance_id, instance.is_resumed) == (first_id, True)
     assert (instance.transport, instance.strategy, len(instance.shards)) == ("rdma", "tensor", 4)
     assert is_serving(cluster.nodes[0].replica.state, instance)

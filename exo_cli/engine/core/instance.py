@@ -108,7 +108,7 @@ class Placement(FrozenModel):
     is_auto: bool = Field(default=False, exclude_if=lambda value: not value)
     original_shards: tuple[Shard, ...] | None = None
     node_names: tuple[str, ...] = omitted_if_unset(())
-    default_context_tokens: int | None = omitted_if_unset(None)
+    default_context_tokens: int | None = Field(default=None, ge=1, exclude_if=lambda value: value is None)
     min_context_tokens: int = omitted_if_unset(0)
 
 

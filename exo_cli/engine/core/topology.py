@@ -103,7 +103,7 @@ class NodeFacts(FrozenModel):
     widens: bool | None = None
     protocol: int | None = None
     speed: NodeSpeed | None = Field(default=None, exclude_if=lambda value: value is None)
-    max_memory_bytes: int | None = omitted_if_unset(None)
+    max_memory_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
     free_disk_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
     is_stopping: bool = omitted_if_unset(False)
     saves_prefixes: bool = omitted_if_unset(False)

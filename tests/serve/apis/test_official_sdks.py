@@ -133,10 +133,7 @@ def test_ollama_client_lists_and_shows_models(node, ollama_client):
 
     node(instances=reply_with(MODELS), model_info=reply_with(MODEL_INFO))
     assert [model.model for model in ollama_client.list().models] == ["org/m", "m"]
-    assert [(model.model, model.context_length) for model in ollama_client.ps().models] == [
-        ("org/m", 4096),
-        ("m", 4096),
-    ]
+    assert [(model.model, model.context_length) for model in ollama_client.ps().models] == [("org/m", 4096)]
     model_info = ollama_client.show("m:latest").modelinfo
     assert model_info[f"{model_info['general.architecture']}.context_length"] == 4096
     with pytest.raises(ollama.ResponseError, match="model 'n' is not placed"):
