@@ -27,7 +27,9 @@ def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
     # These names may have been ambiguous all along, so only a node that joined after the loss can inherit one.
     lost_at = state.past_instances.get(lost.instance_id, state.index)
     ranks = zip(lost.node_ids, pending.node_names, strict=False)
-    names = {key: name for key, name in ranks if name in members and state.nodes[members[name]].since_index > lost_at}
+    names: dict[str, str] = {
+        key: name for key, name in ranks if name in members and state.nodes[members[name]].since_index > lost_at
+    }
     names |= {key: name for key, name in zip(placement.nodes, placement.node_names, strict=False) if name in members}
     known = {*placement.nodes, *lost.node_ids}
     new_ids = {

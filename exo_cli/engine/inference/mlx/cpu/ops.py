@@ -128,7 +128,8 @@ def inverse_frequencies(dims: int, base_or_freqs: Any) -> Array:
     """Return RoPE's angle per position, [dims / 2], for a base or for MLX's `freqs` array as float32 bytes."""
     if isinstance(base_or_freqs, bytes):
         return 1 / np.frombuffer(base_or_freqs, np.float32)
-    return np.exp(np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(base_or_freqs) / (dims // 2)))
+    exponents: Array = np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(base_or_freqs) / (dims // 2))
+    return np.exp(exponents, out=exponents)
 
 
 def attention(
