@@ -132,7 +132,7 @@ def test_html_option_writes_and_overwrites_page(exo, tmp_path):
     assert first.err == f"timeline written to {file}; open it in a browser\n"
     assert "<title>exo replay: host-a, host-b, host-c (node-lost.bin.zst)</title>" in file.read_text()
     assert exo("replay", CLEAN, "--html", str(file), "--timeline").out.startswith("node ")
-    assert "<title>clean.bin</title>" in file.read_text()
+    assert " (clean.bin)</title>" in file.read_text()
     assert [path.name for path in tmp_path.iterdir()] == ["page.html"]
 
 
