@@ -93,7 +93,10 @@ class MigrationPolicy:
         assert self._paused_at is not None, "the request was interrupted"
         source_id, is_settled = self.instance.instance_id, now - self._interrupted_at >= SETTLE_SECONDS
         is_removed = source_id not in state.instances
-        if is_deleted_by_user(state, source_id) or (self.cause == "instance_deleted" and is_settled and not is_removed):
+        # An instance from the losing side of a partition is unknown to the state, but its placement is not.
+        is_ended = state.ended_placements.get(self.instance.placement_id) is DeleteReason.REQUESTED
+        is_deleted = is_deleted_by_user(state, source_id) or (is_removed and is_ended)
+        if is_deleted or (self.cause == "instance_deleted" and is_settled and not is_removed):
             return Abort(f"instance {source_id} was deleted", is_deleted=True)
         if self.interruptions > MAX_MIGRATIONS:
             return Abort(f"the request was interrupted {self.interruptions} times")

@@ -49,6 +49,16 @@ def interrupt(code, *replicas):
     return state, policy
 
 
+def test_request_ends_if_the_winner_of_a_partition_deleted_its_placement():
+    state, _ = interrupt("node_lost", REPLICAS[0])
+    policy = MigrationPolicy(state, make_instance("rescheduled-by-loser", "a", placement=PLACEMENT))
+    policy.interrupt("instance_deleted", 0)
+    apply_events(state, InstanceDeleted(instance_id="i"))
+    assert policy.decide(state, SETTLE_SECONDS, ()) == Abort(
+        "instance rescheduled-by-loser was deleted", is_deleted=True
+    )
+
+
 def test_request_follows_its_placement_to_the_replacement():
     state, policy = interrupt("group_lost")
     assert "not responding" in policy.decide(state, 5, {"b"}).reason
