@@ -2,6 +2,7 @@
 #
 #   PYTHON=/path/to/python3.12   the Python to use (default: the first on PATH from 3.11 to 3.14)
 #   BACKEND=cuda                 the CUDA build of MLX on Linux (default: the CPU build; macOS always has Metal)
+#   GPU_PATH=1                   run the GPU code path on the CPU, in any target: make test GPU_PATH=1
 #   PROMPT="..."                 the prompt for "make chat"
 #   SUITE=replay                 which tests/accept/*.py "make accept" runs; "sweeps" runs the cases that CI only samples
 #   TYPES="llama qwen3"          which architectures "make oracle" regenerates (default: all that have cases)
@@ -18,6 +19,9 @@ SEEDS ?= 200
 MINUTES ?= 10
 
 export PYTHON BACKEND
+ifeq ($(GPU_PATH),1)
+export EXO_EMULATE_GPU := 1
+endif
 
 # If this is set, each of the hundreds of test subprocesses recompiles its libraries.
 unexport PYTHONDONTWRITEBYTECODE

@@ -5,10 +5,12 @@ import itertools
 import os
 import re
 import signal
+from contextlib import contextmanager
 
 import hypothesis
 import pytest
 
+from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
 
 pytest_plugins = ["tests.support.cli_fixtures"]
@@ -35,6 +37,8 @@ def pytest_configure(config):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Kernels are keyed by their source and the compiler, so all processes and all runs can share them.
     os.environ.setdefault(KERNEL_CACHE_VARIABLE, str(config.rootpath / "build" / "test-kernels"))
+    # CUDA would multiply float32 matrices with 10 bits of precision.
+    os.environ.setdefault("MLX_ENABLE_TF32", "0")
     # Collection creates millions of objects and almost no garbage.
     gc.disable()
 
@@ -59,6 +63,29 @@ def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: set(subprocess_suites).isdisjoint(item.nodeid.split("/")))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """Select the code path that a test is marked with, before any of its fixtures starts a process."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("gpu_path"):
+            patch.setenv(EMULATE_GPU_ENV, "1")
+        elif item.get_closest_marker("cpu_path") or item.path.parent.match("mlx/cpu"):
+            with _force_cpu(patch):
+                return (yield)
+        return (yield)
+
+
+@contextmanager
+def _force_cpu(patch):
+    """Subprocesses on a Mac keep the GPU, but the CPU kernels run only on Linux."""
+    import mlx.core as mx
+
+    patch.delenv(EMULATE_GPU_ENV, raising=False)
+    patch.setenv("CUDA_VISIBLE_DEVICES", "")
+    with mx.stream(mx.cpu):
+        yield
+
+
 @pytest.fixture(scope="session")
 def homes_root(tmp_path_factory):
     """Parent directory of the per-test home directories."""
@@ -77,7 +104,7 @@ def isolated_home(homes_root, monkeypatch):
     """Point HOME and EXO_HOME at a per-test directory, without creating it."""
     home = homes_root / str(next(_HOME_IDS))
     for name in [name for name in os.environ if name.startswith(("EXO_", "XDG_"))]:
-        if name not in {"EXO_TEST_NEED_ALL", KERNEL_CACHE_VARIABLE}:
+        if name not in {"EXO_TEST_NEED_ALL", EMULATE_GPU_ENV, KERNEL_CACHE_VARIABLE}:
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("OLLAMA_MODELS", str(home / ".ollama/models"))

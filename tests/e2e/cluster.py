@@ -23,6 +23,7 @@ import psutil
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.system.node_options import EMULATE_GPU_ENV, emulates_gpu
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
 from tests.engine.inference import smollm
 from tests.support import fork_server
@@ -156,6 +157,7 @@ class Home:
         self.path, self._scratch = path, scratch
         self._popen = fork_server.spawn if forks else subprocess.Popen
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
+        inherited |= {EMULATE_GPU_ENV: "1"} if emulates_gpu() else {}
         models = smollm.link_model(scratch / "local-models")
         overrides = {"HOME": str(scratch), "EXO_HOME": str(path), "EXO_MODELS_READ_ONLY_DIRS": str(models)}
         self.environment = inherited | shared_kernel_cache() | overrides | {"TERM": "dumb"}

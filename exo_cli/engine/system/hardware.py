@@ -28,7 +28,7 @@ from exo_cli.engine.core.topology import NodeFacts, address_host
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
-from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.node_options import NodeOptions, emulates_gpu
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.thunderbolt import detect_rdma
 
@@ -231,6 +231,8 @@ _PROBE_VERSION = "probe=2"
 def install_fingerprint() -> str:
     """Return the probe cache key: platform, package versions, engine plugins, NVIDIA driver and GPU memory limit."""
     parts = [_PROBE_VERSION, platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
+    if emulates_gpu():
+        parts.append("gpu=emulated")
     if (limit := wired_limit_mb()) is not None:
         parts.append(f"iogpu.wired_limit_mb={limit}")
     if os_version := platform.mac_ver()[0]:

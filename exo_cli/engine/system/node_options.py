@@ -1,5 +1,6 @@
 """Node startup options and their command-line form."""
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +12,12 @@ CPU_DTYPE_FLAG, CPU_DTYPES = "--cpu-dtype", ("stored", "float32")
 """The node and runner flag that selects the CPU weight dtype, and its allowed values."""
 MAX_MEMORY_ENV = "EXO_RUNNER_MEMORY_IS_CAPPED"
 """Set in the runners of a node with `--max-memory`, which must stay within their reservations."""
+EMULATE_GPU_ENV = "EXO_EMULATE_GPU"
+
+
+def emulates_gpu() -> bool:
+    """Whether this process and its children take the GPU code path even on a CPU, which is meant for testing."""
+    return os.environ.get(EMULATE_GPU_ENV) == "1"
 
 
 @dataclass(frozen=True, slots=True)

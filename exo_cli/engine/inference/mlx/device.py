@@ -12,7 +12,7 @@ from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.installation import backend_install_command
-from exo_cli.engine.system.node_options import MAX_MEMORY_ENV
+from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, emulates_gpu
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 _MIN_GLIBC = (2, 35)
@@ -34,6 +34,8 @@ def detect_backends() -> list[str]:
         names.insert(0, "mlx_metal")
     elif mx.cuda.is_available():
         names.insert(0, "mlx_cuda")
+    elif emulates_gpu():  # Like a Mac, it shares the node's memory.
+        names.insert(0, "mlx_metal")
     return names
 
 
@@ -62,17 +64,17 @@ def has_jaccl() -> bool:
 
 
 def on_gpu() -> bool:
-    """Whether arrays live on a GPU by default."""
+    """Whether to take the GPU code path: 16-bit activations, lazy evaluation and no CPU kernels."""
     import mlx.core as mx
 
-    return bool(mx.default_device() == mx.Device(mx.gpu))
+    return bool(mx.default_device() == mx.Device(mx.gpu)) or emulates_gpu()
 
 
 def working_set_bytes() -> int:
     """Return Metal's recommended maximum working set size, or 0 on other backends."""
     import mlx.core as mx
 
-    return int(mx.device_info().get("max_recommended_working_set_size", 0))
+    return int(mx.device_info().get("max_recommended_working_set_size", memory_bytes()[0] if emulates_gpu() else 0))
 
 
 def available_bytes() -> int:
@@ -100,10 +102,14 @@ def openblas_preloaded() -> bool:
     return _find_openblas_set_num_threads() is not None
 
 
-@cache
 def has_cpu_kernels() -> bool:
     """Whether the JIT-compiled kernels in `cpu.linear` can be used."""
-    return not on_gpu() and openblas_preloaded() and find_spec("llvmlite") is not None
+    return _has_kernel_libraries() and not on_gpu()
+
+
+@cache
+def _has_kernel_libraries() -> bool:
+    return openblas_preloaded() and find_spec("llvmlite") is not None
 
 
 def kernel_thread_count(assigned: int) -> int:

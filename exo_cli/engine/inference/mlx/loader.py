@@ -31,6 +31,7 @@ from exo_cli.engine.inference.mlx_lm_imports import (
 from exo_cli.engine.inference.model_files import load_model_config, load_optional_model_json
 from exo_cli.engine.inference.text.generation_config import parse_generation_config, parse_gguf_sampling
 from exo_cli.engine.system.installation import install_command
+from exo_cli.engine.system.node_options import emulates_gpu
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
 _FLOAT_QUANTIZATION_MODES = {(4, 16): "nvfp4", (4, 32): "mxfp4", (8, 32): "mxfp8"}
@@ -59,7 +60,7 @@ def select_precision(requested: Literal["auto", "stored", "float32"]) -> Precisi
             requested == "float32", f"weights {'in float32' if requested == 'float32' else 'as stored'}: requested"
         )
     if on_gpu():
-        return Precision(False, "weights as stored: on a GPU")
+        return Precision(False, f"weights as stored: on {'an emulated' if emulates_gpu() else 'a'} GPU")
     if has_cpu_kernels():
         return Precision(False, "weights as stored, computed by the CPU kernels", fast_kernels=True)
     return Precision(False, "weights as stored, computed by mlx: install exo-cli[cpu] to run several times faster")

@@ -211,6 +211,7 @@ def test_truncated_weight_file_is_rejected(tmp_path):
         load_shard(folder)
 
 
+@pytest.mark.cpu_path
 def test_precision_selection_includes_reason():
     assert select_precision("stored").note == "weights as stored: requested"
     assert select_precision("float32").float32
@@ -219,6 +220,7 @@ def test_precision_selection_includes_reason():
     assert automatic.note.startswith("weights as stored, computed ")
 
 
+@pytest.mark.cpu_path
 @pytest.mark.parametrize(
     ("assigned", "cpu_dtype", "is_float32"),
     [("auto", "stored", False), ("auto", "float32", True), ("stored", "float32", False)],
