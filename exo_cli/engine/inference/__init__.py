@@ -173,7 +173,8 @@ EngineOutput = TextDelta | ToolCall | Image | ImageProgress | GenerationResult |
 class Engine(Protocol):
     """Runs one shard of a model. Methods are called from one thread, in the order listed.
 
-    On rank 0, `add_request` adds up to `max_concurrent_requests` tasks and `step` advances all of them.
+    On rank 0, `add_request` adds up to `max_concurrent_requests` tasks and `step` advances all of them. If an
+    engine has an attribute `report_seconds`, the runner sends the tokens decoded within that time together.
     """
 
     @property

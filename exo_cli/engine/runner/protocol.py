@@ -145,7 +145,7 @@ class StepImage(FrozenModel):
 
 
 class Step(FrozenModel):
-    """The ordered outputs of all tasks in one engine step. Only rank 0 sends it."""
+    """The ordered outputs of all tasks in one or more engine steps. Only rank 0 sends it."""
 
     type: Literal["Step"] = "Step"
     texts: tuple[StepText, ...] = ()

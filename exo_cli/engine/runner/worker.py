@@ -6,6 +6,7 @@ import os
 import queue
 import re
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -250,6 +251,8 @@ class Worker:
         self._engine, self._rank, self._reports_prefill = engine, rank, reports_prefill
         self._inbox, self._writer = inbox, writer
         self._digests: dict[str, str] = {}
+        self._report_seconds: float = getattr(engine, "report_seconds", 0.0)
+        self._next_report = 0.0
         self.prompt_tokens = self.cached_tokens = 0
 
     @property
@@ -266,7 +269,7 @@ class Worker:
         Raises:
             GroupLostError: a rank was lost; the task's Done has been sent.
         """
-        self._digests[command.task_id] = ""
+        self._digests[command.task_id], self._next_report = "", 0.0
         try:
             if command.params is None:
                 self._follow_rank0()
@@ -283,20 +286,31 @@ class Worker:
                 raise
 
     def step(self) -> None:
-        """Run one engine step and send the outputs of all tasks as one frame.
+        """Run one engine step, or several quick decode steps, and send the outputs of all tasks as one frame.
 
         Raises:
             GroupLostError: a rank was lost; every task's Done has been sent.
         """
         try:
             with convert_panics():
-                self._send_outputs(list(self._engine.step()))
+                outputs: list[tuple[str, EngineOutput]] = []
+                try:
+                    while self._step_engine(outputs) and time.monotonic() < self._next_report:
+                        pass
+                finally:
+                    self._send_outputs(outputs)
         except Exception as error:
             # The error is not specific to one task, so fail them all.
             for task_id in list(self._digests):
                 self._finish_task(task_id, error)
             if isinstance(error, GroupLostError):
                 raise
+
+    def _step_engine(self, outputs: list[tuple[str, EngineOutput]]) -> bool:
+        """Append a step's outputs. Return whether every task only decoded, so that the next step will be as quick."""
+        outputs += (latest := list(self._engine.step()))
+        is_decoding = bool(latest) and all(isinstance(output, TextDelta) and output.tokens for _, output in latest)
+        return is_decoding and {task_id for task_id, _ in latest} == set(self._digests)
 
     def _is_cancelled(self, task_id: str) -> bool:
         # After a failed step the engine may still hold tasks that have already been reported as failed.
@@ -331,6 +345,8 @@ class Worker:
             ]
         if texts or images:
             self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
+            has_tokens = any(text.tokens for text in texts)
+            self._next_report = time.monotonic() + self._report_seconds if has_tokens else 0.0
         for task_id, result in results:
             # A step that fails after a task has finished reports that task twice.
             if task_id in self._digests:

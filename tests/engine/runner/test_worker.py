@@ -98,3 +98,28 @@ def test_exit_code_marks_permanent_errors(code, cause, exit_code):
     error = EngineError("no", code)
     error.__cause__ = cause
     assert select_exit_code(error) == exit_code
+
+
+def collect_frames(pipe, steps, task_ids="a"):
+    """Run an engine that allows an hour between reports, and return the text of each frame."""
+    engine = FakeEngine(*steps)
+    engine.report_seconds = 3600
+    worker = Worker(engine, 0, Inbox(pipe[0], print), ReportWriter(pipe[1]))
+    params = ChatParams(messages=(ChatMessage(role="user", content="x"),))
+    for task_id in task_ids:
+        worker.add_request(Generate(task_id=task_id, params=params))
+    while worker.n_running:
+        worker.step()
+    reports = [REPORT_ADAPTER.validate_json(line) for line in os.read(pipe[0], 1 << 16).splitlines()]
+    return [[each.text for each in report.texts] for report in reports if not isinstance(report, Done)]
+
+
+def test_tokens_after_the_first_share_a_frame_and_survive_a_failed_step(pipe):
+    steps = [[("a", TextDelta(text, 1))] for text in "wxyz"]
+    assert collect_frames(pipe, [*steps, map(int, "!")]) == [["w"], ["x", "y", "z"]]
+
+
+def test_tokens_do_not_wait_for_the_prefill_of_another_task(pipe):
+    steps = [[("a", TextDelta(text, 1))] for text in "xyz"]
+    done = [(task_id, GenerationResult("stop")) for task_id in "ab"]
+    assert collect_frames(pipe, [*steps, done], "ab") == [["x"], ["y"], ["z"]]

@@ -39,6 +39,9 @@ MAX_CONCURRENT_REQUESTS = 16
 class MlxEngine:
     """An `Engine` that runs models with MLX."""
 
+    report_seconds = 0.03
+    """Each report takes the node and the server about a millisecond, on the cores that a CPU model needs."""
+
     def __init__(self, setting: EngineConfig, argument: str) -> None:
         if argument:
             raise EngineError(f"the mlx engine takes no argument, got {argument!a}", "no_engine")
