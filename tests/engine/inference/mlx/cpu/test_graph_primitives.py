@@ -94,6 +94,19 @@ def test_primitives_match_numpy(name):
     np.testing.assert_allclose(replay(function, X, Y, INDICES)[0], reference(X, Y, INDICES), rtol=1e-5, atol=2e-4)
 
 
+def test_the_elementwise_steps_of_a_layer_match_numpy():
+    x, y = (array.astype(np.float64) / 4 for array in (X, Y))
+    normalized = x / np.sqrt((x * x).mean(-1, keepdims=True) + 1e-5) * y[0, 0]
+    rotated = (x[..., :16] + 1j * x[..., 16:32]) * np.exp(1j * np.arange(3)[:, None] / 1e4 ** (np.arange(16) / 16))
+    rope = {"traditional": False, "base": 1e4, "scale": 1.0, "offset": 0}
+    for function, expected in (
+        (lambda x, y: x * mx.sigmoid(x) * y, x / (1 + np.exp(-x)) * y),
+        (lambda x, y: mx.fast.rms_norm(x, y[0, 0], 1e-5) + x, normalized + x),
+        (lambda x, _: mx.fast.rope(x[..., :32], 32, **rope), np.concatenate([rotated.real, rotated.imag], -1)),
+    ):
+        np.testing.assert_allclose(replay(function, X / 4, Y / 4)[0], expected, atol=1e-6)
+
+
 def test_a_router_selects_valid_experts_whatever_its_scores():
     order, _ = replay(lambda x: mx.argpartition(x, 4, -1), EXTREMES)
     assert (np.sort(order) == np.arange(37)).all()

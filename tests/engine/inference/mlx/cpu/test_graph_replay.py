@@ -161,6 +161,18 @@ def test_fillers_combine_with_the_left_padding_of_a_batch(monkeypatch):
     assert_same(scenario, "llama")
 
 
+def test_a_float32_cache_continues_as_float16():
+    captured, reference = make_adapters("llama")
+    old = [CACHE.KVCache() for _ in range(LAYERS)]
+    step(reference, old, 9)
+    rounded = copy.deepcopy(old)
+    for layer in rounded:
+        layer.keys, layer.values = layer.keys.astype(mx.float16), layer.values.astype(mx.float16)
+    assert old[0].keys.dtype == mx.float32
+    np.testing.assert_allclose(step(captured, old, 1), step(reference, rounded, 1), atol=1e-4)
+    assert old[0].keys.dtype == mx.float16
+
+
 def test_a_draft_has_the_same_bits_as_single_steps_and_can_be_trimmed():
     adapter, _ = make_adapters("llama")
     cache, tokens = adapter.new_cache(), make_tokens(4)
