@@ -67,6 +67,8 @@ def check_logs_converged(world: World) -> list[Event]:
             world.fail(f"record {record.index} of term {record.term} is at index {index} after term {term}")
         if (record.term > term) != isinstance(record.event, TermStarted):
             world.fail(f"record {index} of term {record.term} after term {term} is a {record.event.type}")
+        if record.by.command_id in state.outcomes:
+            world.fail(f"{record.by.command_id} is logged again at {index}")
         term = record.term
         apply(state, record)
         events.append(record.event)
@@ -118,6 +120,9 @@ def check_acknowledged_commands(world: World, clients: Clients, events: list[Eve
         if result is None:
             world.fail(f"{command_id} has no result")
         elif result.status == "committed":
+            outcome = state.outcomes.get(command_id)
+            if clients.is_durable(result) and (outcome is None or outcome.index != result.index):
+                world.fail(f"{command_id} returned {result}, but the log has {outcome}")
             place_lost = isinstance(command, PlaceInstance) and result.subject not in known
             place_lost = place_lost and world.placement_ids.get(result.subject or "") not in placements
             # A delete is a no-op on a master that has not yet seen another master's instance.

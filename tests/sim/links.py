@@ -7,7 +7,7 @@ from functools import partial
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.events import By
-from exo_cli.engine.core.links import best_address
+from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, ProbeStatus, TrackedLink
 from exo_cli.engine.core.topology import RING_PORTS, Endpoint, address_host
@@ -40,9 +40,10 @@ class Links:
 
     def _tick(self) -> None:
         for node in self.world.nodes.values():
-            if node.is_alive and not node.is_frozen and node.replica.is_member:
+            if node.is_alive and not node.is_frozen:
                 self._publish_endpoints(node)
-                self._run_prober(node)
+                if node.replica.is_member:
+                    self._run_prober(node)
         self.world.call_later(POLL_SECONDS, self._tick)
 
     def addresses(self, node: SimNode) -> dict[str, str]:
@@ -74,13 +75,17 @@ class Links:
         self.world.log_trace("", name, value)
         setattr(self, name, value)
 
-    def _publish_endpoints(self, node: SimNode) -> None:
+    def probe_endpoints(self, node: SimNode) -> None:
+        """Put a node's current addresses in its facts. A real node does so when it starts, and then periodically."""
         endpoints = tuple(
             Endpoint(address=address, interface=name, is_preferred=address_host(address) in self.preferred_hosts)
             for name, address in self.addresses(node).items()
         )
-        if endpoints != node.replica.facts.endpoints:
-            node.facts = node.facts.model_copy(update={"endpoints": endpoints})
+        node.facts = node.facts.model_copy(update={"endpoints": endpoints})
+
+    def _publish_endpoints(self, node: SimNode) -> None:
+        self.probe_endpoints(node)
+        if node.facts.endpoints != node.replica.facts.endpoints:
             node.deliver(FactsChanged(node.facts))
 
     def _run_prober(self, node: SimNode) -> None:
@@ -111,8 +116,8 @@ class Links:
     def check_converged(self) -> None:
         """Check that every pair, and every hop of a ready ring, uses the cable exactly if it can."""
         state = self.world.nodes["n0"].replica.state
-        hops = [(edge.source, edge.sink, best_address(state, edge.source, edge.sink)) for edge in state.edges.values()]
-        assert len(set(hops)) == len(state.nodes) * (len(state.nodes) - 1)
+        hops = [(edge.source, edge.sink, edge.address) for edge in best_links(state).values() if not edge.is_broken]
+        assert len(hops) == len(state.nodes) * (len(state.nodes) - 1)
         hops += [
             (instance.shards[shard.rank - 1].node_id, shard.node_id, runner.ring_endpoint)
             for instance in state.instances.values()

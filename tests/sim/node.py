@@ -97,6 +97,8 @@ class SimNode:
         self._inbox, self._pending_effects, self._is_busy, self.is_frozen = deque(), deque(), False, False
         state = self.disk.replay_log()
         self.executor = SimExecutor(self)
+        if self.world.links:
+            self.world.links.probe_endpoints(self)
         self.replica = Replica(
             self.name, self.incarnation, self.address, self.facts, state, "1", self.seeds, self.disk.vote
         )

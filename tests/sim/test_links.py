@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 
-from exo_cli.engine.core.links import best_address
+from exo_cli.engine.core.links import rank_addresses
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.feasibility import find_broken_links
 from exo_cli.engine.core.protocol.commands import CordonNode, SetKeepAlive, UncordonNode
@@ -208,7 +208,8 @@ def test_new_address_is_usable_before_it_is_measured(monkeypatch, lists_interfac
     cluster.run(5)
     state = cluster.nodes[0].replica.state
     assert state.edges["n2 n1 n1.cable:7101"].is_broken
-    assert (best_address(state, "n2", "n1"), find_broken_links(state, state.nodes)) == ("moved:7101", [])
+    assert rank_addresses(state, "n2", "n1", state.nodes["n1"].facts.all_addresses)[0] == "moved:7101"
+    assert find_broken_links(state, state.nodes) == []
 
 
 @pytest.mark.parametrize("laptop", [0, 1])

@@ -3,15 +3,20 @@
 A seed stops reaching its bug whenever the protocol or the workload changes, so none is pinned here.
 """
 
+from functools import partial
+
 import pytest
 import trio
 
+from exo_cli.engine.core.consensus import master as master_role
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, MessageReceived, Subscribe
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.handlers import PeerRequestHandler
 from exo_cli.engine.core.consensus.identity import IdentityGuard
 from exo_cli.engine.core.consensus.routes import RouteTable
+from exo_cli.engine.core.events import By
+from exo_cli.engine.core.protocol.commands import CordonNode, Submission, UncordonNode
 from exo_cli.engine.core.protocol.messages import (
     ErrorResponse,
     GetLogTail,
@@ -28,6 +33,10 @@ from exo_cli.engine.node.downloads import DownloadManager
 from tests.engine.core.consensus import test_identity, test_replica
 from tests.engine.node import test_executor
 from tests.sim import test_rejoin
+from tests.sim.invariants import check_all
+from tests.sim.mutations import skip_replication_wait
+from tests.sim.test_placements import Cluster
+from tests.sim.workload import Clients
 from tests.support.builders import make_place_command, make_state, make_task
 from tests.support.replica_harness import ReplicaHarness, make_master_and_follower, make_snapshot
 
@@ -141,6 +150,52 @@ def ignore_addresses_while_masterless(patch):
     patch.setattr(RouteTable, "learn", lambda *_: None)
 
 
+def treat_logged_addresses_as_own(patch):
+    original = RouteTable.sync
+
+    def sync(self, state, own_id, facts):
+        logged = state.nodes[own_id].facts.addresses if own_id in state.nodes else ()
+        return original(self, state, own_id, facts.model_copy(update={"addresses": (*facts.addresses, *logged)}))
+
+    patch.setattr(RouteTable, "sync", sync)
+
+
+def submit_cordon(clients, node):
+    """Submit the same command ID on every call, as a client that retries does."""
+    command = clients.commands["cordon"] = CordonNode(node_id="n2")
+    submission = Submission(command_id="cordon", by=By(node=node.name), command=command)
+    node.submit(submission, partial(clients.record_result, "cordon"))
+    clients.world.run(clients.world.now + 1)
+
+
+def command_accepted_by_a_deposed_master_and_its_successor_takes_effect_once():
+    cluster = Cluster(4)
+    clients, (deposed, successor, *_) = Clients(cluster.world), cluster.nodes
+    cluster.world.partitions = {pair for a in ("n0", "n3") for b in ("n1", "n2") for pair in ((a, b), (b, a))}
+    cluster.run(4)
+    submit_cordon(clients, successor)
+    submit_cordon(clients, deposed)
+    assert deposed.replica.state.outcomes["cordon"].index != successor.replica.state.outcomes["cordon"].index
+    cluster.world.partitions.clear()
+    cluster.run(8)
+    check_all(cluster.world, clients)
+
+
+def retry_after_a_failover_does_not_undo_a_later_command():
+    cluster = Cluster(3)
+    clients, (master, follower, _) = Clients(cluster.world), cluster.nodes
+    submit_cordon(clients, master)
+    cluster.submit(UncordonNode(node_id="n2"))
+    master.kill()
+    cluster.run(4)
+    submit_cordon(clients, follower)
+    assert not follower.replica.state.cordons
+
+
+def omit_command_ids_from_the_log(patch):
+    patch.setattr(master_role, "_needs_deduplication", lambda submission: False)
+
+
 MUTATIONS = {
     voter_ignores_heartbeat_of_earlier_master: follow_earlier_masters,
     voter_ignores_records_of_earlier_master: follow_earlier_masters,
@@ -154,6 +209,9 @@ MUTATIONS = {
     test_rejoin.test_strict_cluster_elects_a_master_after_every_node_reboots_at_a_new_address: (
         ignore_addresses_while_masterless
     ),
+    test_rejoin.test_node_rejoins_a_master_that_took_its_address_while_it_was_off: treat_logged_addresses_as_own,
+    command_accepted_by_a_deposed_master_and_its_successor_takes_effect_once: skip_replication_wait,
+    retry_after_a_failover_does_not_undo_a_later_command: omit_command_ids_from_the_log,
 }
 
 

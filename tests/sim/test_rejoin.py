@@ -4,6 +4,7 @@ import pytest
 
 from exo_cli.engine.core.protocol.commands import ReportNode
 from tests.sim.invariants import check_all
+from tests.sim.links import Links
 from tests.sim.scenario import enable_placements, make_world
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients
@@ -65,6 +66,20 @@ def test_node_that_takes_a_dead_nodes_address_stays_reachable():
     world.run(45.0)
     assert set(master.replica.state.nodes) == {"n0", "n2", "n3"}
     assert master.replica.membership.is_alive("n2", master.now().seconds)
+
+
+def test_node_rejoins_a_master_that_took_its_address_while_it_was_off():
+    cluster = Cluster(3)
+    Links(cluster.world)
+    cluster.run(5)
+    master, _, absent = cluster.nodes
+    absent.kill()
+    absent.change_address("moved:7101")
+    master.change_address("n2:7101")
+    cluster.run(3)
+    absent.start()
+    cluster.run(15)
+    check_all(cluster.world, Clients(cluster.world))
 
 
 def test_losing_side_of_a_partition_keeps_the_shared_history():

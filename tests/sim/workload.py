@@ -120,7 +120,7 @@ class Clients:
             if result.status == "unknown" or (result.refusal is not None and result.refusal.code == "read_only"):
                 self.world.call_later(0.1, lambda: self._submit(command_id))
             else:
-                self._record_result(command_id, result)
+                self.record_result(command_id, result)
 
         def check_deadline() -> None:
             if node.incarnation != incarnation or not node.is_alive:
@@ -137,14 +137,20 @@ class Clients:
         node.submit(Submission(command_id=command_id, by=by, command=self.commands[command_id]), on_result)
         self.world.call_later(0.5, check_deadline)
 
-    def _record_result(self, command_id: str, result: CommandResult) -> None:
+    def record_result(self, command_id: str, result: CommandResult) -> None:
+        """Keep a command's first result, or its durable one. Two durable results must agree."""
         earlier = self.results.setdefault(command_id, result)
-        changes = [
-            outcome for outcome in (earlier, result) if outcome.status == "committed" and outcome.changed != "unchanged"
-        ]
-        is_durable = earlier.replicated and not self.world.epochs
-        if is_durable and len({(outcome.index, outcome.subject) for outcome in changes}) > 1:
+        if not self.is_durable(result):
+            return
+        if not self.is_durable(earlier):
+            self.results[command_id] = result
+        elif (earlier.index, earlier.subject) != (result.index, result.subject):
             self.world.fail(f"{command_id} has conflicting results {earlier} and {result}")
+
+    def is_durable(self, result: CommandResult) -> bool:
+        """Return whether a result is a change that cannot be rolled back, unlike one by a deposed master."""
+        is_change = result.status == "committed" and result.changed != "unchanged"
+        return is_change and bool(result.replicated) and not self.world.epochs
 
     def start_chat(self, node: SimNode) -> None:
         state = node.replica.state

@@ -39,14 +39,6 @@ def best_links(state: State) -> dict[tuple[str, str], Edge]:
     return links
 
 
-def best_address(state: State, source: str, sink: str) -> str | None:
-    """Return the address that `source` should dial: the best working link, else the one that `sink` advertises."""
-    if (node := state.nodes.get(sink)) is None:
-        return None
-    edge = best_link(state, source, sink)
-    return edge.address if edge and not edge.is_broken else next(iter(node.facts.addresses), None)
-
-
 def rank_addresses(state: State, source: str, sink: str, addresses: Iterable[str]) -> list[str]:
     """Order addresses of `sink`: working links from best to worst, then unmeasured ones, then broken ones."""
     edges = {address: state.edges.get(edge_key(source, sink, address)) for address in addresses}
