@@ -93,9 +93,7 @@ class MigrationPolicy:
         assert self._paused_at is not None, "the request was interrupted"
         source_id, is_settled = self.instance.instance_id, now - self._interrupted_at >= SETTLE_SECONDS
         is_removed = source_id not in state.instances
-        # An instance from the losing side of a partition is unknown to the state, but its placement is not.
-        is_ended = state.ended_placements.get(self.instance.placement_id) is DeleteReason.REQUESTED
-        is_deleted = is_deleted_by_user(state, source_id) or (is_removed and is_ended)
+        is_deleted = is_deleted_by_user(state, source_id, self.instance.placement_id)
         if is_deleted or (self.cause == "instance_deleted" and is_settled and not is_removed):
             return Abort(f"instance {source_id} was deleted", is_deleted=True)
         if self.interruptions > MAX_MIGRATIONS:
@@ -178,10 +176,13 @@ class MigrationPolicy:
         return "interrupted" if is_unchanged and not is_settled else ""
 
 
-def is_deleted_by_user(state: State, instance_id: str) -> bool:
-    """Return whether a user deleted an instance, its replacement or its pending placement."""
-    tombstone = state.endings.get(instance_id)
-    return DeleteReason.REQUESTED in (tombstone and tombstone.reason, placement_status(state, instance_id).ended)
+def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None = None) -> bool:
+    """Return whether a user deleted an instance, its replacement or its pending placement.
+
+    Pass `placement_id` if it is known: the state cannot look it up for an instance from the losing side of a partition.
+    """
+    tombstone, status = state.endings.get(instance_id), placement_status(state, placement_id or instance_id)
+    return DeleteReason.REQUESTED in (tombstone and tombstone.reason, status.ended)
 
 
 def _runner_attempts(state: State, instance: Instance) -> dict[str, int | None]:

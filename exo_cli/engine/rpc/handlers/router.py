@@ -144,7 +144,7 @@ class RequestRouter:
         Raises:
             ExoError: no instance can become ready.
         """
-        last_message, awaited_id = "", ""
+        last_message = awaited_id = placement_id = ""
         requirements = (
             (preset.served_model, context_tokens or preset.context_tokens) if preset else (model, context_tokens)
         )
@@ -162,16 +162,16 @@ class RequestRouter:
             if ready:
                 return self._choose(ready, request)
             starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
-            if not instances and awaited_id and is_deleted_by_user(state, awaited_id):
+            if not instances and awaited_id and is_deleted_by_user(state, awaited_id, placement_id):
                 raise instance_deleted_error(awaited_id)  # do not undo a user's deletion by placing it again
             if deadline is not None:
                 deadline.observe(state, starting)
             if starting:
-                awaited_id = starting[0].instance_id
+                awaited_id, placement_id = starting[0].instance_id, starting[0].placement_id
                 text = f"waiting for {awaited_id}: {instance_status(state, starting[0])[1]}"
             elif pending:
                 awaited = _require_expected(state, pending)
-                awaited_id = awaited.instance.instance_id
+                awaited_id, placement_id = awaited.instance.instance_id, awaited.instance.placement_id
                 text = f"waiting for {awaited_id}: {describe_pending(state, awaited)}"
             else:
                 placement = await self._place_on_demand(
@@ -182,7 +182,7 @@ class RequestRouter:
                     deadline,
                 )
                 if isinstance(placement, dict):
-                    awaited_id = placement["instance_id"]
+                    awaited_id, placement_id = placement["instance_id"], ""
                     self._require_capability(awaited_id, request.capability)
                     placed_context = auto_place.get("context_tokens") if auto_place else None
                     requirements = requirements if preset else (placement["model"], placed_context)
