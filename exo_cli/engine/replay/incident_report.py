@@ -19,6 +19,9 @@ from exo_cli.engine.store.catalogue import shorten_model_name
 CRASH_LOOP_FAILURES = 3
 MAX_REJECTIONS = 20
 _RESOURCES = {"memory": "memory", "disk": "disk space"}
+_NO_RECORD = Position(-1, None)
+_Remedy = tuple[list[str], str]
+"""The arguments of an `exo` command, and a comment on it."""
 REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
 
@@ -150,45 +153,57 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
 
 def _suggest_remedy(incident: Incident, fold: LogFold, names: Names) -> str:
     """Return a command for an ongoing incident. Its comment says where to run it, or what to do first."""
-    command, comment = next(_iter_remedies(incident, fold))
+    outages = [outage for outage in incident.outages if outage.end is None]
+    faults = (incident, *incident.consequences)
+    shortages = (fault for fault in faults if fault.root_cause in _RESOURCES)
+    precondition = next((f"after freeing {_RESOURCES[item.root_cause]} on {item.node_id}" for item in shortages), "")
+    remedies_by_priority = (
+        *(_suggest_placement(outage, fold) for outage in outages),
+        *(_suggest_repair(fault) for fault in faults if fault.cleared is None),
+        *(_suggest_recovery(outage, fold, precondition) for outage in outages),
+    )
+    download = ["models", "pull", incident.model_id], precondition or f"on {incident.node_id}"
+    command, comment = next(filter(None, remedies_by_priority), download)
     return f"{shlex.join(['exo', *command])}  # {' '.join(names.substitute(comment).split())}".removesuffix("  # ")
 
 
-def _iter_remedies(incident: Incident, fold: LogFold) -> Iterator[tuple[list[str], str]]:
-    """Yield commands with their comments, the most useful first."""
-    outages = [outage for outage in incident.outages if outage.end is None]
-    faults = [fault for fault in (incident, *incident.consequences) if fault.cleared is None]
-    for outage in outages:
-        if outage.status == "unplaced" and (instance := fold.incidents.deleted_instances.get(outage.instance_ids[-1])):
-            yield ["place", instance.path or shorten_model_name(outage.model_id)], ""
-    for fault in faults:
-        match fault.kind:
-            case "version_mismatch":
-                yield ["version"], f"on {fault.node_id}; then install the same version on every node"
-            case "node_lost" | "node_stopped":
-                yield ["node", "start"], f"on {fault.node_id}; if it is running, run exo doctor network there"
-            case "port_blocked":
-                yield ["cluster", "topology", "--measure"], f"after opening the ring ports on {fault.node_id}"
-            case "link_lost":
-                yield ["doctor", "network"], f"after checking the link between {fault.peer_id} and {fault.node_id}"
-            case _:
-                pass
-    resources = (item for item in (incident, *incident.consequences) if item.root_cause in _RESOURCES)
-    first = next((f"after freeing {_RESOURCES[item.root_cause]} on {item.node_id}" for item in resources), "")
-    for outage in outages:
-        model, pending = shorten_model_name(outage.model_id), fold.state.pending_placements.get(outage.placement_id)
-        if outage.status == "down" and _has_given_up(outage, fold):
-            yield ["runners", "restart", outage.instance_ids[-1]], first
-        if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
-            plan = ["place", pending.instance.model_card.path or model, "--new", "--dry-run"]
-            yield plan, "shows what fits; the model returns once enough memory is free"
-        yield ["wait", model], first or "the cluster is still trying"
-    yield ["models", "pull", incident.model_id], first or f"on {incident.node_id}"
+def _suggest_placement(outage: Outage, fold: LogFold) -> _Remedy | None:
+    """Return the command that places a model again, if the cluster will not reschedule it."""
+    instance = fold.incidents.deleted_instances.get(outage.instance_ids[-1])
+    if outage.status != "unplaced" or instance is None:
+        return None
+    return ["place", instance.path or shorten_model_name(outage.model_id)], ""
+
+
+def _suggest_repair(fault: Incident) -> _Remedy | None:
+    """Return the remedy for a fault of a host or of the network."""
+    match fault.kind:
+        case "version_mismatch":
+            return ["version"], f"on {fault.node_id}; then install the same version on every node"
+        case "node_lost" | "node_stopped":
+            return ["node", "start"], f"on {fault.node_id}; if it is running, run exo doctor network there"
+        case "port_blocked":
+            return ["cluster", "topology", "--measure"], f"after opening the ring ports on {fault.node_id}"
+        case "link_lost":
+            return ["doctor", "network"], f"after checking the link between {fault.peer_id} and {fault.node_id}"
+        case _:
+            return None
+
+
+def _suggest_recovery(outage: Outage, fold: LogFold, precondition: str) -> _Remedy:
+    """Return the remedy for a model that is down although its hosts and links work."""
+    model, pending = shorten_model_name(outage.model_id), fold.state.pending_placements.get(outage.placement_id)
+    if outage.status == "down" and _has_given_up(outage, fold):
+        return ["runners", "restart", outage.instance_ids[-1]], precondition
+    if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
+        plan = ["place", pending.instance.model_card.path or model, "--new", "--dry-run"]
+        return plan, "shows what fits; the model returns once enough memory is free"
+    return ["wait", model], precondition or "the cluster is still trying"
 
 
 def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[reports.Incident]:
     """Describe the latest placements that did not fit. They changed no state, so they have no record."""
-    items: dict[str, reports.Incident] = {}
+    latest: dict[str, tuple[str, int]] = {}
     until = (format_rfc3339(fold.last_at) or "") if fold.is_done else None
     for entry in read_journal_entries(path, "refused"):
         at = entry.get("at")
@@ -197,21 +212,19 @@ def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[reports
         if until is not None and at > until:
             continue
         cause = names.substitute(summarize_error(str(entry.get("reason")).partition("\n")[0]))
-        previous = items.pop(cause, None)
-        items[cause] = {
-            "kind": "placement_rejected",
-            "root_cause": "other",
-            "status": "ended",
-            "at": at,
-            "since_index": None, "until_index": None, "until_at": None, "recovery_seconds": None, "host": None,
-            "node_id": None, "models": [], "model_ids": [], "instance_ids": [], "task_ids": [], "runner_id": None,
-            "peer": None, "peer_id": None, "migrated": 0, "consequences": [],
-            "count": previous["count"] + 1 if previous else 1,
-            "cause": cause,
-            "effect": "the model was not placed",
-            "next": f"{REPLAY_COMMAND} --show nodes",
-            "remedy": None,
-        }  # fmt: skip
-        if len(items) > MAX_REJECTIONS:
-            del items[next(iter(items))]
-    return list(items.values())
+        _, count = latest.pop(cause, ("", 0))
+        latest[cause] = at, count + 1
+        if len(latest) > MAX_REJECTIONS:
+            del latest[next(iter(latest))]
+    rejection = Incident(
+        kind="placement_rejected",
+        root_cause="other",
+        start=_NO_RECORD,
+        cleared=_NO_RECORD,
+        node_id="",
+        cause="",
+        note="the model was not placed",
+    )
+    template = _describe_incident(rejection, fold, names)
+    template.update({"since_index": None, "until_index": None, "next": f"{REPLAY_COMMAND} --show nodes"})
+    return [{**template, "at": at, "cause": cause, "count": count} for cause, (at, count) in latest.items()]

@@ -42,6 +42,7 @@ IncidentKind = Literal[
     "connection_lost",
     "placement_failed",
     "placement_pending",
+    "placement_rejected",
     "download_failed",
     "request_migrated",
     "log_gap",
