@@ -111,14 +111,14 @@ def test_instance_that_served_through_a_partition_is_kept(host):
     assert [*cluster.nodes[host].executor.processes.values()] == [process]
 
 
-@pytest.mark.parametrize("meanwhile", sample(["nothing", "placed anew", "host dies"], "nothing"))
+@pytest.mark.parametrize("meanwhile", sample(["nothing", "placed again", "host dies"], "nothing"))
 def test_no_reschedule_instance_outlives_a_cut_off_master(meanwhile):
     cluster = Cluster(2)
     master, host = cluster.nodes
     expected = [cluster.place(nodes=("n1",), reschedule=False)]
     cluster.isolate("n0")
     assert not master.replica.state.instances
-    if meanwhile == "placed anew":
+    if meanwhile == "placed again":
         expected = [cluster.place()]
     elif meanwhile == "host dies":
         cluster.world.partitions.clear()

@@ -29,13 +29,13 @@ def is_idempotent(message: Message) -> bool:
 class _Peer:
     """A peer's addresses according to the log and to its last handshake. Either can be the newer.
 
-    `heard_at` has the time of its last message by address, and `latest` the (incarnation, sequence number, time) of
+    `seen_at` has the time of its last message by address, and `latest` the (incarnation, sequence number, time) of
     its last accepted message by topic.
     """
 
     logged: tuple[str, ...] = ()
     announced: tuple[str, ...] = ()
-    heard_at: dict[str, float] = field(default_factory=dict[str, float])
+    seen_at: dict[str, float] = field(default_factory=dict[str, float])
     latest: dict[str, tuple[int, int, float]] = field(default_factory=dict[str, tuple[int, int, float]])
 
 
@@ -116,14 +116,14 @@ class RouteTable:
     def accept(self, envelope: Envelope, topic: str, address: str, now: float) -> bool:
         """Note that a published message arrived from `address`. Return False if a faster link has overtaken it."""
         peer = self._peer(envelope.source)
-        if address not in peer.heard_at and len(peer.heard_at) >= 2 * MAX_ENDPOINTS:
-            peer.heard_at.clear()
-        peer.heard_at[address] = now
+        if address not in peer.seen_at and len(peer.seen_at) >= 2 * MAX_ENDPOINTS:
+            peer.seen_at.clear()
+        peer.seen_at[address] = now
         if envelope.sequence is not None:
             incarnation, sequence, accepted_at = peer.latest.get(topic, (-1, 0, now))
             # The time limit covers a node whose numbering restarts, as after a restore from a backup.
             is_overtaken = envelope.incarnation == incarnation and envelope.sequence <= sequence
-            if is_overtaken and len(peer.heard_at) > 1 and now - accepted_at <= MAX_LAG_SECONDS:
+            if is_overtaken and len(peer.seen_at) > 1 and now - accepted_at <= MAX_LAG_SECONDS:
                 return False
             peer.latest[topic] = (envelope.incarnation, envelope.sequence, now)
         if isinstance(envelope.body, PeerHeartbeat):
@@ -144,9 +144,9 @@ class RouteTable:
         `failed` ones are left out. An empty result means that waiting on the others would only delay a retry.
         """
         peer = self._peers.get(self._owners.get(name, ""))
-        times = {address: peer.heard_at[address] for address in candidates if peer and address in peer.heard_at}
+        times = {address: peer.seen_at[address] for address in candidates if peer and address in peer.seen_at}
         latest = max(times.values(), default=float("-inf"))
         if now - latest > SUSPECT_SECONDS:
             return [address for address in candidates if address not in failed]
-        live = (address for address, heard_at in times.items() if latest - heard_at <= MAX_LAG_SECONDS)
+        live = (address for address, seen_at in times.items() if latest - seen_at <= MAX_LAG_SECONDS)
         return [address for address in live if address not in failed][:1]

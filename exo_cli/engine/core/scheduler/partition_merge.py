@@ -42,8 +42,8 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
                 duplicates.append(placement_id)
             else:
                 restored.append(instance)
-    # A `--no-reschedule` placement is never restored, but its instance is kept unless the model was placed anew.
-    pinned = [each for each in ours.values() if _is_pinned(each) and not unmatched[each.served_card.model_id]]
+    # A `--no-reschedule` placement is never restored, but its instance is kept unless the model was placed again.
+    pinned = [item for item in ours.values() if _is_pinned(item) and not unmatched[item.served_card.model_id]]
     kept = [
         instance
         for placement_id, instance in ours.items()
@@ -57,7 +57,7 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
         deleted=deleted,
         restored=tuple(instance for instance in restored if instance not in kept),
         duplicates=tuple(duplicates),
-        serving=tuple(PlacementRestored(instance=each, incarnations=local.incarnations_of(each)) for each in kept),
+        serving=tuple(PlacementRestored(instance=item, incarnations=local.incarnations_of(item)) for item in kept),
     )
 
 

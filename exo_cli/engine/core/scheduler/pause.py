@@ -1,7 +1,7 @@
 """Pauses: an instance that loses a node is deleted, but its processes stay loaded in case the node returns.
 
 While the placement is pending and paused, requests wait and its memory is not reserved. If all nodes return in time,
-the master creates the same instance again, and each surviving process reports its status anew. The pause also ends
+the master creates the same instance again, and each surviving process reports its status again. The pause also ends
 with a replacement on other nodes, with the placement, or after `PAUSE_SECONDS`.
 """
 

@@ -297,7 +297,7 @@ class Reconciler:
         return aborts
 
     def _outlives_pause(self, admitted: AdmittedTask, state: State) -> bool:
-        """Return whether a task goes on: rank 0 ends it on other ranks, and a healed partition interrupts nothing."""
+        """Return whether a task continues: rank 0 ends it on other ranks, and a healed partition interrupts nothing."""
         for runner in self.local.runners.values():
             if runner.instance.instance_id == admitted.task.instance_id:
                 pending = find_pause(state, runner.instance)
