@@ -8,6 +8,7 @@ from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.proposals import rejected_result
 from exo_cli.engine.core.errors import ExoError, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated
+from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
@@ -173,6 +174,19 @@ async def test_missing_model_is_placed_only_when_allowed():
 async def test_model_is_placed_again_unless_user_deleted_instance(reason, expected):
     node = FakeNode(**{"org/m": lambda instance_id: InstanceDeleted(instance_id=instance_id, reason=reason)})
     assert (await route_request(node, auto_place={"client": "me"}))[0] == expected
+
+
+async def test_model_is_not_placed_again_if_the_winner_of_a_partition_deleted_its_placement():
+    node = FakeNode()
+    node.state.instances["i"] = make_instance("i", "a", card=make_card("org/m"), placement=Placement(placement_id="p"))
+    wait_changed = node.wait_changed
+
+    async def adopt_the_winners_state(_seconds):
+        node.state, node.wait_changed = make_state(nodes="a"), wait_changed
+        node.state.ended_placements["p"] = DeleteReason.REQUESTED
+
+    node.wait_changed = adopt_the_winners_state
+    assert (await route_request(node, auto_place={"client": "me"}))[0] == "instance_deleted"
 
 
 async def test_placement_is_queued_while_busy_instance_holds_memory():
