@@ -244,6 +244,7 @@ class ChatParams(ToolParams):
         report_prompt: Start the stream with a `PromptChunk`.
         stream_calls: Precede a long tool call with its header and a prefix of its arguments, as they are generated.
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
+            The self-test sets `speculative`, which allows drafts.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
     """
 
@@ -270,7 +271,7 @@ class ChatParams(ToolParams):
     stream_calls: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=_is_none)
-    benchmark: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    benchmark: Literal[True, "speculative"] | None = Field(default=None, exclude_if=_is_none)
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=_is_none)
 
     @property

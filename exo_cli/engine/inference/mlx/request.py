@@ -87,7 +87,7 @@ class Request:
         self.draft_sampler = Sampler(params.sampling, self._seed)
         self.draft_tokens = self.accepted_draft_tokens = 0
         self.error: Exception | None = None
-        self.is_benchmark = bool(params.benchmark)
+        self.is_benchmark, self.allows_drafts = bool(params.benchmark), params.benchmark is not True
         self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=prompt.continues_text)
         self._first_token_seconds: float | None = None

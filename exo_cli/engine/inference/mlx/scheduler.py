@@ -488,7 +488,7 @@ class Scheduler:
         A draft needs the latest token. Waiting for that in every step would leave a lazy runner's device idle.
         """
         decoding = self._decoding
-        if self._speculation is None or len(decoding) != 1 or decoding[0].is_benchmark:
+        if self._speculation is None or len(decoding) != 1 or not decoding[0].allows_drafts:
             self._drafter = None
             return None
         if self._drafter is None or self._drafter.request is not decoding[0]:
