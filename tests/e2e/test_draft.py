@@ -17,12 +17,8 @@ def test_draft_model_is_validated_reserved_and_loaded_on_a_peer(new_home, tmp_pa
     home, peer = new_home(), new_home()
     home.start()
     peer.start(peer=home)
-    for unusable, reason in (
-        (write_tiny_model(tmp_path / "other", "llama", vocab_size=2048), "different vocabularies"),
-        (write_tiny_model(tmp_path / "hybrid", "qwen3_5"), "recurrent layers"),
-    ):
-        refusal = home.exo("place", model, "--draft", unusable)
-        assert (refusal.code, reason in refusal.err) == (9, True), refusal.err
+    refusal = home.exo("place", model, "--draft", write_tiny_model(tmp_path / "other", "llama", vocab_size=2048))
+    assert (refusal.code, "different vocabularies" in refusal.err) == (9, True), refusal.err
     plain, drafted = (
         home.call("place", model=str(model), draft=name, dry_run=True)["item"] for name in ("none", str(draft))
     )

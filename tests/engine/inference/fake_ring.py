@@ -78,8 +78,9 @@ class MicrobatchRunner(LocalModelRunner):
 
         return checked_operation
 
-    def decode(self, tokens, batch):
+    def decode(self, tokens, batch, n_tentative=0, n_recomputed=0):
         assert batch not in self.in_flight
-        self.in_flight.add(batch)
-        future = super().decode(tokens, batch)
+        if n_recomputed < tokens.shape[1]:
+            self.in_flight.add(batch)
+        future = super().decode(tokens, batch, n_tentative, n_recomputed)
         return lambda: self.in_flight.remove(batch) or future()

@@ -14,9 +14,6 @@ def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str |
         return None
     if engine not in {"mlx", "llamacpp"}:
         return f"the {engine!a} engine does not support speculative decoding"
-    for card in (target, draft):
-        if engine == "mlx" and isinstance(card, ModelCard) and not _is_trimmable(card):
-            return f"{card.model_id} has sliding-window or recurrent layers, which cannot undo a rejected draft"
     return None if isinstance(draft, str) else _validate_draft_model(target, draft, engine)
 
 
@@ -31,8 +28,3 @@ def _validate_draft_model(target: ModelCard, draft: ModelCard, engine: str) -> s
     if engine == "mlx" and draft.source != "gguf" and draft.family not in ARCHITECTURES:
         return f"{draft.model_id} has architecture {draft.family!a}, which is not supported for draft models"
     return None
-
-
-def _is_trimmable(card: ModelCard) -> bool:
-    specs = card.layout.specs if card.layout else ()
-    return not any(spec.state_size or (spec.attention and spec.attention.window) for spec in specs)

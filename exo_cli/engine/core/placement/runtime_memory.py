@@ -49,6 +49,9 @@ class RuntimeMemory:
         self.layout = card.layout or _uniform_layout(card)
         self._context_tokens, self._on_cpu, self._tp_size = context_tokens, on_cpu, tp_size
         self._kv_bits = options.kv_bits if options else None
+        # To reject a draft, a recurrent model returns to a snapshot, which is as large as a checkpoint.
+        speculates = options is None or options.draft != "none"
+        self._n_checkpoints = MAX_CHECKPOINTS + (speculates and any(spec.state_size for spec in self.layout.specs))
         is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tp_size > 1)
         self._element_bytes = 4 if is_float32 else 2
         is_fast = on_cpu and fast_kernels and card.layout is not None
@@ -88,7 +91,7 @@ class RuntimeMemory:
     def reserved_cache_bytes(self, spec: LayerSpec) -> int:
         """Return a layer's reservation: one full sequence, whose last allocation may overshoot, and its checkpoints."""
         sequence_bytes = self.cache_bytes(spec, self._context_tokens + CACHE_GROWTH_TOKENS)
-        return sequence_bytes + MAX_CHECKPOINTS * self.checkpoint_bytes(spec)
+        return sequence_bytes + self._n_checkpoints * self.checkpoint_bytes(spec)
 
     def prefill_bytes(self, chunk_tokens: int, kv_len: int) -> int:
         """Return the temporary memory to prefill one chunk that ends at position `kv_len`."""

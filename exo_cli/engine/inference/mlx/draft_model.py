@@ -1,5 +1,6 @@
 """A small model on rank 0 that drafts tokens for speculative decoding."""
 
+import copy
 from collections.abc import Callable
 
 import mlx.core as mx
@@ -7,9 +8,10 @@ import mlx.core as mx
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.placement.runtime_memory import RuntimeMemory
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state, trim_cache
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state, select_checkpointed, trim_cache
 from exo_cli.engine.inference.mlx.model_runner import ModelAdapter, release_prefill_buffers
-from exo_cli.engine.inference.mlx.prefix_cache import common_prefix_length
+from exo_cli.engine.inference.mlx.prefix_cache import MAX_GENERATION_SUFFIX_TOKENS, common_prefix_length
+from exo_cli.engine.inference.mlx.rollback import restore_snapshot
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 _CHUNK_TOKENS = 256
@@ -25,28 +27,37 @@ def has_same_vocabulary(target: ModelTokenizer, draft: ModelTokenizer, vocab_siz
 
 
 class DraftModel:
-    """A model with one trimmable KV cache. `token_cost` is the time per token, in decode steps of the target."""
+    """A model with one KV cache. `token_cost` is the time per token, in decode steps of the target.
+
+    Windows and recurrent states have snapshots at the start of the last draft and, for the next turn, of the response.
+    """
 
     def __init__(self, model: ModelAdapter, card: ModelCard, target: ModelCard, context_tokens: int) -> None:
         self._model, self.context_tokens = model, context_tokens
         self._vocab_size, self._target_vocab_size = card.vocab_size, target.vocab_size
         self._memory = RuntimeMemory(card, context_tokens, on_cpu=not device.on_gpu())
         self.token_cost = _STEP_OVERHEAD + card.storage_bytes / max(1, target.storage_bytes)
-        self._cache: PromptCache = []
+        self._cache = model.new_cache()
+        self._needs_snapshots = bool(select_checkpointed(self._cache))
+        self._snapshots: dict[int, PromptCache] = {}
         self._cached_tokens: list[int] = []
 
-    def propose(self, tokens: list[int], length: int, sample: Callable[[mx.array, int], int]) -> list[int]:
+    def propose(
+        self, tokens: list[int], length: int, sample: Callable[[mx.array, int], int], prompt_length: int = 0
+    ) -> list[int]:
         """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft.
 
         A long prompt is prefilled one chunk per call, without a draft, so that it does not stall the response.
         """
         cached, self._cached_tokens = self._cached_tokens, []  # An error below leaves the cache unusable.
-        if start := min(common_prefix_length(cached, tokens), len(tokens) - 1):
-            trim_cache(self._cache, len(cached) - start)
-        else:
-            self._cache = self._model.new_cache()
-        end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, len(tokens) - start), start)
+        start = self._rewind(len(cached), min(common_prefix_length(cached, tokens), len(tokens) - 1))
+        turn_end = prompt_length - MAX_GENERATION_SUFFIX_TOKENS if self._needs_snapshots else 0
+        end = turn_end if start < turn_end else len(tokens)
+        end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, end - start), start)
         logits, draft = self._forward(tokens[start:end]), list[int]()
+        if self._needs_snapshots and end in (turn_end, len(tokens)):
+            older = [(position, saved) for position, saved in self._snapshots.items() if position <= turn_end]
+            self._snapshots = dict([*older[-1:], (end, copy.deepcopy(select_checkpointed(self._cache)))])
         if end == len(tokens):
             draft.append(sample(logits, 0))
             for offset in range(1, length):
@@ -56,6 +67,17 @@ class DraftModel:
             release_prefill_buffers()
         self._cached_tokens = tokens[:end] + draft[:-1]
         return draft
+
+    def _rewind(self, length: int, limit: int) -> int:
+        """Shorten the cache from `length` positions to at most `limit`, and return how many are left."""
+        self._snapshots = {position: saved for position, saved in self._snapshots.items() if position <= limit}
+        start = max(self._snapshots, default=0) if self._needs_snapshots and limit < length else limit
+        if not start:
+            self._cache = self._model.new_cache()
+        elif start < length:
+            trim_cache(self._cache, length - start)
+            restore_snapshot(select_checkpointed(self._cache), copy.deepcopy(self._snapshots.get(start, [])))
+        return start
 
     def _forward(self, tokens: list[int]) -> mx.array:
         """Return the last position's logits over the target's vocabulary, which may be padded differently."""

@@ -8,11 +8,13 @@ import copy
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import mlx.core as mx
 from mlx.utils import tree_map
 
+from exo_cli.engine.inference.mlx.rollback import SnapshotLog, are_windows
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 PromptCache = list[Any]
@@ -43,8 +45,8 @@ def cache_state(cache: PromptCache) -> list[Any]:
 
 
 def trim_cache(cache: PromptCache, count: int) -> None:
-    """Discard the last `count` positions of a cache that needs no checkpoints."""
-    for leaf in iter_leaf_caches(cache):
+    """Discard the last `count` positions of the full-attention layers."""
+    for leaf in filter(keeps_all_positions, iter_leaf_caches(cache)):
         leaf.trim(count)
 
 
@@ -64,7 +66,7 @@ def keeps_all_positions(layer_cache: Any) -> bool:
     return type(layer_cache) in (caches.KVCache, caches.QuantizedKVCache)
 
 
-def _select_checkpointed(cache: PromptCache) -> PromptCache:
+def select_checkpointed(cache: PromptCache) -> PromptCache:
     """Return the caches that cannot always be rewound by trimming."""
     return [leaf for leaf in iter_leaf_caches(cache) if not keeps_all_positions(leaf)]
 
@@ -94,6 +96,7 @@ class _BatchCache:
 
     cache: PromptCache = field(default_factory=list)
     count: int = 0
+    log: SnapshotLog = field(default_factory=SnapshotLog)
 
 
 class KVCacheStore:
@@ -127,16 +130,21 @@ class KVCacheStore:
 
     def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
         """Copy the sliding windows and recurrent states of a detached cache. `drop` frees the copy."""
-        self._detached[checkpoint_id] = compact_checkpoint(_select_checkpointed(self.get(source)))
+        self._detached[checkpoint_id] = compact_checkpoint(select_checkpointed(self.get(source)))
 
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
         """Rewind the layers that `fork` could not trim. The fork must be at the checkpoint's position."""
-        for leaf, saved in zip(_select_checkpointed(self.get(cache_id)), self.get(checkpoint_id), strict=True):
+        for leaf, saved in zip(select_checkpointed(self.get(cache_id)), self.get(checkpoint_id), strict=True):
             leaf.state = copy.deepcopy(saved.state)
 
     def needs_checkpoints(self) -> bool:
         """Whether any layer, on any rank, has a cache that may become untrimmable."""
-        return bool(_select_checkpointed(self.new_cache()))
+        return bool(select_checkpointed(self.new_cache()))
+
+    @cached_property
+    def recomputes_on_rollback(self) -> bool:
+        """Whether `trim` returns to the start of a forward pass, because a layer on some rank is recurrent."""
+        return not are_windows(select_checkpointed(self.new_cache()))
 
     def __contains__(self, cache_id: int) -> bool:
         return cache_id in self._detached
@@ -167,7 +175,7 @@ class KVCacheStore:
             target.cache = _to_batch_cache(target.cache, target.count)
             for layer_cache, new in zip(target.cache, _to_batch_cache(incoming, count), strict=True):
                 layer_cache.extend(new)
-        target.count += count
+        target.count, target.log = target.count + count, SnapshotLog()
 
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Remove a row from a batch and store it under `cache_id`, or discard it if that is 0."""
@@ -180,11 +188,23 @@ class KVCacheStore:
                 layer_cache.filter(remaining)
         else:
             source.cache = _extract_row(source.cache, remaining[0]) if remaining else []
-        source.count = len(remaining)
+        source.count, source.log = len(remaining), SnapshotLog()
 
-    def trim(self, count: int, batch: int) -> None:
-        """Discard the last `count` positions of a batch with one row."""
-        trim_cache(self.batch_cache(batch), count)
+    def prepare_decode(self, batch: int, length: int, n_tentative: int) -> None:
+        """Precede a pass of `length` positions, after which `trim` may discard the last `n_tentative` of a lone row."""
+        target = self._batches[batch]
+        if n_tentative or target.log.snapshots:
+            target.log.record(select_checkpointed(target.cache), length, n_tentative)
+
+    def trim(self, count: int, batch: int) -> int:
+        """Discard at least the last `count` tentative positions. Return their number, which all ranks agree on."""
+        target = self._batches[batch]
+        count = target.log.rewind(select_checkpointed(target.cache), count)
+        trim_cache(target.cache, count)
+        return count
+
+    def count_snapshots(self) -> int:
+        return sum(len(batch.log.snapshots) for batch in self._batches.values())
 
     def drop(self, cache_id: int) -> None:
         self._detached.pop(cache_id, None)
@@ -212,7 +232,8 @@ class KVCacheStore:
     def size_bytes(self) -> int:
         """Total size of all caches, counting shared buffers once per cache."""
         batches = (batch.cache for batch in self._batches.values())
-        return sum(map(_count_bytes, (*batches, *self._detached.values())))
+        snapshots = (saved for batch in self._batches.values() for saved in batch.log.snapshots.values())
+        return sum(map(_count_bytes, (*batches, *snapshots, *self._detached.values())))
 
     def cache_bytes(self, cache_id: int) -> int:
         return _count_bytes(self.get(cache_id))

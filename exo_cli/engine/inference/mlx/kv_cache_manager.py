@@ -197,6 +197,14 @@ class KVCacheManager:
         excess_bytes = self.evict_prefixes([max(lengths)] * len(lengths))
         return excess_bytes == 0 or excess_bytes < self._available_bytes() // 2
 
+    def reserve_draft(self, length: int, n_windows: int = 1) -> bool:
+        """Evict prefixes to let a lone row grow to `length` with `n_windows` drafts in flight. Return whether they fit.
+
+        The reservation covers one draft.
+        """
+        n_snapshots = n_windows - (not self._model_runner.kv_caches.recomputes_on_rollback)
+        return not self.evict_prefixes([length], n_snapshots) or n_windows == 1
+
     def drop(self, request: Request) -> None:
         """Free the request's KV cache without caching its prefix."""
         self._free_caches([request.cache_id])
@@ -220,11 +228,11 @@ class KVCacheManager:
         self._free_caches(self._prefixes.add(cache_id, entry))
         self.evict_prefixes([])
 
-    def evict_prefixes(self, running_lengths: list[int]) -> int:
+    def evict_prefixes(self, running_lengths: list[int], n_snapshots: int = 0) -> int:
         """Trim and evict prefixes until they fit beside the running sequences. Return the remaining excess."""
         trims: list[Trim] = []
         while True:
-            excess_bytes = self._count_excess_bytes(running_lengths, self._spare_bytes)
+            excess_bytes = self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots)
             if len(self._prefixes.entries) <= (0 if excess_bytes else _MAX_PREFIXES):
                 break
             trims.append(self._prefixes.shrink())
@@ -233,9 +241,11 @@ class KVCacheManager:
         self._free_unused_checkpoints()
         return excess_bytes
 
-    def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int]) -> int:
+    def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int], n_snapshots: int = 0) -> int:
         lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
-        return self._budget.excess_bytes(lengths + running_lengths, len(self._used_checkpoints()), spare_bytes)
+        # A snapshot for rollback is as large as a checkpoint.
+        n_copies = len(self._used_checkpoints()) + max(n_snapshots, self._model_runner.kv_caches.count_snapshots())
+        return self._budget.excess_bytes(lengths + running_lengths, n_copies, spare_bytes)
 
     def _running_lengths(self) -> list[int]:
         return [len(request.tokens) for request in self._running]

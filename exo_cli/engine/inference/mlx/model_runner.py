@@ -64,11 +64,14 @@ class ModelRunner(Protocol):
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the `count` rows of a detached cache into a batch with no step in flight."""
 
-    def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
-        """Start a decode step with tokens [B, 1], or [1, L] to verify a draft. Its logits are [B * L, V]."""
+    def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
+        """Start a decode step with tokens [B, 1] or [1, L], after which `trim` may discard `n_tentative` positions.
 
-    def trim(self, count: int, batch: int) -> None:
-        """Discard the positions of `count` rejected draft tokens on every rank."""
+        Its logits are [B * L, V], less the first `n_recomputed` positions. If that leaves none, do not ask for them.
+        """
+
+    def trim(self, count: int, batch: int) -> int:
+        """Discard at least `count` positions on every rank, and return their number; see `BatchRunner`."""
 
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Detach a row as `cache_id` (0 discards it) from a batch with no step in flight."""
@@ -127,9 +130,9 @@ class GenericModel(ModelAdapter):
         return hidden[:, -1, :]
 
 
-def positions_to_rows(hidden: mx.array) -> mx.array:
-    """Reshape [B, L, D] to [B * L, 1, D], so that `compute_logits` covers every position."""
-    return hidden if hidden.shape[1] == 1 else hidden.reshape(-1, 1, hidden.shape[2])
+def positions_to_rows(hidden: mx.array, start: int = 0) -> mx.array:
+    """Reshape [B, L, D] to [B * (L - start), 1, D], so that `compute_logits` covers every position from `start`."""
+    return hidden if hidden.shape[1] == 1 else hidden[:, start:].reshape(-1, 1, hidden.shape[2])
 
 
 def release_prefill_buffers() -> None:
@@ -180,14 +183,14 @@ class LocalModelRunner:
         release_prefill_buffers()
         return None
 
-    def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
-        """Start a decode step with tokens [B, 1], or [1, L] to verify a draft. Its logits are [B * L, V]."""
+    def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
+        self.kv_caches.prepare_decode(batch, tokens.shape[1], n_tentative)
         cache = self.kv_caches.batch_cache(batch)
-        logits = self._model.compute_logits(positions_to_rows(self._model.forward_tokens(tokens, cache)))
+        hidden = self._model.forward_tokens(tokens, cache)
         self._steps += 1
         if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:
             mx.async_eval(cache_state(cache))  # type: ignore[no-untyped-call]  # its stub has no types
-        return lambda: logits
+        return lambda: self._model.compute_logits(positions_to_rows(hidden, n_recomputed))
 
     def finish_tasks(self, tasks: int) -> None:
         mx.clear_cache()

@@ -16,7 +16,7 @@ MIN_PREFIX_TOKENS = 8
 _TRIM_DIVISOR = 8
 _SUPERSEDED_FRACTION = 0.75
 """An entry is evicted first, and whole, once a request has copied this much of it."""
-_MAX_GENERATION_SUFFIX_TOKENS = 16
+MAX_GENERATION_SUFFIX_TOKENS = 16
 """How much of a prompt's end a chat template may render differently in the next turn."""
 
 Checkpoints = dict[int, int]
@@ -42,7 +42,7 @@ class PrefixEntry:
     def supersedes(self, old: "PrefixEntry") -> bool:
         """Whether this continues `old`, perhaps with its response rendered differently, or answers it again."""
         length = common_prefix_length(self.tokens, old.tokens)
-        needed = max(old.prompt_length - _MAX_GENERATION_SUFFIX_TOKENS, _SUPERSEDED_FRACTION * len(old.tokens))
+        needed = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, _SUPERSEDED_FRACTION * len(old.tokens))
         return (
             (self.is_trimmable or bool(self.checkpoints)) and length >= needed and len(self.tokens) >= len(old.tokens)
         )

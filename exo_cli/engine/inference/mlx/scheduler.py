@@ -23,9 +23,9 @@ from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache_manager import KVCacheManager
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.rollback import BatchRunner
 from exo_cli.engine.inference.mlx.sampling_ops import Array, concatenate, localize, to_mlx
 from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
-from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
@@ -139,7 +139,8 @@ class DecodeBatch:
     """
 
     def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_id: int) -> None:
-        self._model_runner, self._cache_manager, self._batch_id = model_runner, cache_manager, batch_id
+        self._model_runner, self._cache_manager = model_runner, cache_manager
+        self._batch_runner = BatchRunner(model_runner, batch_id)
         self.requests: list[Request] = []
         self._sampled: SampledTokens | None = None
         self._num_emitted = 0
@@ -152,7 +153,7 @@ class DecodeBatch:
 
     def add_requests(self, requests: list[Request], sampled: SampledTokens) -> None:
         """Add prefilled requests that share a cache ID, with their first tokens. No step may be in flight."""
-        self._model_runner.add_to_batch(requests[0].cache_id, len(requests), self._batch_id)
+        self._batch_runner.add(requests[0].cache_id, len(requests))
         for request in requests:
             request.cache_id = 0
         self.requests += requests
@@ -181,7 +182,7 @@ class DecodeBatch:
         Each position is sampled and emitted as in plain decoding, up to the first token that differs from the draft.
         """
         [request] = self.requests
-        logits = self._forward(mx.array([[request.output_tokens[-1], *draft]]))()
+        logits = self._forward(mx.array([[request.output_tokens[-1], *draft]]), len(draft))()
         request.draft_tokens += len(draft)
         for index, draft_token in enumerate([*draft, None]):
             request.num_computed_tokens += 1
@@ -196,7 +197,7 @@ class DecodeBatch:
 
     def _discard_unverified(self) -> None:
         if self._num_unverified:
-            self._model_runner.trim(self._num_unverified, self._batch_id)
+            self._batch_runner.discard(self._num_unverified)
             self._num_unverified = 0
 
     def synchronize(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -264,7 +265,7 @@ class DecodeBatch:
         remaining_rows = mx.array([row for row in range(len(self)) if row != index], mx.int32)
         request = self.requests.pop(index)
         request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
-        self._model_runner.remove_from_batch(index, request.cache_id, self._batch_id)
+        self._batch_runner.remove(index, request.cache_id)
         self._num_emitted -= index < self._num_emitted
         self._next_logits = (
             None if self._next_logits is None or not self.requests else self._next_logits[remaining_rows]
@@ -282,11 +283,11 @@ class DecodeBatch:
             request.num_computed_tokens += 1
         return logits_future
 
-    def _forward(self, tokens: mx.array) -> LogitsFuture:
+    def _forward(self, tokens: mx.array, n_tentative: int = 0) -> LogitsFuture:
+        positions = None
         if any(request.rope_position != request.num_computed_tokens for request in self.requests):
             positions = mx.array([[[request.rope_position]] for request in self.requests], mx.float32)
-            self._model_runner.set_image_inputs(ImageInputs(positions=positions))
-        return self._model_runner.decode(tokens, self._batch_id)
+        return self._batch_runner.decode(tokens, n_tentative, positions)
 
 
 def finish_request(request: Request, reason: FinishReason) -> Iterator[tuple[str, EngineOutput]]:
@@ -339,8 +340,7 @@ class Scheduler:
         self._reset_decode_batches()
         self._prefill_tokens_since_decode = 0
         self._steps = 0
-        # A rejected draft cannot be trimmed from a sliding window or a recurrent state.
-        self._speculation = None if self._uses_checkpoints else config.speculation
+        self._speculation = config.speculation
         self._drafter: Drafter | None = None
 
     @property
@@ -502,7 +502,7 @@ class Scheduler:
             return
         if draft := drafter.propose():
             # The cache grows faster than `_preempt_if_needed` assumes.
-            self._cache_manager.evict_prefixes([drafter.request.num_computed_tokens + len(draft)])
+            self._cache_manager.reserve_draft(drafter.request.num_computed_tokens + len(draft))
             yield from decode_batch.speculate(draft)
         else:
             yield from decode_batch.decode()

@@ -144,7 +144,7 @@ class Drafter:
         def sample(logits: mx.array, offset: int) -> int:
             return cast("int", self.request.draft_sampler.sample(logits, position + offset)[0].item())
 
-        self._model_draft = model.propose(self._lookup.tokens, length, sample)
+        self._model_draft = model.propose(self._lookup.tokens, length, sample, len(self.request.prompt))
         if self._model_draft:
             self._next_probe = position + _PROBE_INTERVAL_TOKENS
         return list(self._model_draft)

@@ -10,6 +10,7 @@ from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout
 from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, CacheBudget, RuntimeMemory
+from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 from tests.support.published_configs import PUBLISHED_CONFIGS
 
@@ -85,7 +86,7 @@ def test_budget_is_limited_by_the_fullest_rank():
     budget = CacheBudget(RuntimeMemory(make_4bit_card(QWEN), 8192, on_cpu=False), [range(3), range(3, 64)])
     assert budget.excess_bytes([8192], 3) == 0
     assert budget.excess_bytes([8192] * 3, 0) > 0, "only rank 1 has attention layers"
-    assert budget.excess_bytes([10] * 5, 0) == budget.sequence_bytes(10)[0], "rank 0 has room for four states"
+    assert budget.excess_bytes([10] * 6, 0) == budget.sequence_bytes(10)[0], "rank 0 has room for five states"
 
 
 def test_mixed_quantization_moves_bytes_to_the_wider_layers():
@@ -130,3 +131,13 @@ def test_layout_must_describe_every_layer(pattern):
     assert "layout" not in fields
     with pytest.raises(ValidationError):
         ModelCard.model_validate({**fields, "layout": {"specs": [{"weight_bytes": 1}], "pattern": pattern}})
+
+
+def test_only_a_recurrent_model_that_speculates_reserves_a_snapshot():
+    def count_states(card, draft):
+        memory = RuntimeMemory(card, 8192, on_cpu=False, options=PlaceInstance(model_card=card, draft=draft))
+        spec = card.layout.layers[0]
+        return memory.reserved_cache_bytes(spec) / memory.checkpoint_bytes(spec)
+
+    assert [count_states(make_4bit_card(QWEN), draft) for draft in (None, "lookup", "none")] == [5, 5, 4]
+    assert count_states(make_4bit_card("openai/gpt-oss-120b"), "lookup") == 4

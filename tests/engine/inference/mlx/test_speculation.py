@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
+import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.sampling import Sampling
@@ -53,17 +54,17 @@ def compare_with_plain(monkeypatch, server, params):
     assert (request.output_tokens, request.finish_reason) == (plain.output_tokens, plain.finish_reason)
     assert server.texts[request.task_id] == server.texts[plain.task_id]
     assert server.logprobs[request.task_id] == pytest.approx(server.logprobs[plain.task_id], abs=1e-3)
-    if request.draft_tokens:
-        [(cache_id, entry)] = server.scheduler._cache_manager._prefixes.entries.items()
-        assert max(leaf.offset for leaf in iter_leaf_caches(server.runner.kv_caches.get(cache_id))) == len(entry.tokens)
+    for cache_id, entry in server.scheduler._cache_manager._prefixes.entries.items():
+        leaves = iter_leaf_caches(server.runner.kv_caches.get(cache_id))
+        assert {leaf.offset for leaf in leaves if hasattr(leaf, "offset")} - {0} == {len(entry.tokens)}
     return request
 
 
 @pytest.mark.parametrize("name", sample(CONFIGS, "qwen3_5", "gpt_oss"))
-def test_every_architecture_speculates_exactly_or_not_at_all(monkeypatch, tmp_path, name):
+def test_every_architecture_speculates_exactly(monkeypatch, tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
     request = compare_with_plain(monkeypatch, server, chat(max_tokens=7))
-    assert request.accepted_draft_tokens == (0 if server.runner.kv_caches.needs_checkpoints() else 5)
+    assert request.accepted_draft_tokens == 5
 
 
 @pytest.mark.parametrize("eager", [False, True])
@@ -103,6 +104,26 @@ def test_draft_model_follows_a_request_into_and_out_of_a_batch(llama):
     drafted, second = first.draft_tokens, server.run(params[1])
     assert [first.output_tokens, second.output_tokens] == expected
     assert first.accepted_draft_tokens == first.draft_tokens > drafted > 0, "the same weights draft perfectly"
+
+
+@pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss"], "qwen3_5"))
+def test_draft_model_with_untrimmable_caches_recovers_from_rejections_and_new_turns(tmp_path, name):
+    folder = write_model(tmp_path / "m", name)
+    stage, card = load_stage(folder), card_from_folder(folder, "m", "folder")
+    model, prompt = DraftModel(stage, card, card, 1024), list(range(40))
+
+    def sample_checked(tokens, logits, offset):
+        expected = stage.compute_logits(stage.forward_tokens(mx.array([tokens + [7] * offset]), stage.new_cache()))
+        assert mx.allclose(logits, expected, atol=1e-4)
+        return 7
+
+    def propose(tokens, prompt_length):
+        return model.propose(tokens, 3, partial(sample_checked, tokens), prompt_length)
+
+    assert propose([*prompt, 1], 40) == [], "prefill stops for a snapshot"
+    for response in ([1], [1, 7, 2], [1, 7, 2, 7, 7, 7, 3]):
+        assert propose(prompt + response, 40) == [7] * 3
+    assert propose([*prompt[:35], 9, 9, 9, 9, 9, 1], 40) == [7] * 3, "the next turn resumes from the snapshot"
 
 
 def test_vocabularies_of_equal_size_are_compared_by_token(llama):

@@ -82,7 +82,7 @@ class FrameHeader:
     STOP_TIMER returns with the compute time of rank `target`: `source` seconds (-1: unknown), `positions` microseconds.
 
     COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
-    TRIM discards the last `positions` of that cache.
+    TRIM discards the last `positions` of that cache. For `tentative` and `recomputed`, see `ModelRunner.decode`.
     BROADCAST and GATHER are followed by a `RankCache` call as JSON. GATHER returns to rank 0 with each rank's result.
     IMAGE_INPUT is followed by field `target` of the next COMPUTE's `ImageInputs`, [`rows`, `positions`, `source`].
     """
@@ -95,10 +95,12 @@ class FrameHeader:
     batch: int = 0
     needs_logits: bool = False
     dtype_index: int = 0
+    tentative: int = 0
+    recomputed: int = 0
 
     def select_outputs(self, hidden: mx.array) -> mx.array:
         """Return the positions of [B, L, D] that need logits, as [N, 1, D]: the last in prefill, all in decode."""
-        return hidden[:, -1:, :] if self.target else positions_to_rows(hidden)
+        return hidden[:, -1:, :] if self.target else positions_to_rows(hidden, self.recomputed)
 
     def to_ints(self) -> list[int]:
         """Serialize the fields in wire order."""
@@ -156,9 +158,9 @@ class Ring:
                 time.sleep(_SLEEP_FRACTION * min(self._recent_waits))
         with self.guard_communication(self._previous):
             fields = self._channel.receive((len(FrameHeader.__slots__),), mx.int32)
-            op, target, source, positions, rows, batch, needs_logits, dtype_index = cast("list[int]", fields.tolist())
+            op, target, source, positions, rows, batch, needs_logits, *others = cast("list[int]", fields.tolist())
         self._recent_waits.append(time.perf_counter() - start)
-        return FrameHeader(Op(op), target, source, positions, rows, batch, bool(needs_logits), dtype_index)
+        return FrameHeader(Op(op), target, source, positions, rows, batch, bool(needs_logits), *others)
 
     def receive_hidden(self, header: FrameHeader, hidden_size: int) -> mx.array:
         """Receive the hidden states [B, L, D] that follow a COMPUTE header."""
@@ -300,8 +302,10 @@ class LeaderRank(ABC):
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         self._broadcast_cache_op(FrameHeader(Op.LEAVE, cache_id, row, batch=batch))
 
-    def trim(self, count: int, batch: int) -> None:
-        self._broadcast_cache_op(FrameHeader(Op.TRIM, positions=count, batch=batch))
+    def trim(self, count: int, batch: int) -> int:
+        n_removed = self.kv_caches.trim(count, batch)
+        self._ring.send(FrameHeader(Op.TRIM, positions=count, batch=batch))
+        return n_removed
 
     def drop(self, cache_id: int) -> None:
         self._broadcast_cache_op(FrameHeader(Op.DROP, cache_id))
@@ -327,9 +331,18 @@ class LeaderRank(ABC):
         release_prefill_buffers()
         return logits() if return_logits else None
 
-    def decode(self, tokens: mx.array, batch: int) -> LogitsFuture:
-        """Start a decode step for a batch on all ranks, with tokens [B, 1] or [1, L]."""
-        header = FrameHeader(Op.COMPUTE, positions=tokens.shape[1], rows=len(tokens), batch=batch, needs_logits=True)
+    def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
+        rows, length = tokens.shape
+        header = FrameHeader(
+            Op.COMPUTE,
+            positions=length,
+            rows=rows,
+            batch=batch,
+            needs_logits=n_recomputed < length,
+            tentative=n_tentative,
+            recomputed=n_recomputed,
+        )
+        self.kv_caches.prepare_decode(batch, length, n_tentative)
         return self._forward(tokens, self.kv_caches.batch_cache(batch), header)
 
     def finish_tasks(self, tasks: int) -> None:
@@ -368,6 +381,9 @@ class FollowerRank(ABC):
         failure: Exception | None = None
         while (header := self._receive_frame()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
+                if header.op is Op.COMPUTE and not header.target and self._failure is None:
+                    with self._keeping_in_sync():
+                        self.rows.prepare_decode(header.batch, header.positions, header.tentative)
                 self._handle_compute(header)
                 self._release_buffers(header)
                 failure = failure or self._failure
@@ -385,7 +401,7 @@ class FollowerRank(ABC):
             if header.op is Op.CLEAR:
                 self._failure, self._has_missed_pass = None, False
                 self.rank_cache.clear()
-            elif self._failure is None:
+            elif self._failure is None and not (header.op is Op.TRIM and self._has_missed_pass):
                 with self._keeping_in_sync():
                     apply_cache_op(self.rows, header)
             if not self._is_last_rank:

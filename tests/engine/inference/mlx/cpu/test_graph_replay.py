@@ -17,9 +17,10 @@ from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, quantize_kv_cache
 from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
-from exo_cli.engine.inference.mlx.model_runner import GenericModel, Stage, StageSpec, prune_to_stage
+from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage, StageSpec, prune_to_stage
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from tests.engine.inference.mlx.test_rollback import CACHE_TYPES, run_random_rollbacks
 from tests.engine.inference.tiny_models import LAYERS
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import ALL_CONFIGS, build_tiny_model
@@ -132,6 +133,13 @@ def test_forks_do_not_overwrite_each_other(name):
             yield step(adapter, cache, int(rng.choice([1, 4])), seed=seed)
 
     assert_same(scenario, name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", sample(range(4), 1, rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5", "gpt_oss", rest=pytest.mark.accept))
+def test_programs_roll_back_like_mlx_lm(name, seed):
+    assert_same(lambda adapter, _: run_random_rollbacks(LocalModelRunner(adapter), seed, lengths=(1, 4))[1], name)
 
 
 @pytest.mark.parametrize("name", sample(["gpt_oss", "llama", "gemma4", "glm4_moe_lite"], "gpt_oss"))

@@ -1,7 +1,7 @@
 """Private copies of a prompt cache's recurrent states, which programs update in place.
 
-MLX arrays are immutable, so forks and checkpoints share them freely. A state is therefore copied before its first
-update, and again after anything has copied or replaced it.
+Other code takes MLX arrays to be immutable. A state is therefore copied before its first update and after anything has
+replaced it, and a `copy.deepcopy` of the cache gets arrays of its own.
 """
 
 import operator
@@ -11,7 +11,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.cpu.operation import numpy_view
+from exo_cli.engine.inference.mlx.cpu.operation import from_numpy, numpy_view
 
 StateSpec = tuple[tuple[int, ...], mx.Dtype] | None
 """The shape and type of an array that may be absent."""
@@ -37,7 +37,7 @@ class StateBuffers:
 
     def __init__(self, leaves: Sequence[Any], specs: Sequence[StateSpec]) -> None:
         """Give the caches their own arrays of these `specs`. An absent state starts as zeros."""
-        self.specs, self.is_private = tuple(specs), True
+        self.specs, self.is_private, self.is_padded = tuple(specs), True, False
         self.links: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self.memory: list[Any] = []
         self._arrays: list[mx.array | None] = []
@@ -46,8 +46,8 @@ class StateBuffers:
             mx.eval(old)
             new = [_copy(state, spec) for state, spec in zip(old, specs[first:], strict=False)]
             set_states(leaf, new)
-            leaf.cache = _WatchedStates(leaf.cache)
-            leaf.cache.owner = self
+            leaf.cache = _WatchedStates(leaf.cache, self)
+            self.is_padded |= leaf.left_padding is not None or leaf.lengths is not None
             self._arrays += new
             self.memory += [None if array is None else numpy_view(array) for array in new]
 
@@ -62,14 +62,31 @@ class StateBuffers:
 
 
 class _WatchedStates(list[Any]):
-    """A cache's list of states, which tells their owner when it is copied."""
+    """A cache's list of states, which can be copied and restored without giving up the buffers of their `owner`."""
 
-    owner: StateBuffers | None = None
+    def __init__(self, states: Sequence[mx.array | None], owner: StateBuffers) -> None:
+        super().__init__(states)
+        self.owner, self._buffers = owner, tuple(states)
 
     def __deepcopy__(self, _memo: object) -> list[Any]:
-        if self.owner is not None:
+        if self.owner.is_padded:  # The copy of the cache shares the padding, which is not in this list.
             self.owner.is_private = False
+        if self._is_writable():
+            return [state if state is None else from_numpy(numpy_view(state), state.dtype) for state in self]
         return [state if state is None else mx.array(state) for state in self]
+
+    def overwrite(self, states: list[Any]) -> list[Any]:
+        """Return a list with the values of `states`: this one, if its buffers can take them."""
+        if not self._is_writable() or describe(states) != describe(self):
+            return states
+        mx.eval(states)
+        for target, source in zip(self, states, strict=True):
+            if target is not None:
+                numpy_view(target)[...] = numpy_view(source)
+        return self
+
+    def _is_writable(self) -> bool:
+        return self.owner.is_private and all(map(operator.is_, self, self._buffers))
 
 
 def _copy(state: mx.array | None, spec: StateSpec) -> mx.array | None:
