@@ -1,6 +1,7 @@
 """macOS memory figures that psutil does not provide. Each function returns None on other systems."""
 
 import ctypes
+import mmap
 import struct
 import sys
 from functools import cache
@@ -8,11 +9,35 @@ from functools import cache
 _RUSAGE_INFO_V0 = 0
 # struct rusage_info_v0 in <sys/resource.h>: a UUID and ten counters, of which ri_phys_footprint is the eighth.
 _RUSAGE_FOOTPRINT = struct.Struct("=16x56xQ16x")
+_HOST_VM_INFO64 = 4
+# Revision 1 of struct vm_statistics64 in <mach/vm_statistics.h>: free, purgeable, speculative and file-backed pages.
+_VM_PAGE_COUNTS = struct.Struct("=I84xII40xI12x")
 
 
 @cache
 def _libsystem() -> ctypes.CDLL | None:
     return ctypes.CDLL("/usr/lib/libSystem.B.dylib") if sys.platform == "darwin" else None
+
+
+@cache
+def _host_port(library: ctypes.CDLL) -> int:
+    """Return the host's Mach port. Each call of mach_host_self would add a reference to it."""
+    return int(library.mach_host_self())
+
+
+def available_bytes() -> int | None:
+    """Return free memory plus what Activity Monitor calls cached files.
+
+    psutil omits the active part of the file cache, which a download or a checksum fills, and includes the inactive
+    pages of programs, which can only be compressed or swapped.
+    """
+    statistics = ctypes.create_string_buffer(_VM_PAGE_COUNTS.size)
+    n_words = ctypes.pointer(ctypes.c_uint32(_VM_PAGE_COUNTS.size // 4))
+    library = _libsystem()
+    if library is None or library.host_statistics64(_host_port(library), _HOST_VM_INFO64, statistics, n_words):
+        return None
+    free, purgeable, speculative, file_backed = _VM_PAGE_COUNTS.unpack(statistics.raw)
+    return int(free + file_backed - speculative + purgeable) * mmap.PAGESIZE  # Speculative pages are in both counts.
 
 
 def wired_limit_mb() -> int | None:

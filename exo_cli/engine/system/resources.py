@@ -41,8 +41,10 @@ def _host_memory_bytes(root: Path) -> tuple[int, int]:
         return meminfo["MemTotal:"] << 10, meminfo["MemAvailable:"] << 10
     import psutil  # slow to import, and only needed without /proc
 
-    memory = psutil.virtual_memory()
-    return int(memory.total), int(memory.available)
+    from exo_cli.engine.system import macos_memory
+
+    memory, available = psutil.virtual_memory(), macos_memory.available_bytes()
+    return int(memory.total), int(memory.available) if available is None else available
 
 
 def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:

@@ -87,6 +87,7 @@ def test_limits_above_hardware_capacity_are_ignored(tmp_path):
 
 def test_memory_falls_back_to_psutil_without_procfs(tmp_path, monkeypatch):
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=16 * GB, available=9 * GB))
+    monkeypatch.setattr("exo_cli.engine.system.macos_memory._libsystem", lambda: None)
     assert memory_bytes(tmp_path) == (16 * GB, 9 * GB)
 
 
