@@ -385,7 +385,8 @@ class RunnerSupervisor:
     def _kill_process_group(self) -> None:
         # The PID cannot be reused before it is reaped. Kill the whole group to avoid orphans.
         if self._process.poll() is None:
-            os.killpg(self.pid, signal.SIGKILL)
+            with suppress(PermissionError):  # On macOS, if the runner has become a zombie since the poll.
+                os.killpg(self.pid, signal.SIGKILL)
 
     async def _clean_up(self) -> None:
         self._kill_process_group()

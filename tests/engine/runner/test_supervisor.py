@@ -456,6 +456,22 @@ async def test_child_has_own_session_and_no_inherited_fds(tmp_path):
     assert (facts["threads"], facts["custom"]) == ("3", "yes")
 
 
+async def test_killing_a_runner_that_just_exited_is_not_an_error_on_macos(tmp_path, monkeypatch):
+    refused = []
+
+    def kill_zombie(group, number):
+        os.kill(group, number)
+        refused.append(group)
+        raise PermissionError
+
+    monkeypatch.setattr(os, "killpg", kill_zombie)
+    with trio.CancelScope() as scope:
+        async with supervise(make_host(tmp_path, "healthy")) as recorder:
+            scope.cancel()
+    assert refused == [recorder.handle.pid]
+    assert not psutil.pid_exists(recorder.handle.pid)
+
+
 @pytest.mark.long
 async def test_restarts_leak_no_fds_or_zombies(tmp_path):
     host = make_host(tmp_path, "healthy")
