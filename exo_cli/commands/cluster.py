@@ -24,7 +24,13 @@ from exo_cli.api import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.client.daemon import check_no_node_running, connect_if_running, start_detached_node, stop_node
+from exo_cli.engine.client.daemon import (
+    check_no_node_running,
+    connect_if_running,
+    start_detached_node,
+    stop_node,
+    warn_if_logout_isolates,
+)
 from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol import rpc
@@ -55,6 +61,7 @@ def start_local_node(host: Host, options: NodeOptions) -> rpc.Node:
     """Start the local node in the background and return its details."""
     item = start_detached_node(host.paths.output(), *options.argv)
     host.console.info(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
+    warn_if_logout_isolates(host.paths, options, host.console.info)
     return item
 
 

@@ -27,7 +27,7 @@ from exo_cli.api import (
 )
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
 from exo_cli.config.settings import NO_CONFIG_ENV
-from exo_cli.engine.client.daemon import check_no_node_running, start_detached_node, stop_node
+from exo_cli.engine.client.daemon import check_no_node_running, start_detached_node, stop_node, warn_if_logout_isolates
 from exo_cli.engine.client.service import (
     build_service_spec,
     create_service,
@@ -500,7 +500,7 @@ def start(
     """
     host, options = Host.of(ctx), parse_node_options(ctx.params)
     if detach:
-        _start_detached(host, options.argv)
+        _start_detached(host, options)
         return
     from exo_cli.engine.node.node import run_node
 
@@ -515,10 +515,11 @@ def _print_ready(host: Host, info: rpc.Node) -> None:
         host.console.info(f"event log: {info['log_dir']}")
 
 
-def _start_detached(host: Host, arguments: list[str]) -> None:
+def _start_detached(host: Host, options: NodeOptions) -> None:
     check_no_node_running()
     # The arguments already include the settings. Disable config so that it cannot restore overridden ones.
-    item = start_detached_node(host.paths.output(), *arguments, **{NO_CONFIG_ENV: "1"})
+    item = start_detached_node(host.paths.output(), *options.argv, **{NO_CONFIG_ENV: "1"})
+    warn_if_logout_isolates(host.paths, options, host.console.info)
     for address, reason in item["peer_errors"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
     if item.get("chaos"):

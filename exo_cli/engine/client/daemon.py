@@ -1,6 +1,7 @@
 """Start and stop background nodes: detached nodes, and solo nodes that exit with their last client."""
 
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -9,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -16,7 +18,8 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint, is_suspended, kill_hint, local_endpoint, process_state
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.paths import ensure_dir, path_error
+from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
 
 START_TIMEOUT_SECONDS = 20.0
 PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
@@ -24,6 +27,7 @@ STOP_TIMEOUT_SECONDS = 15.0
 CONFLICT_GRACE_SECONDS = 3.0
 LOG_TAIL_LINES = 10
 _LOW_DISK_BYTES = 1 << 16
+_MACOS_15_DARWIN_VERSION = 24
 
 
 class NodeProcess:
@@ -148,6 +152,20 @@ def start_detached_node(log: Path, *arguments: str, **environment: str) -> rpc.N
         if status["phase"] == "leaving":  # the node detected that its home is a copy of another node's
             raise process.wait_for_failure(STOP_TIMEOUT_SECONDS)
     return {**status, "output": str(log)}
+
+
+def warn_if_logout_isolates(paths: Paths, options: NodeOptions, report: Callable[[str], None]) -> None:
+    """Report that a detached cluster node will lose its peers, if it was started over SSH on macOS 15 or newer.
+
+    Its exemption from Local Network privacy ends with the session that started it.
+    """
+    system = os.uname()
+    if system.sysname != "Darwin" or int(system.release.partition(".")[0]) < _MACOS_15_DARWIN_VERSION:
+        return
+    if os.environ.get("SSH_CONNECTION") and paths.secret.exists():
+        install = shlex.join(["exo", "node", "service", "install", "--system", *replace(options, chaos=None).argv])
+        report("warning: macOS will block this node's access to the local network when this SSH session ends")
+        report(f"hint: exo node stop && {install}  # before you log out")
 
 
 def _wait_for_peers(client: Client) -> rpc.Node:

@@ -1,7 +1,7 @@
 """Recognition of macOS Local Network privacy denials.
 
 Since macOS 15, a process without the permission gets EHOSTUNREACH for LAN addresses. Commands run from Terminal or SSH
-and launchd daemons are exempt; launchd agents are not.
+and launchd daemons are exempt; launchd agents, and processes that outlive their SSH session, are not.
 """
 
 import errno

@@ -1,5 +1,6 @@
-"""Interrupting the start of a background node never leaves an orphan process."""
+"""Starting a background node: an interrupt never leaves an orphan process, and a Mac warns about SSH sessions."""
 
+import os
 import signal
 import sys
 import time
@@ -9,6 +10,9 @@ import psutil
 import pytest
 
 from exo_cli.engine.client import daemon
+from exo_cli.engine.system.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.paths import find_paths
 
 
 @pytest.fixture
@@ -76,3 +80,24 @@ def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
             child.wait(5)
     finally:
         signal.signal(signal.SIGINT, old_handler)
+
+
+@pytest.mark.parametrize(
+    ("system", "release", "is_ssh", "is_in_cluster", "warns"),
+    [
+        ("Darwin", "24.0.0", True, True, True),
+        ("Darwin", "23.6.0", True, True, False),
+        ("Darwin", "25.1.0", False, True, False),
+        ("Darwin", "25.1.0", True, False, False),
+        ("Linux", "26.1-custom", True, True, False),
+    ],
+)
+def test_logout_warning(monkeypatch, system, release, is_ssh, is_in_cluster, warns):
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result((system, "host", release, "", "arm64")))
+    monkeypatch.setenv("SSH_CONNECTION", "192.0.2.1 50000 192.0.2.2 22" * is_ssh)
+    paths, lines = find_paths(), []
+    if is_in_cluster:
+        write_secret(paths.secret, generate_secret())
+    daemon.warn_if_logout_isolates(paths, NodeOptions(name="my mac", chaos="drop=0.1"), lines.append)
+    hint = "hint: exo node stop && exo node service install --system '--name=my mac'  # before you log out"
+    assert lines[1:] == [hint] * warns
