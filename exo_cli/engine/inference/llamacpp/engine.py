@@ -51,6 +51,13 @@ _POLL_SECONDS_RANGE = (0.01, 0.08)
 _LOG_LEVEL_ERROR = 1
 _LOOKUP_NGRAM_TOKENS, _LOOKUP_DRAFT_TOKENS = 5, 7
 _MIN_DRAFT_PROBABILITY = 0.6
+_CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
+"""Checkpoints of sliding-window and recurrent layers per conversation, and the context that is needed to hold them.
+
+The server takes one 4 tokens before the end of a prompt and one a batch before it. With only the first, any earlier
+change prefills the whole conversation again. They use the KV cache that placement reserves for these layers as if they
+had full attention. That has no room in a short context, which keeps one.
+"""
 
 
 class LlamaCppEngine:
@@ -197,7 +204,8 @@ class LlamaCppEngine:
         else:
             params.n_batch = params.n_ubatch = CHUNK_TOKENS
         params.cache_ram_mib = 1 + (self._kv_bytes(self._context_tokens) >> 20)
-        params.cache_idle_slots, params.n_ctx_checkpoints = True, 1
+        params.cache_idle_slots = True
+        params.n_ctx_checkpoints = _CHECKPOINTS if self._context_tokens >= _MIN_CHECKPOINTS_CONTEXT_TOKENS else 1
         params.fit_params, params.warmup, params.ui, params.n_threads_http = False, False, False, 1
         params.verbosity = _LOG_LEVEL_ERROR
         # Emit special tokens as text for the output parser.
