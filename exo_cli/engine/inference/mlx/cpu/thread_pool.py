@@ -2,6 +2,16 @@
 
 Each token needs hundreds of rounds of tasks, and waking a thread takes longer than a task. Workers therefore spin for a
 few milliseconds after their last task before they sleep. They run native code without holding the GIL.
+
+Tasks use plain loads and stores. On a weakly ordered CPU such as Arm, two release-acquire pairs order them:
+
+- The submitter publishes a round with a release on the ticket, and a thread claims a task with an acquire on it. Every
+  write to the ticket is a read-modify-write, so each claim continues the release sequence and sees the round's inputs.
+- A thread reports a finished task with a release on the pending count, and the submitter acquires the count of zero.
+  The decrements also form release sequences, so it sees every task's output, and passes that on with the next round.
+
+The task array's address is read only between a claim and its decrement, when the submitter cannot change it. Compiled
+code is never modified or freed, so no worker can hold stale instructions.
 """
 
 import threading

@@ -1,14 +1,15 @@
 """The thread pool that runs CPU kernel tasks."""
 
 import gc
+import re
 import time
 
 import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.jit import LONG, compile_kernel, ir
-from exo_cli.engine.inference.mlx.cpu.thread_pool import ThreadPool, build_tasks
+from exo_cli.engine.inference.mlx.cpu.jit import LONG, compile_kernel, ir, llvm
+from exo_cli.engine.inference.mlx.cpu.thread_pool import _SCHEDULER_IR, ThreadPool, build_tasks
 
 ROUNDS = 3000
 
@@ -65,3 +66,16 @@ def test_idle_workers_sleep(add_kernel):
         time.sleep(0.5)
         assert time.process_time() - cpu_start < 0.5 * (time.monotonic() - wall_start)
         assert sums.tolist() == [iteration + 1] * 8
+
+
+def test_arm_code_acquires_and_releases():
+    """Neither x86 nor qemu on x86 would show a missing barrier. The suffix a acquires, and l releases."""
+    llvm.initialize_all_targets()
+    llvm.initialize_all_asmprinters()
+    machine = llvm.Target.from_triple("aarch64-linux-gnu").create_target_machine(features="+lse")
+    assembly = machine.emit_assembly(llvm.parse_assembly(_SCHEDULER_IR))
+    worker, submitter = (
+        set(re.findall(r"\t(ldar|cas\w*|ldadd\w*)\t", function)) for function in assembly.split("\nrun_rounds:")
+    )
+    assert worker == {"ldar", "casal", "ldaddal"}
+    assert submitter == {"ldaddl", "ldar"}
