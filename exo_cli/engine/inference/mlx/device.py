@@ -26,7 +26,8 @@ def detect_backends() -> list[str]:
     try:
         import mlx.core as mx
 
-        mx.eval(mx.zeros((1,)) + 1)
+        # CUDA compiles a gather at run time, so missing headers fail here instead of in the first forward pass.
+        mx.eval(mx.take(mx.zeros((2,)) + 1, mx.array([1, 0])))
     except (ImportError, RuntimeError, OSError) as error:
         raise EngineError(_explain_backend_error(error), "no_backend") from error
     names = ["mlx_cpu"]
