@@ -39,6 +39,10 @@ def _format_range(item: rpc.Benchmark) -> str:
     return f"{min(rates):.1f}-{max(rates):.1f}" if len(rates) > 1 else "-"
 
 
+def _format_acceptance(item: rpc.Benchmark) -> str:
+    return f"{item['accepted_draft_tokens'] / item['draft_tokens']:.0%}" if item.get("draft_tokens") else "-"
+
+
 BENCHMARK = Kind(
     "Benchmark",
     "instance",
@@ -52,6 +56,8 @@ BENCHMARK = Kind(
         Column("RANGE", _format_range),
         Column("TTFT", lambda item: _format_seconds(item["first_token_seconds"])),
         Column("ITL", lambda item: _format_seconds(item["inter_token_seconds"])),
+        Column("DRAFT", lambda item: item.get("draft", "-")),
+        Column("ACCEPTED", _format_acceptance),
         Column("ENGINE", field_formatter("engine"), wide=True),
         Column("STRATEGY", field_formatter("strategy"), wide=True),
         Column("MODEL", field_formatter("model"), wide=True),
@@ -93,6 +99,9 @@ def bench(
 
     Reports the median run of each test: tokens per second over all streams, time to first token (TTFT) and inter-token
     latency (ITL). Prompts are random, and the built-in engines ignore end-of-sequence tokens.
+
+    If the instance speculates, one stream also edits a text, without and with drafts. With a draft model or MTP head,
+    it then does the same for new prose.
 
     For a split model, a second table shows how long each rank computed and how long it waited for the network or other
     ranks. The rank that waits least is the bottleneck.

@@ -1054,7 +1054,7 @@ TABLE: "dict[str, Any]" = {
     '--headers': ('Print table headers', None),
     '--no-headers': ('Print table headers', None),
     '--endpoint': ('Node to connect to: HOST:PORT or unix:/PATH', ''),
-    '--fields': ("Fields to show in table and jsonl output; 'help' lists them", ['instance_id', 'model', 'engine', 'strategy', 'test', 'concurrency', 'prompt_tokens', 'output_tokens', 'seconds', 'tokens_per_second', 'samples', 'first_token_seconds', 'inter_token_seconds', 'ranks', 'warnings', 'help']),
+    '--fields': ("Fields to show in table and jsonl output; 'help' lists them", ['instance_id', 'model', 'engine', 'strategy', 'test', 'concurrency', 'prompt_tokens', 'output_tokens', 'seconds', 'tokens_per_second', 'samples', 'first_token_seconds', 'inter_token_seconds', 'draft', 'draft_tokens', 'accepted_draft_tokens', 'ranks', 'warnings', 'help']),
     '--color': ('When to use color', ('auto', 'always', 'never')),
     '--verbose': ('Show the underlying cause of errors', None),
     '-v': ('Show the underlying cause of errors', None),

@@ -1,5 +1,6 @@
 """`exo bench` on two nodes."""
 
+import shutil
 import sys
 
 import pytest
@@ -57,13 +58,30 @@ def test_warns_about_other_requests(home, script):
     assert "other requests" in bench(home)[-1]["warnings"][0]
 
 
+@pytest.mark.accept
+def test_measures_a_draft_model_and_skips_a_test_that_exceeds_the_context(home, tmp_path):
+    model = write_tiny_model(tmp_path / "large", "llama")
+    home.exo("place", model, "--draft", shutil.copytree(model, tmp_path / "small"), "--context", 256, seconds=120).ok()
+    *_, decode, plain, drafted = bench(home, "--concurrency", 1)
+    assert decode["warnings"] == ["the edit test does not fit in the context of 256"]
+    assert [(item["test"], item["draft"]) for item in (plain, drafted)] == [("prose", "none"), ("prose", "small")]
+    assert plain["draft_tokens"] == 0
+    assert drafted["accepted_draft_tokens"] == drafted["draft_tokens"] > 0
+
+
 @pytest.mark.parametrize(("architecture", "strategy"), [("llama", "pipeline"), ("qwen3_moe", "tensor")])
 def test_split_model_ignores_eos_and_times_its_ranks(home, nodes, tmp_path, architecture, strategy):
     is_timed = strategy == "pipeline" or sys.platform == "linux"
     model = write_tiny_model(tmp_path / "model", architecture, quantized=True, eos_token_id=list(range(256)))
     home.exo("place", model, "--strategy", strategy, "--min-nodes", 2, seconds=120).ok()
     items = bench(nodes[1], model)
-    assert [item["output_tokens"] for item in items] == [1, 5, 15]
+    assert [item["output_tokens"] for item in items] == [1, 5, 15, 5, 5]
+    assert [(item["test"], item["draft"]) for item in items[2:]] == [
+        ("decode", "none"),
+        ("edit", "none"),
+        ("edit", "lookup"),
+    ]
+    assert not any(item["draft_tokens"] for item in items[:-1])
     assert 35 <= items[0]["prompt_tokens"] <= 40
     for item in items:
         assert sorted(rank["node_name"] for rank in item["ranks"]) == ["first", "second"]

@@ -244,7 +244,7 @@ class ChatParams(ToolParams):
         report_prompt: Start the stream with a `PromptChunk`.
         stream_calls: Precede a long tool call with its header and a prefix of its arguments, as they are generated.
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
-            The self-test sets `speculative`, which allows drafts.
+            `speculative` allows drafts.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
     """
 

@@ -12,7 +12,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.protocol import rpc
 
-Phase = Literal["prefill", "decode"]
+Phase = Literal["prefill", "decode", "edit", "prose"]
 
 
 class Workload(FrozenModel):
@@ -45,12 +45,19 @@ Run = Sequence[RequestTiming]
 
 
 def summarize_runs(
-    instance: Instance, node_names: Sequence[str], test: Phase, runs: Sequence[Run], warnings: Sequence[str]
+    instance: Instance,
+    node_names: Sequence[str],
+    test: Phase,
+    runs: Sequence[Run],
+    warnings: Sequence[str],
+    *,
+    speculates: bool = False,
 ) -> rpc.Benchmark:
     """Report the run with the median throughput, so that all figures describe the same run."""
     run = sorted(runs, key=lambda each: (_throughput(test, each) or 0, -_duration(each)))[(len(runs) - 1) // 2]
     intervals = [request.decode_seconds / (request.usage.tokens - 1) for request in run if request.usage.tokens > 1]
     times = _sum_rank_times(run, len(instance.shards))
+    draft = instance.effective_draft if speculates else "none"
     return rpc.Benchmark(
         instance_id=instance.instance_id,
         model=instance.served_card.model_id,
@@ -65,6 +72,9 @@ def summarize_runs(
         samples=[_throughput(test, each) for each in runs],
         first_token_seconds=median(request.first_token_seconds for request in run),
         inter_token_seconds=median(intervals) if intervals else None,
+        draft=draft if isinstance(draft, str) else draft.model_id,
+        draft_tokens=sum(request.usage.draft_tokens for request in run),
+        accepted_draft_tokens=sum(request.usage.accepted_draft_tokens for request in run),
         ranks=[
             rpc.BenchmarkRank(
                 rank=shard.rank,
@@ -87,8 +97,11 @@ def _throughput(test: Phase, run: Run) -> float | None:
     if test == "prefill":
         tokens = sum(request.usage.prompt_tokens - request.usage.cached_tokens for request in run)
         seconds = max(request.first_token_seconds for request in run)
-    else:
+    elif test == "decode":
         tokens, seconds = sum(request.usage.tokens for request in run), _duration(run)
+    else:
+        [request] = run
+        tokens, seconds = request.usage.tokens - 1, request.decode_seconds
     return tokens / seconds if tokens > 0 and seconds > 0 else None
 
 

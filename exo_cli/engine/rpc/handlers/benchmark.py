@@ -1,6 +1,9 @@
 """The RPC handler of `exo bench`: sends synthetic requests to one instance and times them on this node."""
 
 import random
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
 
 import trio
 
@@ -32,6 +35,31 @@ _WORDS = (
     "make", "know", "take", "come", "look", "want", "give", "find", "tell", "feel", "call", "keep", "help", "show",
     "play", "move", "live", "read", "open", "walk", "good", "last", "long", "high", "next", "free", "full", "real",
 )  # fmt: skip
+_EDIT_PROMPT = """Original:
+Anna opened the bakery at five every morning. She lit the ovens, weighed the flour and set the dough by the window to \
+rise. By seven, a line formed outside, and Anna knew most of the customers by name. The teacher wanted two rolls, the \
+bus driver wanted rye bread, and the children wanted whatever had the most sugar on it. At noon, Anna swept the floor, \
+counted the coins and wrote down what she would need from the mill on the next day.
+
+The same text, with the name Anna changed to Maria:
+Maria opened the"""
+_PROSE_PROMPT = "The lighthouse keeper had not seen a ship for three weeks. One evening,"
+_MAX_TEXT_TOKENS = 96
+"""About the length of the edited text. Beyond it, greedy decoding tends to loop, which flatters prompt lookup."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Test:
+    phase: Phase
+    create_prompt: Callable[[], str]
+    max_tokens: int
+    streams: int = 1
+    allows_drafts: bool = False
+
+
+def _create_random_prompt(n_words: int) -> str:
+    """Return a new prompt, which misses the prefix cache of any engine."""
+    return "".join(f" {word}" for word in random.choices(_WORDS, k=n_words))
 
 
 class BenchmarkHandlers:
@@ -85,11 +113,12 @@ class _BenchmarkSession:
     ) -> None:
         self._node, self._generation, self._instance = node, generation, instance
         self._workload, self._emit = workload, emit
+        self._always_speculates = instance.engine != "mlx"  # Other engines cannot switch drafts off for a request.
         nodes = node.state.nodes
         self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
 
     async def run(self) -> list[rpc.Benchmark]:
-        """Run the prefill test, then a decode test for each concurrency."""
+        """Run the prefill test, a decode test for each concurrency, and those of speculation."""
         workload, context_tokens = self._workload, self._instance.context_tokens
         prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
         output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, context_tokens // 2)
@@ -97,15 +126,41 @@ class _BenchmarkSession:
         await self._emit({"type": "progress", "text": "calibrating the prompt length"})
         # Only the runner has the tokenizer. Two probes give the tokens per word and the fixed overhead.
         short, longer = [
-            (await self._time_request(words, 1, trio.current_time())).usage.prompt_tokens
-            for words in (_SHORT_PROMPT_WORDS, _PROBE_WORDS)
+            await self._count_tokens(_create_random_prompt(n)) for n in (_SHORT_PROMPT_WORDS, _PROBE_WORDS)
         ]
         self._check_length("--output-tokens", output_tokens, context_tokens - short)
         tokens_per_word = max(1, round((longer - short) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
         words = max(1, _PROBE_WORDS + (prompt_tokens - (longer or _PROBE_WORDS)) // tokens_per_word)
-        prefill = await self._run_test("prefill", 1, words, 1)
-        decode = [await self._run_test("decode", n, _SHORT_PROMPT_WORDS, output_tokens) for n in workload.concurrency]
-        return [prefill, *decode]
+        tests = [_Test("prefill", partial(_create_random_prompt, words), 1)]
+        create_short_prompt = partial(_create_random_prompt, _SHORT_PROMPT_WORDS)
+        tests += (_Test("decode", create_short_prompt, output_tokens, streams) for streams in workload.concurrency)
+        results = [await self._run_test(test) for test in tests]
+        # Only a lone stream speculates, and prompt lookup finds nothing in new prose.
+        draft = self._instance.effective_draft if 1 in workload.concurrency else "none"
+        prompts: dict[Phase, str] = {} if draft == "none" else {"edit": _EDIT_PROMPT}
+        if draft not in ("none", "lookup"):
+            prompts["prose"] = _PROSE_PROMPT
+        for phase, prompt in prompts.items():
+            if compared := await self._compare_speculation(phase, prompt, min(output_tokens, _MAX_TEXT_TOKENS)):
+                results += compared
+            else:
+                results[-1]["warnings"].append(f"the {phase} test does not fit in the context of {context_tokens}")
+        return results
+
+    async def _compare_speculation(self, phase: Phase, prompt: str, max_tokens: int) -> list[rpc.Benchmark]:
+        """Run a test without drafts, if the engine can, and with them. Return nothing if the context is too short."""
+        try:
+            if await self._count_tokens(prompt) + max_tokens > self._instance.context_tokens:
+                return []
+        except ExoError as error:
+            if error.code != "context_overflow":
+                raise
+            return []
+        modes = (True,) if self._always_speculates else (False, True)
+        return [await self._run_test(_Test(phase, lambda: prompt, max_tokens, allows_drafts=mode)) for mode in modes]
+
+    async def _count_tokens(self, prompt: str) -> int:
+        return (await self._time_request(_Test("prefill", lambda: prompt, 1), trio.current_time())).usage.prompt_tokens
 
     def _check_length(self, option: str, tokens: int, limit: int) -> None:
         if tokens > limit:
@@ -115,38 +170,40 @@ class _BenchmarkSession:
                 code="context_overflow",
             )
 
-    async def _run_test(self, test: Phase, streams: int, words: int, max_tokens: int) -> rpc.Benchmark:
-        label, n_runs = f"{test}, {format_count(streams, 'stream')}", self._workload.runs
+    async def _run_test(self, test: _Test) -> rpc.Benchmark:
+        label = f"{test.phase}, {'with drafts' if test.allows_drafts else format_count(test.streams, 'stream')}"
+        n_runs, max_tokens = self._workload.runs, test.max_tokens
         # Engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
-        await self._time_run(streams, words, min(max_tokens, _WARMUP_TOKENS))
+        await self._time_run(test if test.allows_drafts else replace(test, max_tokens=min(max_tokens, _WARMUP_TOKENS)))
         is_shared = await self._has_other_requests()
         runs, warnings = list[Run](), list[str]()
         for index in range(n_runs):
             await self._emit({"type": "progress", "text": f"{label}: run {index + 1} of {n_runs}"})
-            runs.append(await self._time_run(streams, words, max_tokens))
+            runs.append(await self._time_run(test))
             is_shared = is_shared or await self._has_other_requests()
         if is_shared:
             warnings.append("the instance served other requests during the benchmark")
-        if test == "decode" and any(request.usage.tokens < max_tokens for run in runs for request in run):
+        if test.phase != "prefill" and any(request.usage.tokens < max_tokens for run in runs for request in run):
             warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
-        if any(request.usage.draft_tokens for run in runs for request in run):
+        if not test.allows_drafts and any(request.usage.draft_tokens for run in runs for request in run):
             warnings.append("the figures include speculative decoding: place the model without --draft to exclude it")
-        return summarize_runs(self._instance, self._node_names, test, runs, warnings)
+        speculates = test.allows_drafts or self._always_speculates
+        return summarize_runs(self._instance, self._node_names, test.phase, runs, warnings, speculates=speculates)
 
-    async def _time_run(self, streams: int, words: int, max_tokens: int) -> Run:
+    async def _time_run(self, test: _Test) -> Run:
         """Run concurrent requests. The first error cancels the others and is raised."""
         timings, errors, start = list[RequestTiming](), list[ExoError](), trio.current_time()
 
         async def run_stream() -> None:
             try:
-                timings.append(await self._time_request(words, max_tokens, start))
+                timings.append(await self._time_request(test, start))
             except ExoError as error:
                 errors.append(error)
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            for _ in range(streams):
+            for _ in range(test.streams):
                 nursery.start_soon(run_stream)
         if errors:
             raise errors[0]
@@ -156,7 +213,7 @@ class _BenchmarkSession:
         tasks = (await TaskHandlers(self._node).list_all({}, None))["items"]
         return any(task["instance_id"] == self._instance.instance_id for task in tasks)
 
-    async def _time_request(self, words: int, max_tokens: int, start: float) -> RequestTiming:
+    async def _time_request(self, test: _Test, start: float) -> RequestTiming:
         first_output_at: float | None = None
 
         async def record_event(event: rpc.GenerationEvent) -> None:
@@ -164,13 +221,11 @@ class _BenchmarkSession:
             if first_output_at is None and event["type"] in {"chunk", "reasoning"}:
                 first_output_at = trio.current_time()
 
-        # A new random prompt misses the prefix cache of any engine.
-        prompt = "".join(f" {word}" for word in random.choices(_WORDS, k=words))
         request = ChatParams(
-            messages=(ChatMessage(role="user", content=prompt),),
-            sampling=Sampling(temperature=0, repetition_penalty=1, max_tokens=max_tokens),
+            messages=(ChatMessage(role="user", content=test.create_prompt()),),
+            sampling=Sampling(temperature=0, repetition_penalty=1, max_tokens=test.max_tokens),
             raw=True,
-            benchmark=True,
+            benchmark="speculative" if test.allows_drafts else True,
         )
         result = await self._generation.generate_on(self._instance, request, "exo bench", record_event)
         end = trio.current_time()

@@ -31,3 +31,11 @@ def test_engine_without_usage_gets_no_rates():
         None,
         None,
     )
+
+
+def test_edit_rate_excludes_the_prompt_and_reports_acceptance():
+    usage = Usage(tokens=9, first_token_seconds=5, seconds=7, draft_tokens=8, accepted_draft_tokens=6)
+    instance = make_instance("i-a", ("n-a",)).model_copy(update={"draft": "lookup"})
+    result = summarize_runs(instance, ("a",), "edit", [[RequestTiming(usage, 5, 7)]], (), speculates=True)
+    keys = ("tokens_per_second", "draft", "draft_tokens", "accepted_draft_tokens")
+    assert [result[key] for key in keys] == [4, "lookup", 8, 6]

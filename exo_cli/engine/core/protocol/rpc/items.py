@@ -550,14 +550,15 @@ class BenchmarkRank(RankTime):
 class Benchmark(TypedDict):
     """The median run of one test. Token counts and `tokens_per_second` are totals; latencies are medians of streams.
 
-    `samples` holds the tokens per second of every run. Rates are null if the engine reports no token counts.
+    `samples` holds the tokens per second of every run. Rates are null if the engine reports no token counts. Those of
+    `edit` and `prose` exclude the first token. `draft` is the source of drafts that the test allowed, or `none`.
     """
 
     instance_id: str
     model: str
     engine: str
     strategy: str
-    test: Literal["prefill", "decode"]
+    test: Literal["prefill", "decode", "edit", "prose"]
     concurrency: int
     prompt_tokens: int
     output_tokens: int
@@ -566,5 +567,8 @@ class Benchmark(TypedDict):
     samples: list[float | None]
     first_token_seconds: float
     inter_token_seconds: float | None
+    draft: str
+    draft_tokens: int
+    accepted_draft_tokens: int
     ranks: list[BenchmarkRank]
     warnings: list[str]
