@@ -289,6 +289,8 @@ def _run_runner(options: RunnerOptions) -> int:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     # Subprocesses must not inherit the preloaded library.
     os.environ.pop("LD_PRELOAD", None)
+    # On CUDA, MLX counts the misses of its graph and cuDNN caches for life, and raises on each after a few hundred.
+    os.environ.setdefault("MLX_ENABLE_CACHE_THRASHING_CHECK", "0")
     command_fd, report_fd = detach_stdio_pipes()
     writer = ReportWriter(report_fd)
     inbox = Inbox(command_fd, writer.send)
