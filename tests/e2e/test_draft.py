@@ -11,6 +11,7 @@ from tests.support.tiny_architectures import write_tiny_model
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.gpu_path
 def test_draft_model_is_validated_reserved_and_loaded_on_a_peer(new_home, tmp_path):
     model = write_tiny_model(tmp_path / "large", "llama")
     draft = shutil.copytree(model, tmp_path / "small")
@@ -30,7 +31,7 @@ def test_draft_model_is_validated_reserved_and_loaded_on_a_peer(new_home, tmp_pa
         home.exo("place", "fast", "--nodes", peer.show()["node_id"], "-o", "json", seconds=200).ok().item["draft"]
         == "small"
     )
-    assert "100% of" in home.exo("chat", "-m", "fast", "--max-tokens", 6, "--seed", 1, "--stats", "hello").ok().err
+    assert "100% of" in home.exo("chat", "-m", "fast", "--max-tokens", 8, "--seed", 1, "--stats", "hello").ok().err
 
     file = tmp_path / "models.toml"
     for name, actions in ((draft, ["unchanged"]), ("none", ["created", "deleted"])):

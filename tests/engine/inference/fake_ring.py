@@ -1,7 +1,9 @@
-"""Fake rings, stages and model runners for testing the protocol between ranks."""
+"""Fake rings, stages, costs and model runners for testing the protocol between ranks."""
 
+import math
 from contextlib import nullcontext
 
+from exo_cli.engine.inference.mlx.draft_costs import DraftCosts, WindowCost
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.parallel.ring import Op
 
@@ -23,6 +25,9 @@ class FakeRing:
     def receive(self):
         header, self._hidden = self._incoming.get(timeout=10)
         return header
+
+    def barrier(self):
+        self.sent.append("barrier")
 
     def guard_communication(self):
         return nullcontext()
@@ -46,6 +51,9 @@ class FakeStage:
     def forward_tokens(self, tokens, _cache):
         return tokens[..., None]
 
+    def embed(self, tokens):
+        return tokens[..., None]
+
     def forward_hidden(self, hidden, _cache):
         self._calls += 1
         if self._calls in self._fails_at:
@@ -54,6 +62,22 @@ class FakeStage:
 
     def compute_logits(self, hidden):
         return hidden
+
+
+class FixedCosts(DraftCosts):
+    """Verification costs by draft length, which no timing or loss changes."""
+
+    def __init__(self, latencies):
+        super().__init__()
+        self._latencies, self.budget = latencies, math.inf
+
+    def estimate_windows(self, *, explore):
+        return {length: WindowCost(latency, latency) for length, latency in self._latencies.items()}
+
+    def record_window(self, length, *_):
+        return self._latencies[length]
+
+    start_request = record_draft_token = lambda *_: None
 
 
 class MicrobatchRunner(LocalModelRunner):

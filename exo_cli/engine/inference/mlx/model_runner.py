@@ -5,12 +5,14 @@ Shapes: B = batch size, L = sequence length of the call, D = hidden size, V = vo
 
 import copy
 import itertools
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 import mlx.core as mx
 
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state, iter_leaf_caches
 from exo_cli.engine.inference.mlx.rank_cache import RankCache, RankMethod, advance_placeholders
@@ -31,11 +33,15 @@ class ModelRunner(Protocol):
     kv_caches: KVCacheStore
     rank_cache: RankCache
     num_microbatches: int
-    """Maximum number of decode batches in flight."""
+    """Maximum number of decode batches in flight: one per pipeline stage."""
+    max_chunk_tokens: int
+    """The longest prefill chunk that the link between the ranks allows."""
+    stage_seconds: float
+    """The time of the slowest pipeline stage in the last pass that returned; infinite without a pipeline."""
 
     @property
     def is_lazy(self) -> bool:
-        """Whether the next `decode` only builds a graph, so that it can be queued behind the previous one."""
+        """Whether `decode` takes tokens that are still being sampled, so that it can start before they are emitted."""
 
     def fork(self, cache_id: int, source: int, length: int) -> None:
         """Fork a cache from a prefix of `source` on every rank; see `KVCacheStore.fork`."""
@@ -144,7 +150,7 @@ def release_prefill_buffers() -> None:
 class LocalModelRunner:
     """A `ModelRunner` for an unsharded model."""
 
-    num_microbatches = 1
+    num_microbatches, max_chunk_tokens, stage_seconds = 1, MAX_CHUNK_TOKENS, math.inf
 
     def __init__(self, model: ModelAdapter, *, eager: bool = False) -> None:
         """Wrap a full model. `eager` means that its kernels compute immediately."""
@@ -190,6 +196,8 @@ class LocalModelRunner:
         self._steps += 1
         if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:
             mx.async_eval(cache_state(cache))  # type: ignore[no-untyped-call]  # its stub has no types
+        if self.is_lazy:
+            mx.async_eval(hidden)  # type: ignore[no-untyped-call]  # its stub has no types
         return lambda: self._model.compute_logits(positions_to_rows(hidden, n_recomputed))
 
     def finish_tasks(self, tasks: int) -> None:

@@ -116,6 +116,11 @@ class Request:
         """Whether the next token reaches the token limit."""
         return self.remaining_tokens <= 1
 
+    @property
+    def has_grammar(self) -> bool:
+        """Whether a grammar constrains the next token."""
+        return self._grammar is not None
+
     def append_token(self, token: int) -> list[ParsedOutput]:
         """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
         self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
@@ -126,7 +131,9 @@ class Request:
         if self.finish_reason is not None:  # The checkpoint held the whole response.
             self.output_tokens.append(token)
             return outputs
-        logprob = None if self._logprobs is None else self._add_bytes(self._logprobs.read(token))
+        logprob = (
+            None if self._logprobs is None else self._add_bytes(self._logprobs.read(token, len(self.output_tokens)))
+        )
         parsed = self._process_token(token, logprob)
         return outputs + (attach_tokens(parsed, GeneratedToken(token, logprob)) if self._reports_tokens else parsed)
 

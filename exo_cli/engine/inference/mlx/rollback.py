@@ -102,7 +102,7 @@ class BatchRunner:
         if n_tentative < tokens.shape[1]:
             self._recent_tokens = []
         if n_tentative:
-            self._recent_tokens += cast("list[int]", tokens[0].tolist())
+            self._recent_tokens += cast("list[list[int]]", tokens.tolist())[0]
             self._next_rope_positions = None if rope_positions is None else rope_positions + tokens.shape[1]
         return self._forward(tokens, rope_positions, n_tentative, n_lost)
 

@@ -83,19 +83,19 @@ class LogprobCollector(LogprobBuffer):
         """Report `num_top` alternatives with each token."""
         super().__init__()
         self._num_top, self._decode_token = num_top, decode_token
-        self._gathered: list[mx.array] = []
+        self._gathered: dict[int, list[mx.array]] = {}
 
-    def gather(self, logprobs: mx.array, token: mx.array) -> None:
+    def gather(self, logprobs: mx.array, token: mx.array, position: int = 0) -> None:
         """Gather the entries of `logprobs` [1, V] for the sampled `token` [1] and the top alternatives."""
-        self._gathered = [mx.take_along_axis(logprobs, token[:, None], axis=-1)]
+        gathered = self._gathered[position] = [mx.take_along_axis(logprobs, token[:, None], axis=-1)]
         if top := min(self._num_top, logprobs.shape[-1]):
             top_ids = mx.argpartition(-logprobs, top - 1, axis=-1)[:, :top]
-            self._gathered += [top_ids, mx.take_along_axis(logprobs, top_ids, axis=-1)]
+            gathered += [top_ids, mx.take_along_axis(logprobs, top_ids, axis=-1)]
         # Evaluate with the token, or this would queue behind the next decode step.
-        mx.async_eval(*self._gathered)  # type: ignore[no-untyped-call]  # its stub has no types
+        mx.async_eval(*gathered)  # type: ignore[no-untyped-call]  # its stub has no types
 
-    def read(self, token: int) -> SampledTokenLogprob:
-        [sampled_logprob], *top_columns = (cast("list[Any]", part.reshape(-1).tolist()) for part in self._gathered)
+    def read(self, token: int, position: int = 0) -> SampledTokenLogprob:
+        [sampled_logprob], *top_columns = (cast("list[Any]", part.tolist())[0] for part in self._gathered.pop(position))
         top = sorted(zip(*top_columns, strict=True), key=lambda pair: -pair[1]) if top_columns else []
         top_logprobs = tuple(
             TokenLogprob(token=token_id, text=self._decode_token(token_id), logprob=max(value, MIN_LOGPROB))
@@ -147,7 +147,7 @@ class Sampler:
             normalizer = sampling_ops.logsumexp(logits) if needs_logprobs else logits.max(axis=-1, keepdims=True)
             token = to_mlx(self._select_token(logits, position).astype(namespace(logits).uint32))
             if self._logprob_collector is not None:
-                self._logprob_collector.gather(to_mlx(logits - normalizer), token)
+                self._logprob_collector.gather(to_mlx(logits - normalizer), token, position)
         return token, to_mlx(normalizer)
 
     def _select_token(self, logits: Array, position: int) -> Array:

@@ -6,25 +6,25 @@ computed twice.
 """
 
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 import mlx.core as mx
 
-from exo_cli.engine.core.chunks import FinishReason, PrefillProgress, Usage
-from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, CacheBudget
+from exo_cli.engine.core.chunks import PrefillProgress, Usage
+from exo_cli.engine.core.models.layout import ModelLayout
+from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, MIN_CHUNK_TOKENS, CacheBudget
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
-from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.decode_batch import DecodeBatch, SampledTokens, finish_request, sample_batch
 from exo_cli.engine.inference.mlx.kv_cache_manager import KVCacheManager
-from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
+from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.mlx.request import Request
-from exo_cli.engine.inference.mlx.rollback import BatchRunner
-from exo_cli.engine.inference.mlx.sampling_ops import Array, concatenate, localize, to_mlx
 from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
@@ -33,41 +33,29 @@ from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
-SampledTokens = tuple[mx.array, mx.array]
-"""Token IDs [B] and normalizers [B, 1]. A non-finite normalizer marks a row with invalid logits."""
-
-
-def sample_batch(requests: list[Request], logits: mx.array) -> SampledTokens:
-    """Sample each request's next token from `logits` [B, V] and start evaluating asynchronously."""
-    if all(request.sampler.is_pure_greedy for request in requests):
-        sampled = requests[0].sampler.sample(logits, 0)
-    else:
-        rows = localize(logits)
-        sampled = concat_samples(*(_sample_request(row, rows[index : index + 1]) for index, row in enumerate(requests)))
-    if device.on_gpu():
-        mx.async_eval(*sampled)  # type: ignore[no-untyped-call]  # its stub has no types
-    return sampled
-
-
-def concat_samples(*sampled: SampledTokens) -> SampledTokens:
-    """Concatenate samples along the batch axis."""
-    tokens, normalizers = zip(*sampled, strict=True)
-    return concatenate(tokens), concatenate(normalizers)
-
-
-def _sample_request(request: Request, logits: Array) -> SampledTokens:
-    """Sample one request's token. On failure, store the error on the request and return a NaN normalizer."""
-    try:
-        return request.sampler.sample(logits, len(request.output_tokens))
-    except Exception as error:  # Fail only this request.
-        request.error = error
-        return mx.zeros(1, mx.uint32), mx.full((1, 1), math.nan)
-
-
 _FORWARD_OVERHEAD_TOKENS = 10
 """The fixed cost of a forward pass, in prefill tokens."""
+_GPU_FORWARD_OVERHEAD_TOKENS = 32
+"""An estimate. Twice the true value would lengthen a pipeline's prefill by a few percent."""
 _MAX_PREFILL_BATCH_CHUNKS = 2
 """Size limit for a batch of short prompts. Batching is faster overall, but every prompt waits for the whole batch."""
+
+
+def estimate_forward_overhead(layout: ModelLayout, *, on_gpu: bool) -> float:
+    """Return the fixed cost of a prefill pass, in tokens. A pass reads all experts, whereas a token uses only some."""
+    weight_bytes = sum(spec.weight_bytes for spec in layout.layers)
+    active_bytes = weight_bytes - sum(spec.inactive_bytes for spec in layout.layers)
+    dense_tokens = _GPU_FORWARD_OVERHEAD_TOKENS if on_gpu else _FORWARD_OVERHEAD_TOKENS
+    return dense_tokens * (weight_bytes / active_bytes if active_bytes > 0 else 1)
+
+
+def select_pipeline_chunk(n_tokens: int, n_stages: int, overhead_tokens: float) -> int:
+    """Return the chunk size, a power of two, with which a pipeline prefills `n_tokens` soonest.
+
+    Stages overlap only between chunks, so the time is (n_tokens / chunk + n_stages - 1) * (chunk + overhead_tokens).
+    """
+    best = math.sqrt(n_tokens * overhead_tokens / (n_stages - 1))
+    return max(MIN_CHUNK_TOKENS, 1 << int(best).bit_length())
 
 
 def select_prefill_batch(
@@ -128,174 +116,6 @@ def _extend_prefill_batch(
     return prefill_batch
 
 
-_NON_FINITE_LOGITS_MESSAGE = "the model produced NaN or infinite logits"
-
-
-class DecodeBatch:
-    """Requests that decode together, in KV cache row order. A sampling error fails only its own request.
-
-    `_sampled` holds each row's next token, and the first `_num_emitted` rows have emitted theirs. `_in_flight` is the
-    pending step of an eager runner; `_next_logits` is the step that a lazy runner queues while tokens are emitted.
-    """
-
-    def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_id: int) -> None:
-        self._model_runner, self._cache_manager = model_runner, cache_manager
-        self._batch_runner = BatchRunner(model_runner, batch_id)
-        self.requests: list[Request] = []
-        self._sampled: SampledTokens | None = None
-        self._num_emitted = 0
-        self._next_logits: mx.array | None = None
-        self._in_flight: LogitsFuture | None = None
-        self._num_unverified = 0
-
-    def __len__(self) -> int:
-        return len(self.requests)
-
-    def add_requests(self, requests: list[Request], sampled: SampledTokens) -> None:
-        """Add prefilled requests that share a cache ID, with their first tokens. No step may be in flight."""
-        self._batch_runner.add(requests[0].cache_id, len(requests))
-        for request in requests:
-            request.cache_id = 0
-        self.requests += requests
-        self._sampled = sampled if self._sampled is None else concat_samples(self._sampled, sampled)
-
-    def decode(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Start the next decode step and emit the tokens already sampled."""
-        if self._model_runner.is_lazy:
-            # Queue the next step before waiting for tokens, so that the device never idles.
-            is_last_step = not self._num_emitted and all(request.is_last_step for request in self.requests)
-            self._next_logits = None if is_last_step else self._start_forward()()
-            if self._next_logits is not None:
-                mx.async_eval(self._next_logits)  # type: ignore[no-untyped-call]  # its stub has no types
-            yield from self.emit_tokens()
-            self._sampled = None if self._next_logits is None else sample_batch(self.requests, self._next_logits)
-            self._next_logits, self._num_emitted = None, 0
-            return
-        yield from self.synchronize()
-        yield from self.emit_tokens()
-        if self.requests:
-            self._in_flight = self._start_forward()
-
-    def speculate(self, draft: list[int]) -> Iterator[tuple[str, EngineOutput]]:
-        """Verify a draft for the only request, whose tokens must all be emitted, in one forward pass.
-
-        Each position is sampled and emitted as in plain decoding, up to the first token that differs from the draft.
-        """
-        [request] = self.requests
-        logits = self._forward(mx.array([[request.output_tokens[-1], *draft]]), len(draft))()
-        request.draft_tokens += len(draft)
-        for index, draft_token in enumerate([*draft, None]):
-            request.num_computed_tokens += 1
-            self._num_unverified = len(draft) - index
-            self._sampled, self._num_emitted = sample_batch(self.requests, logits[index : index + 1]), 0
-            is_accepted = self._sampled[0].item() == draft_token
-            request.accepted_draft_tokens += is_accepted
-            yield from self.emit_tokens()
-            if not is_accepted or not self.requests:
-                break
-        self._discard_unverified()
-
-    def _discard_unverified(self) -> None:
-        if self._num_unverified:
-            self._batch_runner.discard(self._num_unverified)
-            self._num_unverified = 0
-
-    def synchronize(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Wait for the in-flight step, if any, and emit its tokens."""
-        if self._in_flight is not None:
-            logits_future, self._in_flight = self._in_flight, None
-            self._sampled, self._num_emitted = sample_batch(self.requests, logits_future()), 0
-            yield from self.emit_tokens()
-
-    def emit_tokens(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Wait for sampled tokens not yet emitted, yield their output, and remove finished requests."""
-        if self._num_emitted == len(self.requests):
-            return
-        assert self._sampled is not None, "the batch is not empty"
-        tokens, normalizers = (cast("list[Any]", localize(part).reshape(-1).tolist()) for part in self._sampled)
-        finished_rows = []
-        for index, request in enumerate(self.requests[self._num_emitted :], self._num_emitted):
-            try:
-                if not math.isfinite(normalizers[index]):
-                    raise request.error or EngineError(_NON_FINITE_LOGITS_MESSAGE)
-                for output in request.append_token(tokens[index]):
-                    yield request.task_id, output
-            except Exception as error:  # Fail only this request.
-                yield request.task_id, error
-                # Its KV cache may be corrupt, so keep it out of the prefix cache.
-                request.num_computed_tokens = 0
-                finished_rows.append(index)
-            else:
-                if request.finish_reason is not None:
-                    yield from finish_request(request, request.finish_reason)
-                    finished_rows.append(index)
-        self._num_emitted = len(self.requests)
-        self._release_rows(finished_rows)
-
-    def finish_cancelled(self) -> Iterator[tuple[str, EngineOutput]]:
-        if any(request.cancelled() for request in self.requests):
-            yield from self.synchronize()
-            finished_rows = [index for index, request in enumerate(self.requests) if request.cancelled()]
-            for index in finished_rows:
-                yield from finish_request(self.requests[index], "cancelled")
-            self._release_rows(finished_rows)
-
-    def preempt_last(self) -> Request:
-        """Remove the newest request and discard its KV cache, to be recomputed later. No step may be in flight."""
-        request = self.requests[-1]
-        request.num_computed_tokens = 0
-        self._release_rows([len(self) - 1])
-        return request
-
-    def steal_request(self, source: "DecodeBatch") -> None:
-        """Move the last request of `source` here. Both batches must be synchronized, with all tokens emitted."""
-        assert source._sampled is not None, "the batch is not empty"
-        tokens, normalizers = source._sampled
-        self.add_requests([source._detach_row(len(source) - 1)], (tokens[-1:], normalizers[-1:]))
-        self._num_emitted += 1
-
-    def _release_rows(self, finished_rows: Sequence[int]) -> None:
-        """Remove finished rows and move their KV caches into the prefix cache."""
-        for index in reversed(finished_rows):
-            self._cache_manager.release(self._detach_row(index))
-
-    def _detach_row(self, index: int) -> Request:
-        """Remove a row and its queued results. Return its request, with the KV cache detached under a new ID."""
-        self._discard_unverified()
-        remaining_rows = mx.array([row for row in range(len(self)) if row != index], mx.int32)
-        request = self.requests.pop(index)
-        request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
-        self._batch_runner.remove(index, request.cache_id)
-        self._num_emitted -= index < self._num_emitted
-        self._next_logits = (
-            None if self._next_logits is None or not self.requests else self._next_logits[remaining_rows]
-        )
-        if self._sampled is not None:
-            self._sampled = (
-                (self._sampled[0][remaining_rows], self._sampled[1][remaining_rows]) if self.requests else None
-            )
-        return request
-
-    def _start_forward(self) -> LogitsFuture:
-        assert self._sampled is not None, "the batch is not empty"
-        logits_future = self._forward(to_mlx(localize(self._sampled[0])[:, None]))
-        for request in self.requests:
-            request.num_computed_tokens += 1
-        return logits_future
-
-    def _forward(self, tokens: mx.array, n_tentative: int = 0) -> LogitsFuture:
-        positions = None
-        if any(request.rope_position != request.num_computed_tokens for request in self.requests):
-            positions = mx.array([[[request.rope_position]] for request in self.requests], mx.float32)
-        return self._batch_runner.decode(tokens, n_tentative, positions)
-
-
-def finish_request(request: Request, reason: FinishReason) -> Iterator[tuple[str, EngineOutput]]:
-    """Yield a request's buffered output and result, paired with its task ID."""
-    for output in request.finish(reason):
-        yield request.task_id, output
-
-
 def _describe_progress(request: Request) -> PrefillProgress:
     return PrefillProgress(
         prefilled_tokens=request.num_computed_tokens,
@@ -322,6 +142,7 @@ class SchedulerConfig:
     vision: "VisionEncoder | None" = None
     uses_disk: bool = False
     interleaved_chunk_tokens: int = INTERLEAVED_CHUNK_TOKENS
+    forward_overhead_tokens: float = _FORWARD_OVERHEAD_TOKENS
 
 
 class Scheduler:
@@ -340,7 +161,6 @@ class Scheduler:
         self._reset_decode_batches()
         self._prefill_tokens_since_decode = 0
         self._steps = 0
-        self._speculation = config.speculation
         self._drafter: Drafter | None = None
 
     @property
@@ -393,15 +213,15 @@ class Scheduler:
 
     @property
     def _chunk_tokens(self) -> int:
-        chunk_tokens = self._config.chunk_tokens
+        chunk_tokens = min(self._config.chunk_tokens, self._model_runner.max_chunk_tokens)
         return min(chunk_tokens, self._config.interleaved_chunk_tokens) if any(self._decode_batches) else chunk_tokens
 
-    def _next_chunk(self, request: Request) -> list[int]:
+    def _next_chunk(self, request: Request, chunk_tokens: int) -> list[int]:
         """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""
         start, tokens = request.num_computed_tokens, request.tokens
         checkpoints = self._cache_manager.checkpoint_positions.get(request, ())
         end = min(position for position in (*checkpoints, len(tokens)) if position > start)
-        end = start + self._config.budget.memory.fit_chunk(min(self._chunk_tokens, end - start), start)
+        end = start + self._config.budget.memory.fit_chunk(min(chunk_tokens, end - start), start)
         if request.images is None:
             return tokens[start:end]
         return [max(0, token) for token in tokens[start : request.images.align_chunk(start, end)]]
@@ -424,8 +244,10 @@ class Scheduler:
         """Select the next prefill batch, or none if decode has already waited for a chunk's worth of tokens."""
         decoding, chunk_tokens = self._decoding, self._chunk_tokens
         has_budget = not decoding or self._prefill_tokens_since_decode < chunk_tokens
+        # A batch is a single pass, during which the stages of a pipeline take turns.
+        batch_tokens = min(chunk_tokens, self._config.chunk_tokens // self._model_runner.num_microbatches)
         prefill_batch = (
-            select_prefill_batch(self._prefill_queue, decoding, self._cache_manager, chunk_tokens) if has_budget else []
+            select_prefill_batch(self._prefill_queue, decoding, self._cache_manager, batch_tokens) if has_budget else []
         )
         self._prefill_tokens_since_decode = self._prefill_tokens_since_decode if prefill_batch else 0
         return prefill_batch
@@ -436,7 +258,11 @@ class Scheduler:
         if not first.cache_id:
             self._cache_manager.allocate(prefill_batch)
         self._cache_manager.checkpoint_if_due(first)
-        chunks = [self._next_chunk(request) for request in prefill_batch]
+        chunk_tokens, n_stages = self._chunk_tokens, self._model_runner.num_microbatches
+        if n_stages > 1 and len(prefill_batch) == 1:
+            n_tokens, overhead_tokens = len(first.tokens) - first.cached_tokens, self._config.forward_overhead_tokens
+            chunk_tokens = min(chunk_tokens, select_pipeline_chunk(n_tokens, n_stages, overhead_tokens))
+        chunks = [self._next_chunk(request, chunk_tokens) for request in prefill_batch]
         longest = max(map(len, chunks))
         is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
         input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])
@@ -465,8 +291,7 @@ class Scheduler:
         decode_batch.add_requests(prefill_batch, sampled)
         for request in prefill_batch:
             self._prefill_queue.remove(request)
-        if not self._model_runner.is_lazy:
-            yield from decode_batch.emit_tokens()
+        yield from decode_batch.emit_tokens()
 
     def _decode(self) -> Iterator[tuple[str, EngineOutput]]:
         """Decode one token per request, overlapping each batch's forward pass with the output of the others."""
@@ -474,38 +299,62 @@ class Scheduler:
         yield from self._rebalance()
         busy = [batch for batch in self._decode_batches if batch]
         drafter = self._select_drafter()
-        for decode_batch in busy:
-            yield from decode_batch.decode() if drafter is None else self._speculate(decode_batch, drafter)
-        if len(busy) == 1:
-            yield from busy[0].synchronize()
+        if len(busy) > 1:
+            for decode_batch in busy:
+                yield from decode_batch.decode()
+        elif busy:
+            yield from self._decode_alone(busy[0]) if drafter is None else self._speculate(busy[0], drafter)
         self._steps += 1
         if self._steps % _CLEAR_EVERY_STEPS == 0:
             mx.clear_cache()
 
-    def _select_drafter(self) -> Drafter | None:
-        """Return the drafter of a request that decodes alone, if it is likely to propose a draft.
+    def _decode_alone(self, decode_batch: DecodeBatch) -> Iterator[tuple[str, EngineOutput]]:
+        yield from decode_batch.decode()
+        if not self._model_runner.is_lazy:
+            yield from decode_batch.synchronize()
 
-        A draft needs the latest token. Waiting for that in every step would leave a lazy runner's device idle.
-        """
-        decoding = self._decoding
-        if self._speculation is None or len(decoding) != 1 or not decoding[0].allows_drafts:
+    def _select_drafter(self) -> Drafter | None:
+        """Return the drafter of a request that decodes alone."""
+        decoding, config = self._decoding, self._config.speculation
+        if config is None or len(decoding) != 1 or not decoding[0].allows_drafts:
             self._drafter = None
-            return None
-        if self._drafter is None or self._drafter.request is not decoding[0]:
-            self._drafter = Drafter(decoding[0], self._speculation)
-        return self._drafter if self._drafter.is_promising() else None
+        elif self._drafter is None or self._drafter.request is not decoding[0]:
+            self._drafter = Drafter(decoding[0], config, recomputes=self._model_runner.kv_caches.recomputes_on_rollback)
+        return self._drafter
 
     def _speculate(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
-        yield from decode_batch.synchronize()
-        yield from decode_batch.emit_tokens()
-        if not decode_batch:
+        """Fill the pipeline with windows and verify the oldest, or time a plain step if no draft would pay."""
+        request = drafter.request
+        if decode_batch.unverified:
+            draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
+        elif not drafter.is_promising():
+            # A draft needs the latest token. Waiting for that in every step would leave a lazy runner's device idle.
+            yield from self._time_step(decode_batch, drafter)
             return
-        if draft := drafter.propose():
-            # The cache grows faster than `_preempt_if_needed` assumes.
-            self._cache_manager.reserve_draft(drafter.request.num_computed_tokens + len(draft))
-            yield from decode_batch.speculate(draft)
         else:
-            yield from decode_batch.decode()
+            yield from decode_batch.synchronize()
+            if not (draft := drafter.propose() if decode_batch else []):
+                yield from self._decode_alone(decode_batch) if decode_batch else ()
+                return
+        # The cache grows faster than `_preempt_if_needed` assumes.
+        while draft and self._cache_manager.reserve_draft(
+            request.num_computed_tokens + len(decode_batch.unverified) + len(draft), decode_batch.n_in_flight + 1
+        ):
+            decode_batch.start_window(draft)
+            draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
+        n_accepted = request.accepted_draft_tokens
+        yield from decode_batch.verify_window()
+        drafter.record_verification(
+            request.accepted_draft_tokens - n_accepted, decode_batch.n_lost, self._model_runner.stage_seconds
+        )
+
+    def _time_step(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
+        """Decode a plain step, and record its time unless other work has a share in it."""
+        is_plain, length = not (self._prefill_queue or decode_batch.n_lost), len(drafter.request.output_tokens)
+        start_time = time.perf_counter()
+        yield from self._decode_alone(decode_batch)
+        if is_plain and decode_batch and len(drafter.request.output_tokens) > length:
+            drafter.costs.record_step(time.perf_counter() - start_time)
 
     def _preempt_if_needed(self) -> Iterator[tuple[str, EngineOutput]]:
         """Preempt the newest requests while the KV caches exceed the available memory."""

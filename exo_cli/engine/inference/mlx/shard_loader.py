@@ -31,8 +31,8 @@ from exo_cli.engine.inference.mlx.model_runner import (
     StageSpec,
 )
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
-from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig
-from exo_cli.engine.inference.mlx.speculation import CpuAttentionCost, SpeculationConfig, estimate_verify_costs
+from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig, estimate_forward_overhead
+from exo_cli.engine.inference.mlx.speculation import SpeculationConfig
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
 from exo_cli.engine.system.resources import usable_cpu_count
@@ -122,10 +122,7 @@ class ShardLoader:
         config, instance, folder = self._config, self._config.instance, self._folder
         speculation = vision = profiler = None
         if instance.effective_draft != "none":
-            draft_model = self._load_draft_model(cancelled)
-            costs = estimate_verify_costs(self._model, fast_kernels=self.precision.fast_kernels)
-            layout = None if self._all_on_gpu else instance.model_card.layout
-            speculation = SpeculationConfig(costs, draft_model, CpuAttentionCost(layout) if layout else None)
+            speculation = SpeculationConfig(draft_model=self._load_draft_model(cancelled))
         if supports_image_input(folder.config):
             from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
@@ -149,8 +146,6 @@ class ShardLoader:
         chunk_tokens = budget.memory.chunk_tokens
         if not instance.model_card.layout:  # No workspace was reserved for larger chunks.
             chunk_tokens = min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS)
-        if not self._all_on_gpu and _tensor_parallel_size(instance) == 1:  # Stages overlap only between chunks.
-            chunk_tokens = max(MIN_CHUNK_TOKENS, chunk_tokens >> (len(instance.shards) - 1).bit_length())
         limits = SchedulerConfig(
             instance.context_tokens,
             chunk_tokens,
@@ -160,6 +155,7 @@ class ShardLoader:
             vision=vision,
             uses_disk=self._uses_disk,
             interleaved_chunk_tokens=max(MIN_CHUNK_TOKENS, budget.memory.chunk_tokens // 4),
+            forward_overhead_tokens=estimate_forward_overhead(budget.memory.layout, on_gpu=self._all_on_gpu),
         )
         return LeaderShard(
             runner, self._tokenizer, limits, folder.sampling, folder.supports_batching, profiler, legacy_prefixes

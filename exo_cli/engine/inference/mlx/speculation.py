@@ -1,27 +1,26 @@
 """Draft tokens for speculative decoding, from prompt lookup or a draft model.
 
-`DecodeBatch.speculate` verifies a draft with the request's own sampler, so drafts affect only speed. Draft lengths come
-from acceptance rates and fixed cost estimates, never from timings, so that a seeded request is reproducible.
+`DecodeBatch` verifies a draft with the request's own sampler, so drafts affect only speed and rounding. A window is the
+input of one such forward pass: a draft and the token before it. A pipeline can have several in flight, in which case
+that token is itself a guess (PipeInfer, arXiv:2407.11798).
 """
 
 import sys
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from itertools import accumulate, cycle, islice
+from math import prod
 from operator import mul
-from typing import Any, cast
+from typing import cast
 
 import mlx.core as mx
 
-from exo_cli.engine.core.models.layout import ModelLayout
-from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.draft_costs import MAX_DRAFT_TOKENS, DraftCosts, WindowCost
 from exo_cli.engine.inference.mlx.draft_model import DraftModel
 from exo_cli.engine.inference.mlx.request import Request
 
-VerifyCosts = Mapping[int, float]
-"""The draft lengths to choose from, and the time to verify each, in decode steps."""
-MAX_DRAFT_TOKENS = 7
+MAX_WINDOWS = 4
 _MIN_SPEEDUP = 1.12
 """The expected speedup that justifies a draft. The margin covers errors in the estimates."""
 _LEARNING_RATE = 0.08
@@ -31,57 +30,27 @@ _MAX_NGRAM_TOKENS = 32
 _MODEL_PRIOR = 0.75
 _PROBE_INTERVAL_TOKENS = 48
 """How often a draft model that has backed off is tried again."""
-_BYTES_PER_MULTIPLY = 0.5
-"""The weights that a CPU core reads in the time of one multiply-add in attention."""
-
-
-def estimate_verify_costs(model: Any, *, fast_kernels: bool) -> VerifyCosts:
-    """Estimate the verification costs of a model on this device."""
-    if not device.on_gpu() and not device.has_cpu_kernels():
-        token_cost = 0.8
-    elif any("Switch" in type(module).__name__ for module in model.modules()):
-        # Each position reads its own experts, and a captured step has little other cost to share.
-        token_cost = 0.6 if fast_kernels else 0.5
-    elif fast_kernels:
-        return {3: 1.3, MAX_DRAFT_TOKENS: 2.0}  # Up to four positions, reading the weights takes most of the time.
-    else:
-        token_cost = 0.2 if device.on_gpu() else 0.5
-    return {length: 1.1 + token_cost * length for length in (1, 3, MAX_DRAFT_TOKENS)}
-
-
-class CpuAttentionCost:
-    """Adjusts verification costs to the context. On a CPU, each position of a draft repeats attention's arithmetic."""
-
-    def __init__(self, layout: ModelLayout) -> None:
-        self._weight_bytes = max(1, sum(spec.weight_bytes - spec.inactive_bytes for spec in layout.layers))
-        self._layers = Counter(spec.attention for spec in layout.layers if spec.attention)
-
-    def adjust(self, costs: VerifyCosts, context_tokens: int) -> VerifyCosts:
-        first = further = 0.0  # The attention of one position, relative to the time for the weights.
-        for attention, count in self._layers.items():
-            keys = count * min(context_tokens, attention.window or context_tokens) / self._weight_bytes
-            # A latent vector serves as both key and value.
-            arithmetic = (
-                _BYTES_PER_MULTIPLY * attention.n_heads * attention.kv_size * (1 + bool(attention.expanded_size))
-            )
-            first += keys * max(arithmetic, 2 * attention.n_kv_heads * attention.kv_size)
-            further += keys * arithmetic
-        return {length: (cost + first + length * further) / (1 + first) for length, cost in costs.items()}
+_STALL_COST = 0.25
+"""The charge for interrupting a lazy runner's lookahead, when the latest token then rules out a draft."""
+_VERBATIM_TOKENS = 16
+"""After this many correct predictions in a row, the response is taken to be copying text."""
+_CREDIT_PER_PREDICTION = 0.125
+"""What each correct prediction of the current run adds to the budget, so that a debt does not hold up a long copy."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpeculationConfig:
-    """The target model's verification costs, and its draft model if it has one."""
+    """What speculation costs on an instance, and its draft model if it has one."""
 
-    costs: VerifyCosts
+    costs: DraftCosts = field(default_factory=DraftCosts)
     draft_model: DraftModel | None = None
-    attention_cost: CpuAttentionCost | None = None
 
 
 class PromptLookup:
     """Predicts that the longest repeated suffix of a sequence continues as it did the last time.
 
     Every prediction is scored, drafted or not, so the acceptance rates stay current while speculation is backed off.
+    `n_correct` is the length of the current run of correct predictions.
     """
 
     def __init__(self, tokens: Sequence[int]) -> None:
@@ -89,19 +58,21 @@ class PromptLookup:
         # With one character per token, `str.rfind` does the search and no index is needed.
         self._text = "".join(chr(token % sys.maxunicode) for token in tokens)
         self._rates = list(_LOOKUP_PRIORS)
+        self.n_correct = 0
         self._find_match()
 
     def append(self, token: int) -> None:
         """Score the current prediction and extend the sequence."""
-        if bucket := self._bucket(0):
-            self._rates[bucket] += _LEARNING_RATE * ((token == self.tokens[self._match_end]) - self._rates[bucket])
+        is_correct = self._match_length > 0 and token == self.tokens[self._match_end]
+        self.n_correct = self.n_correct + 1 if is_correct else 0
+        self._rates[self._bucket(0)] += _LEARNING_RATE * (is_correct - self._rates[self._bucket(0)])
         self.tokens.append(token)
         self._text += chr(token % sys.maxunicode)
         self._find_match()
 
-    def acceptance_rates(self) -> list[float]:
+    def acceptance_rates(self, length: int = MAX_DRAFT_TOKENS) -> list[float]:
         """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
-        return [self._rates[self._bucket(offset)] for offset in range(MAX_DRAFT_TOKENS)]
+        return [self._rates[self._bucket(offset)] for offset in range(length)]
 
     def propose(self, length: int) -> list[int]:
         """Return the tokens after the match, repeating them if they reach the end of the sequence."""
@@ -121,14 +92,17 @@ class PromptLookup:
 class Drafter:
     """Proposes one request's drafts, from the source and of the length with the best expected speedup."""
 
-    def __init__(self, request: Request, config: SpeculationConfig) -> None:
-        self.request, self._costs, self._model = request, config.costs, config.draft_model
-        if config.attention_cost:
-            self._costs = config.attention_cost.adjust(config.costs, len(request.prompt) + len(request.output_tokens))
+    def __init__(self, request: Request, config: SpeculationConfig, *, recomputes: bool = False) -> None:
+        """`recomputes` means that a rejection makes the accepted part of its window run again."""
+        self.request, self.costs, self._model = request, config.costs, config.draft_model
+        self._recomputes = recomputes
         self._lookup = PromptLookup(request.prompt + request.output_tokens)
         self._model_rate = _MODEL_PRIOR
         self._model_draft: list[int] = []
         self._next_probe = 0
+        self._windows: dict[int, WindowCost] = {}
+        self._length, self._start_time = 0, 0.0
+        self.costs.start_request()
 
     def is_promising(self) -> bool:
         """Whether the tokens emitted so far justify a draft."""
@@ -137,9 +111,46 @@ class Drafter:
     def propose(self) -> list[int]:
         """Return a draft that continues the request's tokens, or none if plain decoding should be faster."""
         length, model = self._plan()
-        if model is None:
-            return self._lookup.propose(length)
-        position = len(self.request.output_tokens)
+        draft = self._lookup.propose(length) if model is None else self._run_model(model, length)
+        self._length, self._start_time = len(draft), time.perf_counter()
+        self.costs.budget -= self._windows[length].latency - 1 if draft else _STALL_COST * (model is None)
+        return draft
+
+    def propose_window(self, unverified: Sequence[int], n_in_flight: int) -> list[int]:
+        """Return a window to send behind the `unverified` tokens, if it would keep an idle pipeline stage busy."""
+        self._update()
+        # A length has no stage time until it has run alone, which the window in flight may be doing now.
+        windows = {length: cost for length, cost in self._windows.items() if cost.stage < cost.latency}
+        start = len(unverified) + 1
+        tokens = self._lookup.propose(start + MAX_DRAFT_TOKENS)
+        if self._length not in windows or tokens[: start - 1] != list(unverified):
+            return []
+        rates = self._lookup.acceptance_rates(len(tokens))
+        expected_tokens = _count_expected_tokens(rates[start:])
+        lengths = [length for length in windows if start + length < self.request.remaining_tokens]
+        if not (length := max(lengths, key=lambda each: expected_tokens[each] / windows[each].stage, default=0)):
+            return []
+        (latency, stage), p_needed = windows[length], prod(rates[:start])
+        # Windows beyond one round trip would only queue. A stale one delays the next pass by about half a stage.
+        depth = min(MAX_WINDOWS, max(2, int(latency / stage + 0.25)))
+        if n_in_flight >= depth or p_needed * (latency - stage) < (1 - p_needed) * stage / 2:
+            return []
+        self.costs.budget -= stage
+        self._start_time = 0.0
+        return tokens[start - 1 : start + length]
+
+    def record_verification(self, n_accepted: int, n_recomputed: int, stage_seconds: float) -> None:
+        """Account for the oldest window, whose tokens have just been emitted."""
+        self.costs.budget += n_accepted
+        if not self._length or (cost := self._windows.get(self._length)) is None:
+            return
+        self.costs.budget -= n_recomputed * (cost.latency - 1) / self._length
+        if self._start_time:
+            seconds, self._start_time = time.perf_counter() - self._start_time, 0.0
+            self.costs.budget += cost.latency - self.costs.record_window(self._length, seconds, stage_seconds)
+
+    def _run_model(self, model: DraftModel, length: int) -> list[int]:
+        position, start_time = len(self.request.output_tokens), time.perf_counter()
 
         def sample(logits: mx.array, offset: int) -> int:
             return cast("int", self.request.draft_sampler.sample(logits, position + offset)[0].item())
@@ -147,35 +158,49 @@ class Drafter:
         self._model_draft = model.propose(self._lookup.tokens, length, sample, len(self.request.prompt))
         if self._model_draft:
             self._next_probe = position + _PROBE_INTERVAL_TOKENS
+            self.costs.record_draft_token((time.perf_counter() - start_time) / length)
+            self.costs.budget -= length * self.costs.estimate_draft_token(model.token_cost)
         return list(self._model_draft)
 
     def _plan(self) -> tuple[int, DraftModel | None]:
         """Return the draft length, and the model to draft with or None for prompt lookup."""
-        self._score_new_tokens()
+        self._update()
+        if self.costs.budget + _CREDIT_PER_PREDICTION * self._lookup.n_correct < 0:
+            return 0, None
         speedup, length = self._select_length(self._lookup.acceptance_rates(), 0.0)
         model = self._model
         if model is not None and len(self._lookup.tokens) + MAX_DRAFT_TOKENS <= model.context_tokens:
             is_probe = len(self.request.output_tokens) >= self._next_probe
-            rate = max(self._model_rate, _MODEL_PRIOR * is_probe)
-            model_speedup, model_length = self._select_length([rate] * MAX_DRAFT_TOKENS, model.token_cost)
+            rates = [max(self._model_rate, _MODEL_PRIOR * is_probe)] * MAX_DRAFT_TOKENS
+            model_speedup, model_length = self._select_length(rates, self.costs.estimate_draft_token(model.token_cost))
             if model_length and (model_speedup > max(speedup, _MIN_SPEEDUP) or (is_probe and speedup < _MIN_SPEEDUP)):
                 return model_length, model
         return length if speedup >= _MIN_SPEEDUP else 0, None
 
-    def _score_new_tokens(self) -> None:
-        for token in self.request.output_tokens[len(self._lookup.tokens) - len(self.request.prompt) :]:
+    def _update(self) -> None:
+        """Score the predictions for the tokens emitted since the last call, and refresh the costs."""
+        new_tokens = self.request.output_tokens[len(self._lookup.tokens) - len(self.request.prompt) :]
+        for token in new_tokens:
             self._lookup.append(token)
             if self._model_draft:
                 is_accepted = token == self._model_draft[0]
                 self._model_rate += _LEARNING_RATE * (is_accepted - self._model_rate)
                 self._model_draft = self._model_draft[1:] if is_accepted else []
+        self.costs.advance(len(self._lookup.tokens), len(new_tokens))
+        self._windows = self.costs.estimate_windows(explore=self._lookup.n_correct >= _VERBATIM_TOKENS)
 
     def _select_length(self, rates: list[float], token_cost: float) -> tuple[float, int]:
         """Return the best expected speedup and its draft length, within the request's token limit."""
-        expected_tokens = list(accumulate(accumulate(rates, mul), initial=1.0))
-        options = (
-            (expected_tokens[length] / (cost + length * token_cost), length)
-            for length, cost in self._costs.items()
-            if length < self.request.remaining_tokens
-        )
-        return max(options, default=(0.0, 0))
+        expected_tokens, options = _count_expected_tokens(rates), [(0.0, 0)]
+        for length, (latency, _) in self._windows.items():
+            cost = latency + length * token_cost
+            if self._recomputes:  # The positions that yield a token, except when the whole draft is accepted.
+                cost += (expected_tokens[length] - (length + 1) * prod(rates[:length])) * (latency - 1) / length
+            if length < self.request.remaining_tokens:
+                options.append((expected_tokens[length] / cost, length))
+        return max(options)
+
+
+def _count_expected_tokens(rates: Sequence[float]) -> list[float]:
+    """Return the tokens that a verification yields on average, for each draft length from 0."""
+    return list(accumulate(accumulate(rates, mul), initial=1.0))

@@ -9,6 +9,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.gguf import convert_gguf
 from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, Stage, StageSpec
@@ -129,6 +130,8 @@ def test_nan_logits_fail_only_affected_request(tmp_path, folder):
 
 
 def test_each_prefill_chunk_reports_progress(child):
+    if device.on_gpu():
+        pytest.skip("a GPU prefills this context in one chunk")
     child.submit("t", "new to it " * 20, temperature=0, max_tokens=2)
     child.wait_for_done("t")
     steps = [count_tokens(report) for report in child.reports if isinstance(report, Step)]

@@ -183,7 +183,7 @@ def collect_logprobs(model_tokenizer):
         params = ChatParams(messages=(HELLO,), top_logprobs=0, **params)
         request, outputs = Request("t-1", params, lambda: False, model_tokenizer, 5000), []
         for token in model_tokenizer.encode(text):
-            request.sampler.sample(mx.zeros((1, 300)), 0)
+            request.sampler.sample(mx.zeros((1, 300)), len(request.output_tokens))
             outputs += request.append_token(token)
             if request.finish_reason:
                 break
@@ -303,6 +303,6 @@ def test_logprobs_of_partial_characters_have_their_bytes(model_tokenizer):
     params = ChatParams(messages=(HELLO,), sampling=Sampling(temperature=0), top_logprobs=1)
     request, logprobs = Request("t-1", params, lambda: False, model_tokenizer, 5000), []
     for token in model_tokenizer.encode("\u20ac"):
-        request.sampler.sample(mx.zeros((1, 260)).at[0, token].add(1), 0)
+        request.sampler.sample(mx.zeros((1, 260)).at[0, token].add(1), len(request.output_tokens))
         logprobs += (entry for output in request.append_token(token) for entry in output.logprobs)
     assert [(entry.data, entry.top[0].data) for entry in logprobs] == [((byte,),) * 2 for byte in "\u20ac".encode()]

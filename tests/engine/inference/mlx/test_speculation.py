@@ -12,10 +12,10 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
 from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx.scheduler import Scheduler
-from exo_cli.engine.inference.mlx.speculation import CpuAttentionCost, Drafter, PromptLookup, SpeculationConfig
+from exo_cli.engine.inference.mlx.speculation import Drafter, PromptLookup, SpeculationConfig
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
-from tests.engine.core.placement.test_runtime_memory import GIB, make_4bit_card
+from tests.engine.inference.fake_ring import FixedCosts
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, write_model
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.rank_worker import load_stage
@@ -39,7 +39,7 @@ def chat(**sampling):
 
 def enable_speculation(server, draft_model=None):
     server.runner.clear()
-    config = replace(server.scheduler._config, speculation=SpeculationConfig(COSTS, draft_model))
+    config = replace(server.scheduler._config, speculation=SpeculationConfig(FixedCosts(COSTS), draft_model))
     server.scheduler = Scheduler(server.runner, server.scheduler._tokenizer, config)
     return server
 
@@ -143,7 +143,7 @@ def test_lookup_continues_the_longest_match():
 
 def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
     request = Server(llama).submit(chat(max_tokens=900))
-    drafter, drafts = Drafter(request, SpeculationConfig(COSTS)), []
+    drafter, drafts = Drafter(request, SpeculationConfig(FixedCosts(COSTS))), []
     noise = random.Random(0).choices(range(10), k=800)
     for token in noise + noise[:20]:
         request.output_tokens.append(token)
@@ -156,11 +156,11 @@ def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
 def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
     server = Server(llama)
-    # One token repeats until the penalty outweighs its bias, which ends a draft midway.
+    # One token repeats until the penalty outweighs its bias. That ends a long draft, which is tried at any cost.
     [token] = server.scheduler._tokenizer.encode("a")
-    params = chat(max_tokens=26, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 32.0),)})
+    params = chat(max_tokens=40, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 52.0),)})
     plain, card = server.run(params), card_from_folder(llama, "m", "folder")
-    child = partial(RunnerProcess, env=blas_environment(llama.parent, 1))  # Without kernels, drafts rarely pay.
+    child = partial(RunnerProcess, env=blas_environment(llama.parent, 1))
     with ExitStack() as stack:
         group = RunnerGroup(
             stack, llama, 2, child=child, precisions=["stored"] * 2, strategy=strategy, model_card=card, draft="lookup"
@@ -170,9 +170,3 @@ def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
         assert group.text("t-1") == server.texts[plain.task_id]
         assert 0 < usage.accepted_draft_tokens < usage.draft_tokens
         group.stop()
-
-
-def test_drafts_cost_more_on_a_cpu_as_the_context_grows():
-    cost = CpuAttentionCost(make_4bit_card("zai-org/GLM-4.7-Flash", 16 * GIB).layout)
-    assert cost.adjust(COSTS, 0) == COSTS
-    assert COSTS[7] < cost.adjust(COSTS, 1000)[7] < 7 < cost.adjust(COSTS, 30_000)[7] < 8

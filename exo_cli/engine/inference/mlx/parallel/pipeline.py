@@ -5,6 +5,7 @@ micro-batch per rank to keep all ranks busy. A rank that fails sends FAILED inst
 protocol until CLEAR, so that no rank blocks forever.
 """
 
+import time
 from collections import deque
 from dataclasses import replace
 from typing import Any
@@ -16,9 +17,16 @@ from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Op, Ring
 
+_MAX_INT32 = (1 << 31) - 1
+
 
 def shard_model(_model: Any, _ring: Ring) -> None:
     """Do nothing: pipeline parallelism does not split individual layers."""
+
+
+def _add_stage_time(header: FrameHeader, start_time: float) -> FrameHeader:
+    microseconds = min(round((time.perf_counter() - start_time) * 1e6), _MAX_INT32)
+    return replace(header, stage_microseconds=max(header.stage_microseconds, microseconds))
 
 
 class Leader(LeaderRank):
@@ -38,9 +46,10 @@ class Leader(LeaderRank):
             self._receive_result()
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
+        start_time = time.perf_counter()
         hidden = self._stage.forward_tokens(tokens, cache)
         mx.eval(hidden, cache_state(cache))
-        self._ring.send(header, hidden)
+        self._ring.send(_add_stage_time(header, start_time), hidden)
         result_slot: list[mx.array | EngineError] = []
         if header.needs_logits:
             self._pending_results.append(result_slot)
@@ -57,6 +66,7 @@ class Leader(LeaderRank):
     def _receive_result(self) -> None:
         """Receive the final hidden states [B, 1, D], or the error, of the oldest in-flight forward pass."""
         reply = self._ring.receive()
+        self.stage_seconds = reply.stage_microseconds / 1e6
         self._pending_results.popleft().append(
             self._ring.receive_hidden(reply, self._stage.hidden_size)
             if reply.op is Op.COMPUTE
@@ -73,7 +83,9 @@ class Follower(FollowerRank):
         if header.op is Op.COMPUTE:
             incoming = self._ring.receive_hidden(header, self._stage.hidden_size)
             try:
+                start_time = time.perf_counter()
                 hidden = None if self._failure else self._run_layers(incoming, header)
+                reply = _add_stage_time(header, start_time)
             except Exception as error:  # The other ranks block until this one sends something.
                 self._failure = error
             if self._failure is not None:
@@ -83,7 +95,7 @@ class Follower(FollowerRank):
         elif header.needs_logits:
             # Rank 0 may also be sending, so a blocking send could deadlock.
             self._ring.send(
-                reply if hidden is None else replace(header, rows=len(hidden), positions=1), hidden, blocking=False
+                reply if hidden is None else replace(reply, rows=len(hidden), positions=1), hidden, blocking=False
             )
 
     def _run_layers(self, incoming: mx.array, header: FrameHeader) -> mx.array:

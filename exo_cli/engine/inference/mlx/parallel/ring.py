@@ -9,6 +9,7 @@ a dtype, so the header records it.
 """
 
 import json
+import math
 import os
 import sys
 import threading
@@ -24,6 +25,7 @@ from typing import TYPE_CHECKING, Any, cast
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
 from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
@@ -82,6 +84,7 @@ class FrameHeader:
     STOP_TIMER returns with the compute time of rank `target`: `source` seconds (-1: unknown), `positions` microseconds.
 
     COMPUTE is followed by `rows` x `positions` hidden states. It uses the cache of `batch` if `target` is 0.
+    In a pipeline, `stage_microseconds` is the time of the slowest stage so far.
     TRIM discards the last `positions` of that cache. For `tentative` and `recomputed`, see `ModelRunner.decode`.
     BROADCAST and GATHER are followed by a `RankCache` call as JSON. GATHER returns to rank 0 with each rank's result.
     IMAGE_INPUT is followed by field `target` of the next COMPUTE's `ImageInputs`, [`rows`, `positions`, `source`].
@@ -97,6 +100,7 @@ class FrameHeader:
     dtype_index: int = 0
     tentative: int = 0
     recomputed: int = 0
+    stage_microseconds: int = 0
 
     def select_outputs(self, hidden: mx.array) -> mx.array:
         """Return the positions of [B, L, D] that need logits, as [N, 1, D]: the last in prefill, all in decode."""
@@ -182,6 +186,11 @@ class Ring:
         self._votes.append((vote, result))
         return result
 
+    def barrier(self) -> None:
+        """Block, without involving a GPU, until every rank has called this."""
+        with self.guard_communication(self._previous):
+            self._channel.all_agree(True)
+
     def repeat_votes(self) -> None:
         """Cast the votes of loading again, for the ranks of a new group. Raises GroupLostError if a result changed."""
         votes, self._votes = self._votes, []
@@ -229,14 +238,14 @@ class Ring:
 class LeaderRank(ABC):
     """Base class for rank 0: replicates KV cache operations to all ranks. Subclasses provide the forward pass."""
 
-    is_lazy = False
-    num_microbatches = 1
+    num_microbatches, max_chunk_tokens, stage_seconds = 1, MAX_CHUNK_TOKENS, math.inf
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
         self._stage, self._ring = stage, ring
         self.kv_caches = KVCacheStore(stage.new_cache, allows_padded_prefill=stage.allows_padded_prefill)
         self.rank_cache = RankCache(self.kv_caches, lambda: stage.placeholders)
         self._headroom_bytes, self._headroom_expiry = 0, 0.0
+        self.is_lazy = device.on_gpu()
 
     @abstractmethod
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
@@ -347,6 +356,7 @@ class LeaderRank(ABC):
 
     def finish_tasks(self, tasks: int) -> None:
         """Send END with the number of finished tasks, releasing the other ranks from `follow`."""
+        self._drain_results()
         self._ring.send(FrameHeader(Op.END, tasks))
         mx.clear_cache()
 

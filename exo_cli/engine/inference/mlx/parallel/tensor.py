@@ -6,16 +6,22 @@ group.
 """
 
 import copy
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import mlx.core as mx
 
+from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Ring
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 
+_MAX_LAYER_SECONDS, _FIRST_CHUNK_TOKENS = 1.0, 256
+"""Metal aborts a command buffer that waits about 5 s, so on a GPU each prefill pass sizes the next for the link."""
 _HEAD_COUNTS = ("n_heads", "num_heads", "num_attention_heads", "num_k_heads", "num_v_heads")
 _KV_HEAD_COUNTS = ("n_kv_heads", "num_kv_heads", "num_key_value_heads")
 
@@ -48,10 +54,23 @@ def shard_model(model: Any, ring: Ring) -> None:
 class Leader(LeaderRank):
     """Rank 0 of a tensor-parallel group, which also computes the embeddings and logits."""
 
+    def __init__(self, stage: Stage, ring: Ring) -> None:
+        super().__init__(stage, ring)
+        if self.is_lazy:
+            self.max_chunk_tokens = _FIRST_CHUNK_TOKENS
+
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
         hidden = self._stage.embed(tokens)
+        with _guard_group(self._ring) if self.is_lazy else nullcontext():
+            mx.eval(hidden)  # On a GPU, this is the wait for the previous step's all-reduces.
         self._ring.send(header, hidden)
-        hidden = _run_layers(self._stage, self._ring, hidden, cache)
+        _await_ranks(self._ring, header)
+        start_time = time.perf_counter()
+        hidden = _run_layers(self._stage, self._ring, hidden, cache, waits=bool(header.target) or not self.is_lazy)
+        if self.is_lazy and header.target and tokens.size >= MIN_CHUNK_TOKENS:
+            layer_seconds = (time.perf_counter() - start_time) / max(1, len(cache))
+            n_tokens = max(MIN_CHUNK_TOKENS, int(tokens.size * _MAX_LAYER_SECONDS / layer_seconds))
+            self.max_chunk_tokens = 1 << (n_tokens.bit_length() - 1)
         return lambda: self._stage.compute_logits(header.select_outputs(hidden))
 
 
@@ -63,17 +82,30 @@ class Follower(FollowerRank):
         hidden = self._ring.receive_hidden(header, self._stage.hidden_size)
         if not self._is_last_rank:
             self._ring.send(header, hidden)
-        _run_layers(self._stage, self._ring, hidden, self._select_cache(header))
+        _await_ranks(self._ring, header)
+        _run_layers(self._stage, self._ring, hidden, self._select_cache(header), waits=True)
 
 
-def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache) -> mx.array:
+def _await_ranks(ring: Ring, header: FrameHeader) -> None:
+    """Keep a GPU from waiting for a rank that is still idle or busy with its caches, which only precedes a prefill."""
+    if header.target:
+        ring.barrier()
+
+
+def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache, *, waits: bool) -> mx.array:
     """Run all layers. Every rank must evaluate the same arrays so that their all-reduce calls match up."""
+    with _guard_group(ring):
+        hidden = stage.forward_hidden(hidden, cache)
+        (mx.eval if waits else mx.async_eval)(hidden, cache_state(cache))
+    return hidden
+
+
+@contextmanager
+def _guard_group(ring: Ring) -> Iterator[None]:
     try:
         with ring.guard_communication():
-            hidden = stage.forward_hidden(hidden, cache)
-            mx.eval(hidden, cache_state(cache))
+            yield
     except GroupLostError:
         raise
     except Exception as error:  # Any failure leaves the other ranks blocked in an all-reduce.
         raise GroupLostError(f"rank {ring.rank} failed to run its shard: {error}") from error
-    return hidden

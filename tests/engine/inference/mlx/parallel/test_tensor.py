@@ -87,6 +87,17 @@ def test_sharding_rejects_indivisible_head_count():
         tensor.shard_model(build_model(CONFIGS["llama"]), SimpleNamespace(size=4))
 
 
+@pytest.mark.gpu_path
+@pytest.mark.parametrize(("seconds", "chunk_tokens"), [(0.1, 2048), (0.7, 256), (1.5, 128), (60, 64)])
+def test_gpu_prefill_follows_a_barrier_and_shrinks_on_a_slow_link(monkeypatch, seconds, chunk_tokens):
+    ring = FakeRing(0, 2, None, queue.SimpleQueue())
+    leader = tensor.Leader(FakeStage(), ring)
+    monkeypatch.setattr(tensor, "time", SimpleNamespace(perf_counter=iter((0, seconds)).__next__))
+    leader.fork(1, 0, 0)
+    leader.prefill(1, mx.zeros((1, leader.max_chunk_tokens)), False)
+    assert (ring.sent[-1], leader.max_chunk_tokens) == ("barrier", chunk_tokens)
+
+
 @pytest.mark.parametrize("rank", [1, 2])
 def test_follower_forwards_frames_before_computing_and_fails_group_on_error(rank):
     incoming, outgoing = queue.SimpleQueue(), queue.SimpleQueue()

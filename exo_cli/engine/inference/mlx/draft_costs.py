@@ -1,0 +1,100 @@
+"""What speculation costs on this device, link and context length, from the times of real decode steps.
+
+Costs are in plain decode steps. No estimate could replace them: attention changes its algorithm with the number of
+queries, CUDA builds a cuDNN plan for each verification, and each position of a draft reads its own experts.
+"""
+
+from collections import deque
+from statistics import median_low
+from typing import NamedTuple
+
+MAX_DRAFT_TOKENS = 7
+_DRAFT_LENGTHS = (1, 3, MAX_DRAFT_TOKENS)
+_UNMEASURED_COST = 1.1
+_MIN_SAMPLES, _MAX_SAMPLES = 2, 5
+"""The first pass of a shape may compile its kernels, so one sample says nothing."""
+_EXPIRY_PASSES = 1024
+"""A draft length that has not been timed for this long gets another chance."""
+_MAX_CONTEXT_RATIO, _CONTEXT_OFFSET_TOKENS = 1.5, 2048
+"""Measurements hold until the context changes by this ratio. The offset stands for the cost of the weights."""
+_INITIAL_BUDGET, _BUDGET_PER_TOKEN = 2.0, 0.01
+
+
+class WindowCost(NamedTuple):
+    """The time from starting to verify a draft until its tokens are emitted, and that of the slowest pipeline stage."""
+
+    latency: float
+    stage: float
+
+
+class DraftCosts:
+    """The measurements of one instance.
+
+    `budget` is the time that speculation may still lose. Drafts are paid from it and accepted tokens refund it, so
+    text that defeats the acceptance estimates loses about 1%. A debt carries over to the next request.
+    """
+
+    def __init__(self) -> None:
+        self.budget = _INITIAL_BUDGET
+        self._scale = 1
+        self._step_seconds: deque[float] = deque(maxlen=_MAX_SAMPLES)
+        self._token_costs: deque[float] = deque(maxlen=_MAX_SAMPLES)
+        self._windows: dict[int, deque[WindowCost]] = {}
+        self._expiry: dict[int, int] = {}
+        self._n_passes = 0
+
+    def start_request(self) -> None:
+        self.budget = min(self.budget, _INITIAL_BUDGET)
+
+    def advance(self, context_tokens: int, n_generated: int) -> None:
+        """Add the allowance for newly generated tokens, and forget what was measured at a different context length."""
+        self.budget += _BUDGET_PER_TOKEN * n_generated
+        scale = context_tokens + _CONTEXT_OFFSET_TOKENS
+        if max(scale / self._scale, self._scale / scale) > _MAX_CONTEXT_RATIO:
+            self._scale, self._windows = scale, {}
+            self._step_seconds.clear()
+            self._token_costs.clear()
+
+    def record_step(self, seconds: float) -> None:
+        """Record the time of a plain decode step of a lone request."""
+        self._step_seconds.append(seconds)
+        self._count_pass()
+
+    def record_window(self, length: int, seconds: float, stage_seconds: float) -> float:
+        """Record a verification that had the model to itself, and return what to charge for it."""
+        step_seconds = median_low(self._step_seconds)
+        samples = self._windows.setdefault(length, deque(maxlen=_MAX_SAMPLES))
+        samples.append(WindowCost(seconds / step_seconds, min(seconds, stage_seconds) / step_seconds))
+        self._expiry[length] = self._n_passes + _EXPIRY_PASSES
+        self._count_pass()
+        return median_low(samples).latency if len(samples) >= _MIN_SAMPLES else min(samples[0].latency, length + 1)
+
+    def record_draft_token(self, seconds: float) -> None:
+        """Record the time that the draft model took per token."""
+        self._token_costs.append(seconds / median_low(self._step_seconds))
+
+    def estimate_draft_token(self, prior: float) -> float:
+        return median_low(self._token_costs) if len(self._token_costs) >= _MIN_SAMPLES else prior
+
+    def estimate_windows(self, *, explore: bool) -> dict[int, WindowCost]:
+        """Return the cost of each draft length that may be tried.
+
+        The shortest is measured first, because it risks least, and the others are extrapolated until they have run.
+        `explore` assumes instead that the longest is cheap, since a large fixed cost would otherwise hide it.
+        """
+        if len(self._step_seconds) < _MIN_SAMPLES:
+            return {}
+        measured = {length: median_low(each) for length, each in self._windows.items() if len(each) >= _MIN_SAMPLES}
+        latencies = {1: _UNMEASURED_COST}
+        for length in _DRAFT_LENGTHS if measured else ():
+            _, nearest = min((abs(other - length), other) for other in measured)
+            latencies[length] = 1 + max(0.0, measured[nearest].latency - 1) * length / nearest
+        if explore:
+            latencies[MAX_DRAFT_TOKENS] = _UNMEASURED_COST
+        return {length: WindowCost(latency, latency) for length, latency in latencies.items()} | measured
+
+    def _count_pass(self) -> None:
+        self._n_passes += 1
+        self._windows = {
+            length: each for length, each in self._windows.items() if self._expiry[length] > self._n_passes
+        }

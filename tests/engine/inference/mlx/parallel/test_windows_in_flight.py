@@ -1,0 +1,188 @@
+"""A pipeline with several draft windows in flight gives the output of plain decoding on one rank."""
+
+import random
+from collections import deque
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+
+import pytest
+
+from exo_cli.engine.core.strategies import load_strategy
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.model_runner import StageSpec
+from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader
+from exo_cli.engine.inference.mlx.parallel.ring import Ring
+from exo_cli.engine.inference.mlx.scheduler import Scheduler, select_pipeline_chunk
+from exo_cli.engine.inference.mlx.speculation import MAX_WINDOWS, Drafter
+from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
+from tests.engine.inference.mlx.test_checkpoints import Server, write_model
+from tests.engine.inference.mlx.test_speculation import chat, enable_speculation
+from tests.engine.inference.rank_worker import SPLIT_RATIOS, load_stage
+from tests.engine.inference.tiny_models import LAYERS
+from tests.support.tiers import sample
+
+REQUESTS = (
+    chat(max_tokens=30),
+    chat(max_tokens=30, top_k=5, frequency_penalty=1.5),
+    chat(max_tokens=30).model_copy(update={"stop": ("uv",), "json_schema": '{"const": "abcdefghijklmnopqrstuvwxyz"}'}),
+)
+VISITOR = chat(max_tokens=3, seed=9)
+
+
+class StarvedError(Exception):
+    pass
+
+
+class InProcessChannel:
+    """Followers run only when rank 0 waits, so everything that it has sent until then is really in flight."""
+
+    group = None
+
+    def __init__(self, queues, rank, followers):
+        self._incoming, self._outgoing, self._followers = queues[rank - 1], queues[rank], followers
+
+    def send(self, arrays, *, blocking):
+        self._outgoing.extend(arrays)
+
+    def receive(self, _shape, _dtype):
+        for follower in () if self._incoming else self._followers:
+            with suppress(StarvedError):
+                follower.follow()
+        if not self._incoming:
+            raise StarvedError
+        return self._incoming.popleft()
+
+
+@pytest.fixture(scope="module")
+def get_folder(tmp_path_factory):
+    return cache(lambda name: write_model(tmp_path_factory.mktemp("windows") / "m", name))
+
+
+def create_server(folder, n_ranks=1):
+    server = Server(folder)
+    tokenizer = replace(server.scheduler._tokenizer, eos_token_ids=frozenset({0}))
+    config, server.followers = server.scheduler._config, []
+    if n_ranks > 1:
+        queues, ranks = [deque() for _ in range(n_ranks)], []
+        for rank, layers in enumerate(
+            load_strategy("pipeline").split(LAYERS, SPLIT_RATIOS[n_ranks], [LAYERS] * n_ranks)
+        ):
+            channel = InProcessChannel(queues, rank, [] if rank else server.followers)
+            stage = load_stage(folder, StageSpec(layers, is_first_rank=rank == 0))
+            ranks.append((Follower if rank else Leader)(stage, Ring(["host:1"] * n_ranks, rank, channel=channel)))
+        server.runner, server.followers[:] = ranks[0], ranks[1:]
+    server.scheduler = Scheduler(server.runner, tokenizer, config)
+    return server
+
+
+def force_drafts(monkeypatch, rng, script, error_rate):
+    """Draft `script` with errors, in windows of any length and depth. Return the list of depths reached."""
+    depths = []
+
+    def draft(request, offset, length):
+        start = len(request.output_tokens) + offset
+        tokens = [*script, *[9] * 64][start : start + min(length, request.remaining_tokens - offset - 1)]
+        return [token ^ (rng.random() < error_rate) for token in tokens]
+
+    def propose_window(self, unverified, n_in_flight):
+        depths.append(n_in_flight)
+        window = draft(self.request, len(unverified), rng.choice((0, 2, 2, 4, 8)))
+        return window if len(window) > 1 and n_in_flight < MAX_WINDOWS else []
+
+    monkeypatch.setattr(Drafter, "is_promising", lambda _: rng.random() < 0.8)
+    monkeypatch.setattr(Drafter, "propose", lambda self: draft(self.request, 0, rng.choice((0, 1, 3, 7, 7))))
+    monkeypatch.setattr(Drafter, "propose_window", propose_window)
+    return depths
+
+
+CASES = [
+    (name, n_ranks, path, seed)
+    for name in ("llama", "gpt_oss", "qwen3_5", "nemotron_h", "deepseek_v3")
+    for n_ranks in (2, 3)
+    for path in ("cpu", "gpu")
+    for seed in range(6)
+]
+SAMPLED = (("qwen3_5", 2, "cpu", 0), ("gpt_oss", 3, "gpu", 1), ("llama", 2, "gpu", 2), ("qwen3_5", 3, "gpu", 4))
+
+
+@pytest.mark.long
+@pytest.mark.cpu_path
+@pytest.mark.parametrize("case", sample(CASES, *SAMPLED, rest=pytest.mark.accept), ids=str)
+def test_any_pattern_of_rejections_keeps_the_output(monkeypatch, get_folder, case):
+    """Another request may join midway, or the request is cancelled. Then it runs again, from the cached prefix."""
+    name, n_ranks, path, seed = case
+    monkeypatch.setenv(EMULATE_GPU_ENV, str(int(path == "gpu")))
+    rng, params, plain = random.Random(str(case)), REQUESTS[seed % 3], create_server(get_folder(name))
+    expected, expected_visitor = plain.run(params), plain.run(VISITOR)
+    server = enable_speculation(create_server(get_folder(name), n_ranks))
+    depths = force_drafts(monkeypatch, rng, expected.output_tokens, rng.choice((0.03, 0.1, 0.3)))
+
+    cancelled = []
+    request = server.submit(params, lambda: bool(cancelled))
+    while len(request.output_tokens) < rng.randrange(2, 12):
+        server.step()
+    cancelled += [True] * (seed >= 3)
+    assert server.run(VISITOR).output_tokens == expected_visitor.output_tokens
+    assert request.output_tokens == expected.output_tokens[: len(request.output_tokens) if cancelled else None]
+
+    again = server.run(params)
+    assert (again.output_tokens, again.finish_reason) == (expected.output_tokens, expected.finish_reason)
+    assert server.texts[again.task_id] == plain.texts[expected.task_id]
+    assert server.logprobs[again.task_id] == pytest.approx(plain.logprobs[expected.task_id], abs=1e-3)
+    assert max(depths) > 1
+
+    # The caches that speculation left behind must hold exactly the response.
+    tokens = (*again.prompt, *again.output_tokens, 5)
+    follow_up = VISITOR.model_copy(update={"raw": True, "prompt_token_ids": tokens})
+    actual, reference = server.run(follow_up), plain.run(follow_up)
+    assert actual.cached_tokens >= len(tokens) - 2
+    assert server.logprobs[actual.task_id] == pytest.approx(plain.logprobs[reference.task_id], abs=1e-3)
+
+
+def test_rank_that_fails_between_windows_fails_only_that_request(monkeypatch, get_folder):
+    expected = create_server(get_folder("llama")).run(REQUESTS[0]).output_tokens
+    server = enable_speculation(create_server(get_folder("llama"), 3))
+    force_drafts(monkeypatch, random.Random(1), expected, 0)
+    request = server.submit(REQUESTS[0])
+    while not server.scheduler._decode_batches[0].unverified:
+        server.step()
+    with monkeypatch.context() as patch:
+        patch.setattr(server.followers[0], "_run_layers", lambda *_: 1 / 0)
+        with pytest.raises(EngineError, match="rank 1 failed"):
+            raise next(
+                output for _ in range(9) for _, output in [*server.scheduler.step()] if isinstance(output, Exception)
+            )
+    assert request.output_tokens == expected[: len(request.output_tokens)] != expected
+    assert server.run(REQUESTS[0]).output_tokens == expected
+
+
+@pytest.mark.gpu_path
+def test_pipeline_starts_the_next_step_before_it_emits_a_token(get_folder):
+    server = create_server(get_folder("llama"), 2)
+    request = server.submit(chat(max_tokens=5))
+    in_flight = [
+        len(server.runner._pending_results)
+        for _ in range(8)
+        for _, output in server.scheduler.step()
+        if getattr(output, "tokens", 0) and 1 < len(request.output_tokens) < 5
+    ]
+    assert set(in_flight) == {1}
+    assert 0 < server.runner.stage_seconds < 10
+
+
+@pytest.mark.parametrize(
+    ("n_tokens", "n_stages", "overhead_tokens", "expected"),
+    [(256, 2, 10, 64), (2000, 2, 32, 256), (2000, 4, 16, 128), (2000, 2, 320, 1024), (30_000, 2, 32, 1024)],
+)
+def test_chunks_shrink_with_more_stages_and_shorter_prompts(n_tokens, n_stages, overhead_tokens, expected):
+    assert select_pipeline_chunk(n_tokens, n_stages, overhead_tokens) == expected
+
+
+def test_prompt_that_fits_in_one_chunk_is_divided_for_a_pipeline(get_folder):
+    server = create_server(get_folder("llama"), 2)
+    server.scheduler._config = replace(server.scheduler._config, chunk_tokens=2048)
+    server.budget.memory.workspace_bytes = 1 << 30
+    request = server.submit(VISITOR.model_copy(update={"raw": True, "prompt_token_ids": (7,) * 256}))
+    server.step()
+    assert request.num_computed_tokens == 64

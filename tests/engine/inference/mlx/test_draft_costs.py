@@ -1,0 +1,89 @@
+"""Drafts follow measured costs, on a simulated clock."""
+
+import math
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from exo_cli.engine.inference.mlx import speculation
+from exo_cli.engine.inference.mlx.draft_costs import DraftCosts, WindowCost
+from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
+
+PROMPT = random.Random(0).sample(range(10_000), 3000)
+DEVICES = {
+    "bound by memory": lambda length: 1 + length / 7,
+    "experts": lambda length: 1.1 + 0.6 * length,
+    "bound by attention": lambda length: 1.0 + length,
+    "a plan per pass": lambda length: 2.5 + length / 14,
+    "latent cache expanded": lambda length: 6.5 + length / 7,
+}
+
+
+def copy_runs(run_length, n_tokens=600):
+    """Return text that jumps to another part of the prompt after every `run_length` tokens."""
+    starts = random.Random(1).choices(range(len(PROMPT) - run_length), k=n_tokens // run_length)
+    return [token for start in starts for token in PROMPT[start : start + run_length]]
+
+
+@pytest.fixture
+def measure_speedup(monkeypatch):
+    clock = SimpleNamespace(now=1.0)
+    monkeypatch.setattr(speculation, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+
+    def measure(text, verify_cost, costs=None):
+        output, start = [], clock.now
+        request = SimpleNamespace(prompt=PROMPT, output_tokens=output, remaining_tokens=len(text))
+        drafter = Drafter(request, SpeculationConfig(costs or DraftCosts()))
+        while remaining := text[len(output) :]:
+            request.remaining_tokens = len(remaining)
+            draft = drafter.propose() if drafter.is_promising() else []
+            n_accepted = next((index for index, token in enumerate(draft) if token != remaining[index]), len(draft))
+            output += remaining[: n_accepted + 1]
+            clock.now += verify_cost(len(draft)) if draft else 1
+            drafter.record_verification(n_accepted, 0, math.inf) if draft else drafter.costs.record_step(1)
+        return len(text) / (clock.now - start)
+
+    return measure
+
+
+@pytest.mark.parametrize("run_length", [2, 3, 4, 6, 9, 18, 600])
+@pytest.mark.parametrize("device", DEVICES)
+def test_speculation_loses_at_most_3_percent(measure_speedup, device, run_length):
+    assert measure_speedup(copy_runs(run_length), DEVICES[device]) >= 0.97
+
+
+@pytest.mark.parametrize(("device", "speedup"), [("bound by memory", 3.7), ("experts", 1.45), ("a plan per pass", 2.4)])
+def test_long_copy_approaches_the_best_speedup(measure_speedup, device, speedup):
+    assert speedup < measure_speedup(copy_runs(600), DEVICES[device]) < 8 / DEVICES[device](7)
+
+
+def test_speculation_resumes_after_a_period_of_slow_verification(measure_speedup):
+    costs = DraftCosts()
+    assert measure_speedup(copy_runs(100, 100), lambda _: 20, costs) < 1
+    assert measure_speedup(copy_runs(2000, 2000), DEVICES["bound by memory"], costs) > 1.5
+
+
+def test_first_pass_is_ignored_and_another_context_is_measured_again():
+    costs = DraftCosts()
+    costs.advance(100, 0)
+    for seconds in (9, 0.5, 0.5):
+        costs.record_step(seconds)
+    for seconds in (30, 0.75):
+        costs.record_window(1, seconds, 0.5)
+    assert costs.estimate_windows(explore=False) == {1: (1.5, 1), 3: (2.5, 2.5), 7: (4.5, 4.5)}
+    costs.advance(30_000, 0)
+    assert costs.estimate_windows(explore=True) == {}
+
+
+@pytest.mark.parametrize(("latency", "stage", "depth"), [(2, 2, 1), (2, 1.05, 2), (3, 1.05, 3), (5, 0.5, 4)])
+def test_windows_in_flight_cover_one_round_trip(latency, stage, depth):
+    costs, request = DraftCosts(), SimpleNamespace(prompt=PROMPT, output_tokens=[], remaining_tokens=100)
+    costs.estimate_windows = lambda **_: {7: WindowCost(latency, stage)}
+    drafter = Drafter(request, SpeculationConfig(costs))
+    request.output_tokens += PROMPT[:50]
+    windows = [drafter.propose()]
+    while window := drafter.propose_window([token for each in windows for token in each], len(windows)):
+        windows.append(window)
+    assert windows == [PROMPT[50:57], PROMPT[57:65], PROMPT[65:73], PROMPT[73:81]][:depth]
+    assert drafter.propose_window([-1], 1) == [], "the lookup continues only its own draft"

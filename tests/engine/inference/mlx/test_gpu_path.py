@@ -1,0 +1,74 @@
+"""The GPU code path, on the CPU if there is no GPU: 16-bit activations, and one wait for the device per token."""
+
+import mlx.core as mx
+import pytest
+
+from exo_cli.engine.inference.backend_probe import probe_capabilities
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.loader import load_with_mlx_lm, open_model_directory
+from exo_cli.engine.inference.mlx.speculation import Drafter
+from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
+from tests.engine.inference import device_waits
+from tests.engine.inference.device_waits import count_per_token, count_waits, measure_engine
+from tests.engine.inference.engine_worker import load_engines
+from tests.engine.inference.mlx.test_checkpoints import Server
+from tests.engine.inference.mlx.test_speculation import chat, enable_speculation
+from tests.engine.inference.rank_groups import compute_sharded_logits
+from tests.engine.inference.tiny_models import write_model
+
+pytestmark = pytest.mark.gpu_path
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return write_model(tmp_path_factory.mktemp("gpu") / "m", "llama", dtype="bfloat16")
+
+
+@pytest.fixture(scope="module")
+def alone(folder):
+    [(_, engine)] = load_engines("pipeline", "0", "alone:1", folder)
+    engine.warmup(bool)
+    return measure_engine(engine)
+
+
+@pytest.fixture(scope="module")
+def mlx_lm_counts(folder):
+    model, _ = load_with_mlx_lm(open_model_directory(folder, folder))
+    generate_step = import_mlx_lm_full("generate").generate_step
+    return count_per_token(lambda n_tokens: list(generate_step(mx.array([1, 2]), model, max_tokens=n_tokens)))
+
+
+def test_node_reports_a_gpu_and_no_cpu_kernels():
+    assert probe_capabilities()["backends"][0] in ("mlx_metal", "mlx_cuda")
+    assert not device.has_cpu_kernels()
+
+
+@pytest.mark.long
+def test_one_node_waits_like_mlx_lm(alone, mlx_lm_counts):
+    assert alone["greedy"] == mlx_lm_counts == {"waits": 1, "drains": 0}
+    assert alone["sampled"]["drains"] == 0
+    assert alone["cache_dtypes"] == ["mlx.core.bfloat16"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
+def test_every_rank_waits_once_per_token(folder, alone, mlx_lm_counts, strategy):
+    """That wait drains the device, because a rank sends its result before it can have more to do."""
+    split = compute_sharded_logits(2, [folder], strategy, device_waits.__name__)[folder.name]
+    assert split["greedy"]["waits"] == split["sampled"]["waits"] == mlx_lm_counts["waits"]
+    assert split["cache_dtypes"] == alone["cache_dtypes"]
+    assert split["logprobs"] == pytest.approx(alone["logprobs"], abs=0 if strategy == "pipeline" else 0.05)
+
+
+def test_all_positions_of_a_draft_are_sampled_in_one_evaluation(monkeypatch, folder):
+    server = Server(folder)
+    params = chat(max_tokens=18, top_p=0.9, frequency_penalty=1).model_copy(update={"top_logprobs": None})
+    script = server.run(params).output_tokens
+    monkeypatch.setattr(Drafter, "is_promising", lambda _: True)
+    monkeypatch.setattr(Drafter, "propose", lambda self: script[len(self.request.output_tokens) :][:7])
+    request = enable_speculation(server).submit(params)
+    while not request.output_tokens:
+        server.step()
+    with count_waits() as counts:
+        server.step()
+    assert (request.output_tokens, counts["waits"]) == (script[:9], 1)
