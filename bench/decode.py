@@ -77,12 +77,7 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
     tokenizer = load_tokenizer(folder.path, folder.config).without_eos()
     stage = Stage(model, all_layers)
     budget = CacheBudget(RuntimeMemory(card_from_config("m", folder.config, 0), 1, on_cpu=True), [all_layers.layers])
-    norm, head = stage._norm, model.model.embed_tokens.as_linear
     n_kv_heads, head_dim = model.args.num_key_value_heads, model.args.hidden_size // model.args.num_attention_heads
-
-    def mlx_lm_forward(tokens: mx.array, cache: list[Any]) -> mx.array:
-        """Run a full forward pass for mlx_lm, reapplying the final norm that the stage detached."""
-        return head(norm(model.model(tokens, cache=cache)))
 
     def decode_with_exo(length: int) -> Iterator[object]:
         """Yield the tokens of a request whose KV cache starts with `length` positions."""
@@ -106,7 +101,7 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
         for _ in range(ROUNDS):
             timings[0].append(measure_token_latency(decode_with_exo(length)))
             cache = make_filled_cache(stage.new_cache, n_kv_heads, head_dim, length)
-            steps = generate_step(prompt, mlx_lm_forward, max_tokens=TOKENS + WARMUP_TOKENS, prompt_cache=cache)
+            steps = generate_step(prompt, model, max_tokens=TOKENS + WARMUP_TOKENS, prompt_cache=cache)
             timings[1].append(measure_token_latency(steps))
         print(json.dumps([length, *timings]), flush=True)
 

@@ -185,13 +185,13 @@ def test_lora_modules():
 
 
 def test_pipeline_stages():
-    """A model calls plain functions in place of its modules, and a shallow copy can have another backbone."""
+    """A model calls whatever is in its list of layers, and finds attributes that are not among its parameters."""
     model, tokens = make_llama(), mx.array([[1]])
-    expected, backbone, head = model(tokens), model.model, copy.copy(model)
-    norm, backbone.norm = backbone.norm, lambda hidden: hidden
-    head.model = type("Identity", (), {"__call__": lambda _, x, *__: x, "embed_tokens": backbone.embed_tokens})()
-    assert mx.array_equal(head(norm(backbone(tokens))), expected)
-    assert model.model is backbone
+    expected, backbone = model(tokens), model.model
+    vars(backbone)["norm"] = backbone.pop("norm")
+    assert model.layers[0] is backbone["layers"][0]
+    assert "norm" not in backbone.parameters()
+    assert mx.array_equal(model(tokens), expected)
 
 
 def test_quantized_cache():

@@ -76,8 +76,8 @@ PATCHES = {
     ),
     "pipeline_stages": Patch(
         "mlx-lm",
-        ".inference.mlx.model_runner",
-        "Replaces a model's embedding, layers, norm and backbone, because it cannot run a part of itself.",
+        ".inference.mlx.stages.dataflow .inference.mlx.stages.layer_hooks .inference.mlx.stages.pruning",
+        "Intercepts a model's layers and replaces other ranks' modules, because it cannot run a part of itself.",
     ),
     "quantized_cache": Patch(
         "mlx-lm",

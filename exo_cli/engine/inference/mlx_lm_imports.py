@@ -51,6 +51,11 @@ def build_model(config: Mapping[str, Any]) -> Any:
     return model
 
 
+def is_listed(model: Any) -> bool:
+    """Return whether a built model's architecture is in `ARCHITECTURES`."""
+    return getattr(getattr(model, "args", None), "model_type", None) in ARCHITECTURES
+
+
 def get_model_parts(model: Any) -> ModelParts:
     """Locate the language model and backbone of a natively supported model."""
     language_model = getattr(model, "language_model", model)

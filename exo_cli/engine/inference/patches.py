@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from importlib.util import find_spec, module_from_spec
 from types import ModuleType
@@ -41,6 +41,16 @@ def replace_temporarily(owner: object, name: str, replacement: object) -> Iterat
         yield
     finally:
         replace_function(owner, name, previous)
+
+
+@contextmanager
+def using_originals() -> Iterator[None]:
+    """Undo all replaced functions within a block. The CPU's replacements compute at once, but MLX's own are lazy."""
+    with ExitStack() as stack:
+        for (owner, name), original in list(_originals.items()):
+            if getattr(owner, name) is not original:
+                stack.enter_context(replace_temporarily(owner, name, original))
+        yield
 
 
 def replace_class(module: object, new_class: type) -> None:

@@ -30,11 +30,8 @@ class Architecture:
     """For a multimodal model that mlx-lm knows only as its language model: stored and mlx-lm weight name prefixes."""
     text_defaults: Mapping[str, object] = field(default_factory=dict, compare=False)
     """Values that transformers leaves out of `text_config`."""
-    layer_outputs: int = 1
-    """The number of values that a layer returns. The hidden states come first."""
     backbone_name: str = "model"
     embedding_name: str = "embed_tokens"
-    norm_name: str = "norm"
 
     def can_split_kv_heads(self, n_kv_heads: int, ranks: int) -> bool:
         """Return whether tensor parallelism can give each rank the same number of KV heads."""
@@ -114,8 +111,8 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "deepseek_v3": Architecture("deepseek_v3", supports_tensor_parallel=True),
     "deepseek_v32": Architecture("deepseek_v32", supports_tensor_parallel=True),
     "exaone_moe": Architecture("exaone_moe", supports_tensor_parallel=True),
-    "gemma4": Architecture("gemma4", cross_layer_options=_GEMMA4_OPTIONS, layer_outputs=3),
-    "gemma4_text": Architecture("gemma4_text", cross_layer_options=_GEMMA4_OPTIONS, layer_outputs=3),
+    "gemma4": Architecture("gemma4", cross_layer_options=_GEMMA4_OPTIONS),
+    "gemma4_text": Architecture("gemma4_text", cross_layer_options=_GEMMA4_OPTIONS),
     "glm4_moe_lite": Architecture("glm4_moe_lite", supports_tensor_parallel=True),
     "glm_moe_dsa": Architecture("glm_moe_dsa", supports_tensor_parallel=True, shared_layer_lists=("indexer_types",)),
     "idefics3": _IDEFICS3,
@@ -123,7 +120,7 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "kimi_k25": Architecture("kimi_k25", supports_tensor_parallel=True),
     "minimax_m2": Architecture("minimax", supports_tensor_parallel=True),
     "mistral4": Architecture("mistral4", supports_tensor_parallel=True),
-    "nemotron_h": Architecture("nemotron_h", backbone_name="backbone", embedding_name="embeddings", norm_name="norm_f"),
+    "nemotron_h": Architecture("nemotron_h", backbone_name="backbone", embedding_name="embeddings"),
     "qwen2_5_vl": Architecture("qwen2_vl", supports_tensor_parallel=True, inherited_options=("tie_word_embeddings",)),
     "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True, replicates_kv_heads=True),
     "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True, replicates_kv_heads=True),

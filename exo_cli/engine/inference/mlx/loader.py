@@ -226,7 +226,7 @@ def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict
         model, unread = _load_directly(folder, stage_spec)
     else:
         model, _ = load_with_mlx_lm(folder)
-        if folder.is_native:
+        if folder.is_native or stage_spec.is_split:
             prune_to_stage(model, stage_spec)
         unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
     if "model_file" not in folder.config:

@@ -3,10 +3,9 @@
 Shapes: B = batch size, L = sequence length of the call, D = hidden size, V = vocabulary size.
 """
 
-import copy
-import itertools
 import math
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -14,10 +13,14 @@ import mlx.core as mx
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state, iter_leaf_caches
-from exo_cli.engine.inference.mlx.rank_cache import RankCache, RankMethod, advance_placeholders
+from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state
+from exo_cli.engine.inference.mlx.rank_cache import RankCache, RankMethod
+from exo_cli.engine.inference.mlx.stages.dataflow import get_dataflow
+from exo_cli.engine.inference.mlx.stages.frames import pack_frame, unpack_frame
+from exo_cli.engine.inference.mlx.stages.partial_pass import Arrays, PartialPass
+from exo_cli.engine.inference.mlx.stages.pruning import list_outer_stand_ins, prune_layers, prune_outer_modules
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
-from exo_cli.engine.inference.mlx_lm_imports import ModelParts, get_model_parts, import_model_module
+from exo_cli.engine.inference.mlx_lm_imports import get_model_parts, import_model_module, is_listed
 
 LogitsFuture = Callable[[], mx.array]
 """Blocks until a decode step's logits [B, V] are available."""
@@ -206,164 +209,97 @@ class LocalModelRunner:
 
 @dataclass(frozen=True, slots=True)
 class StageSpec:
-    """The layers that a rank owns. The first rank also owns the embedding and LM head."""
+    """The layers that a rank owns. The first rank also owns all weights outside the layers."""
 
     layers: range
     is_first_rank: bool = True
+    is_split: bool = False
+    """Whether there are other ranks. If not, an unlisted architecture runs as a black box."""
 
 
 class Stage(ModelAdapter):
-    """One rank's layers of a natively supported model.
+    """One rank's layers of a model. Stages exchange frames [B, L, W], which usually hold just the hidden states.
 
-    Running the stages in order matches the full model bit for bit. Placeholders stand in for other ranks' layers,
-    because some architectures select masks by layer index, and masks and RoPE offsets come from those layers' caches.
-    After the first forward pass, `placeholders` holds the indexes of those leaf caches.
+    `hidden_size` is the W that this rank receives. `placeholders` holds the indexes of other ranks' leaf caches.
     """
 
     def __init__(self, model: Any, stage_spec: StageSpec) -> None:
         """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
-        self._model, self._local_layers = model, stage_spec.layers
+        self._model, self._local_layers = model, (layers := stage_spec.layers)
         self.image_inputs: ImageInputs | None = None
-        self.placeholders, self._has_run = frozenset[int](), False
-        parts = get_model_parts(model)
-        self._backbone = parts.backbone
-        self.hidden_size = int(parts.language_model.args.hidden_size)
+        dataflow = get_dataflow(model)
+        end = len(dataflow.layers)
+        incoming, outgoing, final = (dataflow.list_live(cut) for cut in (layers.start, layers.stop, end))
+        self._token_pass = PartialPass(model, layers, [], outgoing)
+        self._frame_pass = PartialPass(model, layers, incoming, outgoing)
+        self._embedding_pass = PartialPass(model, range(0), [], incoming)
+        self._head_pass = PartialPass(model, range(end, end), final, [])
+        self.hidden_size = sum(each.width for each in (final if stage_spec.is_first_rank else incoming))
+        owners = enumerate(dataflow.cache_owners)
+        self.placeholders = frozenset(index for index, owner in owners if owner is not None and owner not in layers)
         # MLA applies its mask to the scores as the most negative float, which can overflow to NaN in a padded position.
-        self.allows_padded_prefill = not hasattr(parts.language_model.args, "kv_lora_rank")
-        self._embedding = getattr(self._backbone, parts.architecture.embedding_name)
-        # The final norm runs with the LM head on rank 0, whichever rank has the last layer.
-        self._norm = getattr(self._backbone, parts.architecture.norm_name) if stage_spec.is_first_rank else None
-        setattr(self._backbone, parts.architecture.norm_name, _identity)
-        self._head = _extract_lm_head(parts) if stage_spec.is_first_rank else None
-        first_layer = self._backbone.layers[stage_spec.layers.start]
+        self.allows_padded_prefill = is_listed(model) and not hasattr(
+            get_model_parts(model).language_model.args, "kv_lora_rank"
+        )
+        self._stand_ins = list_outer_stand_ins(model)
+        self._compute_dtype = _find_norm_dtype(model.layers[layers.start])
         # A CPU stage sends float32, which would double the KV cache of a GPU stage after it.
-        self._input_dtype = _find_norm_dtype(first_layer) if stage_spec.layers.start and device.on_gpu() else None
-        self._input_layer = _InputLayer(first_layer)
-        self._backbone.layers[stage_spec.layers.start] = self._input_layer
+        self._narrows_input = layers.start > 0 and device.on_gpu()
 
     def new_cache(self) -> list[Any]:
         return list(import_model_module("cache").make_prompt_cache(self._model))
 
     def forward_tokens(self, tokens: mx.array, cache: list[Any]) -> mx.array:
-        """Run tokens [B, L] through the embedding and local layers. Return [B, L, D] before the final norm."""
-        inputs, self.image_inputs = self.image_inputs, None
-        if inputs is None:
-            hidden: mx.array = self._backbone(tokens, cache=cache)
-        else:
-            embeddings = inputs.merge_embeddings(self._embedding(tokens))
-            with inputs.applied_to(self._backbone.layers, self._local_layers):
-                hidden = self._backbone(tokens, cache=cache, input_embeddings=embeddings)
-        if not self._has_run:
-            # Not every layer has a cache, so only the model's own loop knows which cache belongs to which layer.
-            marks = (hasattr(leaf, "is_placeholder") for leaf in iter_leaf_caches(cache))
-            self.placeholders, self._has_run = frozenset(itertools.compress(itertools.count(), marks)), True
-        return hidden
+        """Run tokens [B, L] through the embedding and the local layers, and return a frame."""
+        return self._run_layers(self._token_pass, tokens, cache, {}, **self._embed_images(tokens))
 
     def embed(self, tokens: mx.array) -> mx.array:
-        """Embed tokens [B, L] as [B, L, D] (first rank only)."""
-        hidden: mx.array = self._embedding(tokens)
-        return hidden if self.image_inputs is None else self.image_inputs.merge_embeddings(hidden)
+        """Return the frame that enters the first layer (first rank only)."""
+        arrays = self._embedding_pass.run_layers(tokens, None, {}, **self._embed_images(tokens))
+        return pack_frame(self._embedding_pass.outgoing, arrays)
 
     def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
-        """Run hidden states [B, L, D] from another rank through the local layers."""
-        if self._input_dtype is not None and hidden.dtype.size > self._input_dtype.size:
-            limit = mx.finfo(self._input_dtype).max
-            hidden = mx.clip(hidden, -limit, limit).astype(self._input_dtype)
-        self._input_layer.incoming = hidden
-        if isinstance(self._embedding, _PlaceholderEmbedding):
-            self._embedding.dtype = hidden.dtype
-        try:
-            return self.forward_tokens(mx.zeros(hidden.shape[:2], mx.int32), cache)
-        finally:
-            self._input_layer.incoming = None
+        """Run a frame from another rank through the local layers."""
+        arrays = self._unpack(self._frame_pass, hidden, narrows=self._narrows_input)
+        for module in self._stand_ins:
+            module.dtype = next((array.dtype for each, array in arrays.items() if each.dtype is None), hidden.dtype)
+        return self._run_layers(self._frame_pass, mx.zeros(hidden.shape[:2], mx.int32), cache, arrays)
 
     def compute_logits(self, hidden: mx.array) -> mx.array:
-        """Apply the final norm and LM head to the last position: [B, L, D] to [B, V] (first rank only)."""
-        assert self._norm is not None, "norm and head are on the first rank"
-        assert self._head is not None, "norm and head are on the first rank"
-        logits: mx.array = self._head(self._norm(hidden[:, -1:, :]))
-        return logits[:, -1, :]
+        """Return the logits [B, V] for the last position of the last layer's frame (first rank only)."""
+        arrays = self._unpack(self._head_pass, hidden[:, -1:, :], narrows=False)
+        return self._head_pass.run_head(mx.zeros((len(hidden), 1), mx.int32), arrays)[:, -1, :]
+
+    def _unpack(self, partial_pass: PartialPass, frame: mx.array, *, narrows: bool) -> Arrays:
+        was_widened = any(each.dtype is not None for each in partial_pass.incoming)
+        return unpack_frame(partial_pass.incoming, frame, self._compute_dtype if narrows or was_widened else None)
+
+    def _embed_images(self, tokens: mx.array) -> dict[str, mx.array]:
+        """Return the model's keyword argument for the embeddings of a pass with images."""
+        if self.image_inputs is None or self.image_inputs.embeddings is None:
+            return {}
+        parts = get_model_parts(self._model)
+        embedding = getattr(parts.backbone, parts.architecture.embedding_name)
+        return {"input_embeddings": self.image_inputs.merge_embeddings(embedding(tokens))}
+
+    def _run_layers(
+        self, partial_pass: PartialPass, tokens: mx.array, cache: PromptCache, arrays: Arrays, **options: mx.array
+    ) -> mx.array:
+        images, self.image_inputs = self.image_inputs, None
+        layers = get_model_parts(self._model).backbone.layers if images else []
+        with images.applied_to(layers, self._local_layers) if images else nullcontext():
+            return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
 
 
 def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
-    """Replace other ranks' modules with placeholders. Call this before evaluating the weights."""
-    parts = get_model_parts(model)
-    backbone, architecture = parts.backbone, parts.architecture
-    backbone.layers = [
-        layer if index in stage_spec.layers else _PlaceholderLayer(layer, architecture.layer_outputs)
-        for index, layer in enumerate(backbone.layers)
-    ]
+    """Replace other ranks' modules with stand-ins. Call this before evaluating the weights. Raises EngineError."""
+    prune_layers(model, stage_spec.layers)
     if not stage_spec.is_first_rank:
-        setattr(backbone, architecture.embedding_name, _PlaceholderEmbedding(parts.language_model.args.hidden_size))
-        setattr(backbone, architecture.norm_name, _identity)
-        parts.language_model.pop("lm_head", None)
-
-
-def _identity(hidden: mx.array) -> mx.array:
-    return hidden
+        prune_outer_modules(model)
 
 
 def _find_norm_dtype(layer: Any) -> mx.Dtype | None:
     """Return the dtype of a layer's norms, which is that of its activations, or None if there is no single one."""
-    dtypes = {module.weight.dtype for name, module in layer.items() if name.endswith("norm") and "weight" in module}
+    norms = (child for child in layer.values() if "Norm" in type(child).__name__ and "weight" in child)
+    dtypes = {norm.weight.dtype for norm in norms}
     return dtypes.pop() if len(dtypes) == 1 else None
-
-
-def _extract_lm_head(parts: ModelParts) -> Any:
-    """Return whatever the architecture applies after its final norm, by replacing the backbone with an identity."""
-    head = copy.copy(parts.language_model)
-    setattr(head, parts.architecture.backbone_name, _IdentityBackbone(parts.backbone))
-    return head
-
-
-class _IdentityBackbone:
-    """A backbone proxy that returns its input unchanged."""
-
-    def __init__(self, backbone: Any) -> None:
-        self._backbone = backbone
-
-    def __call__(self, inputs: mx.array, *_args: Any, **_options: Any) -> mx.array:
-        return inputs
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._backbone, name)
-
-
-class _PlaceholderEmbedding:
-    """A weightless embedding that returns zeros, for ranks that receive hidden states."""
-
-    def __init__(self, hidden_size: int) -> None:
-        self._hidden_size = hidden_size
-        self.dtype = mx.float32  # Models derive the dtype of masks and scales from the embeddings.
-
-    def __call__(self, tokens: mx.array) -> mx.array:
-        return mx.zeros((*tokens.shape, self._hidden_size), self.dtype)
-
-
-class _PlaceholderLayer:
-    """Replaces another rank's layer, and only advances the cache offset."""
-
-    def __init__(self, layer: Any, n_outputs: int) -> None:
-        # Models read layer attributes, such as the sliding-window flag, on every rank.
-        attributes = {name: value for name, value in vars(layer).items() if isinstance(value, bool | int | float | str)}
-        self.__dict__.update(attributes)
-        self._extra_outputs = (None,) * (n_outputs - 1)
-
-    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> Any:
-        caches = iter_leaf_caches(arg for arg in (*args, *kwargs.values()) if hasattr(arg, "is_trimmable"))
-        advance_placeholders(caches, *hidden.shape[:2])
-        return (hidden, *self._extra_outputs) if self._extra_outputs else hidden
-
-
-class _InputLayer:
-    """Wraps a rank's first layer and substitutes the `incoming` hidden states for its input, if set."""
-
-    def __init__(self, layer: Any) -> None:
-        self._layer = layer
-        self.incoming: mx.array | None = None
-
-    def __call__(self, hidden: mx.array, *args: Any, **kwargs: Any) -> Any:
-        return self._layer(hidden if self.incoming is None else self.incoming, *args, **kwargs)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._layer, name)

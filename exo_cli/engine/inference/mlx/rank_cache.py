@@ -152,10 +152,14 @@ def _log_errors() -> Iterator[None]:
         traceback.print_exc()
 
 
+def can_advance(cache: Any) -> bool:
+    """Return whether `advance_placeholders` knows a leaf cache. A model may define a class of its own."""
+    return hasattr(cache, "keys") or hasattr(cache, "defer") or is_recurrent(cache)
+
+
 def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> None:
     """Advance the leaf caches of other ranks' layers, from which masks and RoPE offsets may be derived."""
-    for cache in caches:
-        cache.is_placeholder = True
+    for cache in filter(can_advance, caches):
         if hasattr(cache, "defer"):  # A stand-in, during graph capture.
             cache.defer(lambda real, n_fillers: advance_placeholders([real], rows, positions - n_fillers))
         elif is_recurrent(cache):

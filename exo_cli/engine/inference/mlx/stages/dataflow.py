@@ -1,0 +1,163 @@
+"""Find what passes between a model's layers, by watching two lazy forward passes that are never evaluated.
+
+Only arrays with a fixed size per token can cross a stage boundary. Each rank builds its own masks and positions.
+Whatever else layers share, such as a cache, goes unnoticed here: `split_check` finds the cuts that it rules out.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, iter_leaf_caches
+from exo_cli.engine.inference.mlx.stages.frames import Activation
+from exo_cli.engine.inference.mlx.stages.layer_hooks import Slot, find_layer_slots, hook_layers
+from exo_cli.engine.inference.mlx.stages.trees import Path, is_cache, iter_nodes
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+RESULT = 2
+"""A call is the tree [args, kwargs, result]."""
+PROBE_DTYPE = mx.bfloat16
+_PROBE_ROWS, _PROBE_LENGTHS = 11, (2, 5)
+"""No model has 11 heads or residual streams, so the batch axis is known by its size."""
+
+
+@dataclass(slots=True)
+class LayerFlow:
+    """Where the activations are in one layer's call.
+
+    Attributes:
+        result_nodes: The paths in the result that hold no activation, each with the argument that it returns, if any.
+        owns_cache: Whether it is the first layer to be given one of its caches.
+    """
+
+    inputs: dict[Path, Activation] = field(default_factory=dict)
+    outputs: dict[Path, Activation] = field(default_factory=dict)
+    result_nodes: dict[Path, Path | None] = field(default_factory=dict)
+    owns_cache: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Dataflow:
+    """A model's layers, and for each of its leaf caches the layer that owns it, if any."""
+
+    slots: list[Slot]
+    layers: list[LayerFlow]
+    cache_owners: list[int | None]
+
+    def list_live(self, cut: int) -> list[Activation]:
+        """Return the activations that exist before layer `cut`, and that a later layer or the LM head reads."""
+        read = [each for layer in self.layers[cut:] for each in layer.inputs.values()]
+        return [each for each in dict.fromkeys([*read, *self.layers[-1].outputs.values()]) if each.producer < cut]
+
+
+def get_dataflow(model: Any) -> Dataflow:
+    """Return a model's dataflow. The first call must come before the model is pruned or sharded.
+
+    Raises:
+        EngineError: The model is not a sequence of layers.
+    """
+    if "dataflow" not in vars(model):
+        try:
+            vars(model)["dataflow"] = _trace_dataflow(model)
+        except EngineError:
+            raise
+        except Exception as error:  # A model fails in any way on an invalid config.
+            raise EngineError(f"its forward pass fails: {type(error).__name__}: {error}", "bad_model") from error
+    dataflow: Dataflow = vars(model)["dataflow"]
+    return dataflow
+
+
+def create_zeros_like(array: mx.array, float_dtype: mx.Dtype | None = None) -> mx.array:
+    """Return zeros that take no memory even when evaluated."""
+    dtype = float_dtype if float_dtype and mx.issubdtype(array.dtype, mx.floating) else array.dtype
+    return mx.broadcast_to(mx.array(0, dtype), array.shape)
+
+
+@contextmanager
+def probing(model: Any) -> Iterator[PromptCache]:
+    """Make forward passes lazy and weightless within a block, then undo what modules memoized. Yield an empty cache."""
+    model.eval()
+    saved = [(module, dict(module), dict(vars(module))) for module in model.modules()]
+    for module, children, _ in saved:
+        for name, value in children.items():
+            if isinstance(value, mx.array) and not name.startswith("_"):
+                module[name] = create_zeros_like(value, PROBE_DTYPE)
+    try:
+        with patches.using_originals():
+            yield list(import_model_module("cache").make_prompt_cache(model))
+    finally:
+        for module, children, attributes in saved:
+            for fields, previous in ((module, children), (vars(module), attributes)):
+                dict.clear(fields)
+                dict.update(fields, previous)
+
+
+_Call = tuple[dict[Path, Any], dict[Path, Any]]
+"""The nodes of a layer's call, before and after it."""
+
+
+def _trace_dataflow(model: Any) -> Dataflow:
+    slots = find_layer_slots(model)
+    with probing(model) as cache:
+        prefill, continuation = (_record_calls(model, slots, cache, length) for length in _PROBE_LENGTHS)
+    known: dict[int, Activation] = {}
+    owners: dict[int, int] = {}
+    layers = []
+    for index, ((short_before, short_after), (before, after)) in enumerate(zip(prefill, continuation, strict=True)):
+        layers.append(layer := LayerFlow())
+        for path, node in before.items():
+            if activation := _describe(short_before.get(path), node, -1):
+                layer.inputs[path] = known.setdefault(id(node), activation)
+            for leaf in iter_leaf_caches([node] if is_cache(node) else []):
+                layer.owns_cache |= owners.setdefault(id(leaf), index) == index
+        arguments = {id(node): path for path, node in before.items() if _is_mutable(node)}
+        for path, node in after.items():
+            is_output = path[0] == RESULT or node is not before.get(path)
+            if is_output and (activation := _describe(short_after.get(path), node, index)):
+                if id(node) not in known or known[id(node)].producer != index:
+                    known[id(node)] = activation
+                layer.outputs[path] = known[id(node)]
+            elif path[0] == RESULT and not any(layer.result_nodes.get(path[:end]) for end in range(len(path))):
+                layer.result_nodes[path] = arguments.get(id(node))
+    return Dataflow(slots, layers, [owners.get(id(leaf)) for leaf in iter_leaf_caches(cache)])
+
+
+def _record_calls(model: Any, slots: list[Slot], cache: PromptCache, length: int) -> list[_Call]:
+    calls: list[_Call] = []
+    order = []
+
+    def record(index: int, layer: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        before = {path: node for path, node in iter_nodes([args, kwargs]) if len(path) > 1}
+        result = layer(*args, **kwargs)
+        calls.append((before, {path: node for path, node in iter_nodes([args, kwargs, result]) if path}))
+        order.append(index)
+        return result
+
+    with hook_layers(slots, range(len(slots)), record):
+        model(mx.zeros((_PROBE_ROWS, length), mx.int32), cache=cache)
+    if order != list(range(len(slots))):
+        raise EngineError("it does not run each of its layers once, in order", "unsupported_model")
+    return calls
+
+
+def _is_mutable(node: object) -> bool:
+    return isinstance(node, list | dict) or hasattr(node, "__dict__")
+
+
+def _describe(short: object, long: object, producer: int) -> Activation | None:
+    """Describe a node, given its values in both passes, if it has a fixed size per token and is not a mask."""
+    if not isinstance(short, mx.array) or not isinstance(long, mx.array) or short.ndim != long.ndim:
+        return None
+    varying = [axis for axis in range(long.ndim) if short.shape[axis] != long.shape[axis]]
+    if [(short.shape[axis], long.shape[axis]) for axis in varying] != [_PROBE_LENGTHS]:
+        return None
+    if _PROBE_ROWS not in long.shape or long.dtype == mx.bool_ or not long.size:
+        return None
+    leading = (long.shape.index(_PROBE_ROWS), *varying)
+    others = [axis for axis in range(long.ndim) if axis not in leading]
+    dtype = None if long.dtype == PROBE_DTYPE else long.dtype
+    return Activation((*leading, *others), tuple(long.shape[axis] for axis in others), dtype, producer)

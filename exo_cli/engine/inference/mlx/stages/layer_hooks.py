@@ -1,0 +1,43 @@
+"""Intercept the calls that a model's own forward pass makes to its decoder layers."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+Slot = tuple[list[Any], int]
+"""The list in which a model keeps a layer, and the layer's index in it."""
+Hook = Callable[[int, Any, list[Any], dict[str, Any]], Any]
+"""Called instead of a layer, with its index, the layer, and its positional and keyword arguments."""
+
+
+def find_layer_slots(model: Any) -> list[Slot]:
+    """Return the slot of each of `model.layers`. Raises KeyError if one is not in a list."""
+    lists = (value for module in model.modules() for value in module.values() if isinstance(value, list))
+    slots = {id(item): (items, index) for items in lists for index, item in enumerate(items)}
+    return [slots[id(layer)] for layer in model.layers]
+
+
+@contextmanager
+def hook_layers(slots: Sequence[Slot], indexes: Iterable[int], hook: Hook) -> Iterator[None]:
+    """Route the calls of some layers to `hook` within a block."""
+    replaced = [(index, slots[index][0][slots[index][1]], *slots[index]) for index in indexes]
+    for index, layer, items, position in replaced:
+        items[position] = _HookedLayer(index, layer, hook)
+    try:
+        yield
+    finally:
+        for _, layer, items, position in replaced:
+            items[position] = layer
+
+
+class _HookedLayer:
+    __slots__ = ("_hook", "_index", "_layer")
+
+    def __init__(self, index: int, layer: Any, hook: Hook) -> None:
+        self._index, self._layer, self._hook = index, layer, hook
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._hook(self._index, self._layer, list(args), kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._layer, name)

@@ -1,0 +1,125 @@
+"""Run some of a model's layers inside its own forward pass, which supplies their masks, caches and positions."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.inference.mlx.kv_cache import PromptCache, iter_leaf_caches
+from exo_cli.engine.inference.mlx.rank_cache import advance_placeholders, can_advance
+from exo_cli.engine.inference.mlx.stages.dataflow import RESULT, get_dataflow
+from exo_cli.engine.inference.mlx.stages.frames import Activation
+from exo_cli.engine.inference.mlx.stages.layer_hooks import hook_layers
+from exo_cli.engine.inference.mlx.stages.trees import get_node, is_cache, set_node
+
+Arrays = dict[Activation, mx.array]
+
+
+class _LayersDone(Exception):  # noqa: N818  # Not an error.
+    """Ends a forward pass before its LM head."""
+
+
+class PartialPass:
+    """A forward pass that skips all but `layers`, replacing the activations `incoming` and collecting `outgoing`.
+
+    A skipped layer returns zeros and only advances its caches, from which the model may derive masks and offsets.
+    """
+
+    def __init__(
+        self, model: Any, layers: range, incoming: Sequence[Activation], outgoing: Sequence[Activation]
+    ) -> None:
+        self._model, self._layers, self._dataflow = model, layers, get_dataflow(model)
+        self.incoming, self.outgoing = incoming, outgoing
+        flows, received, sent = self._dataflow.layers, {*incoming}, {*outgoing} - {*incoming}
+        self._replaced = [[item for item in flow.inputs.items() if item[1] in received] for flow in flows]
+        self._collected_inputs = [
+            [item for item in flow.inputs.items() if item[1] in sent and item[1].producer < 0] for flow in flows
+        ]
+        self._collected_outputs = [[item for item in flow.outputs.items() if item[1] in sent] for flow in flows]
+        self._last = len(flows) - 1
+        self._hooked = [
+            index
+            for index, *actions in zip(
+                range(len(flows)), self._replaced, self._collected_inputs, self._collected_outputs, strict=True
+            )
+            if index not in layers or index == self._last or any(actions)
+        ]
+        self._cache_sources: list[int] | None = None
+
+    def run_layers(self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, **options: Any) -> Arrays:
+        """Return the incoming `arrays` and the outgoing ones. The pass stops after the layers."""
+        arrays = dict(arrays)
+        with suppress(_LayersDone):
+            self._run(tokens, cache and self._borrow_caches(cache), arrays, options, stops=True)
+        return arrays
+
+    def run_head(self, tokens: mx.array, arrays: Arrays) -> mx.array:
+        """Return the logits [B, L, V], given the outputs of the last layer."""
+        return self._run(tokens, None, arrays, {}, stops=False)
+
+    def _run(
+        self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, options: dict[str, Any], *, stops: bool
+    ) -> mx.array:
+        hook = partial(self._call_layer, tokens.shape, arrays, {}, stops)
+        with hook_layers(self._dataflow.slots, self._hooked, hook):
+            logits: mx.array = self._model(tokens, cache=cache, **options)
+        return logits
+
+    def _call_layer(
+        self,
+        shape: tuple[int, ...],
+        arrays: Arrays,
+        zeros: dict[object, mx.array],
+        stops: bool,
+        index: int,
+        layer: Any,
+        args: list[Any],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        call: list[Any] = [args, kwargs, None]
+        for path, activation in self._collected_inputs[index]:
+            arrays.setdefault(activation, get_node(call, path))
+        if index in self._layers:
+            for path, activation in self._replaced[index]:
+                set_node(call, path, arrays[activation])
+            call[RESULT] = layer(*args, **kwargs)
+            for path, activation in self._collected_outputs[index]:
+                arrays[activation] = get_node(call, path)
+        else:
+            self._skip_layer(index, call, shape, arrays, zeros)
+        if stops and (index == self._last or (not self._layers and all(each in arrays for each in self.outgoing))):
+            raise _LayersDone
+        return call[RESULT]
+
+    def _skip_layer(
+        self, index: int, call: list[Any], shape: tuple[int, ...], arrays: Arrays, zeros: dict[object, mx.array]
+    ) -> None:
+        """Fill in a result of the form that the model's loop expects."""
+        flow = self._dataflow.layers[index]
+        if flow.owns_cache:
+            advance_placeholders(iter_leaf_caches(filter(is_cache, (*call[0], *call[1].values()))), *shape)
+        for path, source in flow.result_nodes.items():
+            set_node(call, path, source and get_node(call, source))
+        for path, activation in flow.outputs.items():
+            if (key := (activation.axes, activation.token_shape)) not in zeros:
+                zeros[key] = activation.from_rows(mx.zeros((*shape, activation.width)))
+            set_node(call, path, arrays.get(activation, zeros[key]))
+
+    def _borrow_caches(self, cache: PromptCache) -> PromptCache:
+        """Show the model a local cache of the same class in the place of each one that cannot be advanced."""
+        if self._cache_sources is None:
+            owners = iter(self._dataflow.cache_owners)
+            entries = [[next(owners) for _ in iter_leaf_caches([entry])] for entry in cache]
+            remote = {
+                index
+                for index, entry in enumerate(entries)
+                if any(owner is not None and owner not in self._layers for owner in entry)
+            }
+            local = {type(entry): index for index, entry in enumerate(cache) if index not in remote}
+            opaque = {index for index in remote if not (hasattr(cache[index], "caches") or can_advance(cache[index]))}
+            self._cache_sources = [
+                local.get(type(entry), index) if index in opaque else index for index, entry in enumerate(cache)
+            ]
+        return [cache[index] for index in self._cache_sources]

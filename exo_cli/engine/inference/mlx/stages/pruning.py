@@ -1,0 +1,61 @@
+"""Remove the weights of other ranks from a model, keeping the structure that its forward pass reads."""
+
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn
+from mlx.utils import tree_flatten, tree_map
+
+from exo_cli.engine.inference.mlx.stages.dataflow import create_zeros_like, get_dataflow
+
+nn: Any = mlx.nn  # mlx.nn is untyped.
+
+
+class RemoteModule:
+    """Stands in for another rank's module. It has that module's attributes, hides its parameters and returns zeros."""
+
+    def __init__(self, module: Any) -> None:
+        module.update(tree_map(create_zeros_like, module.parameters()))
+        self._module = module
+        self.dtype = mx.float32  # Models derive the dtype of masks and scales from the embeddings.
+
+    def __call__(self, *args: Any, **kwargs: Any) -> mx.array:
+        return mx.zeros(self._module(*args, **kwargs).shape, self.dtype)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_module"), name)
+
+
+def prune_layers(model: Any, kept: range) -> None:
+    """Replace the decoder layers outside `kept`."""
+    for index, (items, position) in enumerate(get_dataflow(model).slots):
+        if index not in kept:
+            items[position] = RemoteModule(items[position])
+
+
+def prune_outer_modules(model: Any) -> None:
+    """Replace everything that has weights and is no decoder layer: embeddings, the final norm and the LM head."""
+    layer_lists = {id(items) for items, _ in get_dataflow(model).slots}
+
+    def holds_layers(child: Any) -> bool:
+        modules = child.modules() if isinstance(child, nn.Module) else ()
+        return any(id(value) in layer_lists for module in modules for value in module.values())
+
+    parents = [model]
+    for parent in parents:
+        for name, parameters in parent.parameters().items():
+            if holds_layers(child := parent[name]):
+                parents.append(child)
+            elif id(child) not in layer_lists and tree_flatten(parameters):
+                vars(parent)[name] = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)
+
+
+def list_outer_stand_ins(model: Any) -> list[RemoteModule]:
+    """Return the modules that `prune_outer_modules` has put in place."""
+    return [value for module in model.modules() for value in vars(module).values() if isinstance(value, RemoteModule)]
+
+
+def _create_stand_in(node: Any) -> Any:
+    if isinstance(node, nn.Module):
+        return RemoteModule(node)
+    return create_zeros_like(node) if isinstance(node, mx.array) else node
