@@ -34,7 +34,7 @@ class ConversionCache:
         location, entries = ModelLocation(self._root, "cache", "flat"), list[StoredModel]()
         for folder in sorted(config.parent for config in self._root.glob(f"*/{CONFIG}")):
             if name in (None, folder.name) and not folder.is_symlink():
-                size = sum(map(file_size, folder.glob("*")))
+                size = sum(file_size(file) for file in folder.rglob("*") if file.is_file())
                 entries.append(StoredModel(folder.name, folder, location, None, size, size, ()))
         return entries
 

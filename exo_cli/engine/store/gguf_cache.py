@@ -4,16 +4,16 @@ import hashlib
 import re
 from pathlib import Path
 
-_FORMAT_VERSION = 2
+_FORMAT_VERSION = 3
 """Part of the cache key. Increment it when the converter's output changes."""
 
 
 def cache_names(parts: list[Path]) -> list[str]:
-    """Return the cache directory names of a model's current and outdated conversions. Raises OSError."""
-    return [cache_name(parts, version) for version in range(1, _FORMAT_VERSION + 1)]
+    """Return the cache directory names of a model's conversions, the current one last. Raises OSError."""
+    return [_cache_name(parts, version) for version in range(1, _FORMAT_VERSION + 1)]
 
 
-def cache_name(parts: list[Path], version: int = _FORMAT_VERSION) -> str:
+def _cache_name(parts: list[Path], version: int) -> str:
     """Return the directory name of one conversion; it changes when any part does. Raises OSError."""
     key = "".join(f"{part.resolve()}\x1f{part.stat().st_size}\x1f{part.stat().st_mtime_ns}\x1f" for part in parts)
     digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()

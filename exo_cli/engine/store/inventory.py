@@ -20,7 +20,7 @@ from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, read_pooling_settings
 from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
 from exo_cli.engine.core.models.gguf_header import Header, card_from_headers, parse_header
-from exo_cli.engine.core.models.gguf_mlx import converted_card
+from exo_cli.engine.core.models.gguf_mlx import converted_card, expanded_card
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
 from exo_cli.engine.store.adapters import card_from_adapter_config
@@ -169,14 +169,16 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         stored, headers = read_gguf(file, card.model_id)
     except (AuthError, BadDataError):
         return False
-    candidates = [stored, converted_card(stored, headers)]
+    candidates = [stored, expanded_card(stored, headers)]
+    with suppress(ValueError):
+        candidates.append(converted_card(stored, headers))
     # Cards in logs from 0.1.0 cover only the first part of a split model, and have the first layer's head counts.
     with suppress(ValueError):
         candidates.append(card_from_headers(card.model_id, headers[:1]))
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
-    ignored = {"path", "layout", *(("n_heads", "n_kv_heads", "head_dim") if has_per_layer_heads else ())}
-    ignored |= {"digest", "origin"}
-    return any(candidate.model_dump(exclude=ignored) == card.model_dump(exclude=ignored) for candidate in candidates)
+    ignored = {"path", *(("n_heads", "n_kv_heads", "head_dim") if has_per_layer_heads else ())}
+    fields = (stored.model_fields_set | {"commit"}) - ignored
+    return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
 
 
 def model_name_from_path(path: Path) -> str:

@@ -15,12 +15,12 @@ from exo_cli.engine.core.cards import ModelCard, parse_optional_size
 MAGIC = b"GGUF"
 _MAX_METADATA_ENTRIES, _MAX_TENSORS, _MAX_STRINGS, _MAX_DIMENSIONS = 4096, 1 << 16, 1 << 21, 8
 _MAX_TEXT_BYTES = 1 << 16
-_STRING, _ARRAY = 8, 9
+_BOOL, _STRING, _ARRAY = 7, 8, 9
 _MAX_LAYERS = 10_000
 GROUP_SIZE = 32
 EMBEDDING_PREFIXES = ("token_embd.", "output.")
-CONTROL, USER_DEFINED = 3, 4
-"""GGUF token types of special tokens."""
+NORMAL, UNKNOWN, CONTROL, USER_DEFINED = 1, 2, 3, 4
+"""GGUF token types."""
 _LENGTH = struct.Struct("<Q")
 _SCALAR_FORMATS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 
@@ -33,6 +33,11 @@ class TensorType:
     bits: int
     block_size: int
     block_bytes: int
+
+    @property
+    def bits_per_weight(self) -> float:
+        """The size with the scales."""
+        return 8 * self.block_bytes / self.block_size
 
 
 # A test checks this table against the gguf package, which the node does not import because it loads numpy.
@@ -136,7 +141,7 @@ class _Reader:
         return self.head[start : self.offset].decode("utf-8", "replace") if size <= limit_bytes else ""
 
     def read_value(self, type_id: int, *, full_array: bool = False) -> object:
-        """Read a metadata value. An array becomes (length, per-layer maximum) unless `full_array` is set."""
+        """Read a metadata value. Unless `full_array` is set, an array other than flags is (length, maximum)."""
         if type_id in _SCALAR_FORMATS:
             return self.read_scalar(_SCALAR_FORMATS[type_id])
         if type_id == _STRING:
@@ -147,7 +152,7 @@ class _Reader:
         if element_type in _SCALAR_FORMATS:
             width = struct.calcsize("<" + _SCALAR_FORMATS[element_type])
             start = self.skip(count * width)
-            if full_array:
+            if full_array or (element_type == _BOOL and count <= _MAX_LAYERS):
                 return list(struct.unpack_from(f"<{count}{_SCALAR_FORMATS[element_type]}", self.head, start))
             per_layer = struct.unpack_from(
                 f"<{min(count, _MAX_LAYERS)}{_SCALAR_FORMATS[element_type]}", self.head, start

@@ -1,46 +1,35 @@
-"""Which GGUF models the mlx engine can run and how it stores their tensors, decided from the headers alone.
+"""Plan the conversion of a GGUF model for the mlx engine, from its headers alone.
 
-Placement and the converter both use these rules, so the memory reserved for weights is the memory they take.
+Placement and the converter use the same plan, so the memory reserved for weights is the memory they take.
 """
 
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 
-from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.cards import ModelCard, card_from_config
+from exo_cli.engine.core.models.gguf_architectures import (
+    GGUF_ARCHITECTURES,
+    OUTER_TENSORS,
+    GgufArchitecture,
+    Rows,
+    Target,
+)
+from exo_cli.engine.core.models.gguf_config import UnsupportedGgufError, build_config
+from exo_cli.engine.core.models.gguf_formats import EXACT_FORMATS, UNDECODABLE_TYPES, Format, Source, select_formats
 from exo_cli.engine.core.models.gguf_header import EMBEDDING_PREFIXES, GROUP_SIZE, Header, Tensor
-from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention, mlp_activation_size
+from exo_cli.engine.core.models.gguf_vocabulary import check_vocabulary
+from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout
+from exo_cli.engine.core.models.model_config import Config, normalize_config
+from exo_cli.engine.core.models.settings_support import find_unsupported_setting
 
 ROPE_FREQS = "rope_freqs.weight"
-PRE_TOKENIZERS = ("gpt-2", "smollm", "llama-bpe")
-# Types whose weights are `scale * integer + bias` in groups of 32, which is MLX's affine format. The IQ4 types index a
-# table of 8-bit integers. Q2_K, Q3_K and Q6_K use groups of 16, which MLX does not support.
-_AFFINE_BITS = {"Q4_0": 4, "Q4_1": 4, "Q4_K": 4, "Q5_0": 5, "Q5_1": 5, "Q5_K": 5, "Q8_0": 8, "IQ4_NL": 8, "IQ4_XS": 8}
-_NO_DECODER = frozenset({"Q8_1", "Q8_K", "Q1_0", "Q2_0", "I8", "I16", "I32", "I64", "F64"})
-_REQUIRED_KEYS = (
-    "llama.context_length",
-    "llama.feed_forward_length",
-    "llama.attention.layer_norm_rms_epsilon",
-    "tokenizer.ggml.tokens",
-    "tokenizer.ggml.merges",
-    "tokenizer.ggml.bos_token_id",
-    "tokenizer.ggml.eos_token_id",
-)
-_DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4}
-_LAYER_MODULES = {
-    "attn_q": "self_attn.q_proj",
-    "attn_k": "self_attn.k_proj",
-    "attn_v": "self_attn.v_proj",
-    "attn_output": "self_attn.o_proj",
-    "ffn_gate": "mlp.gate_proj",
-    "ffn_up": "mlp.up_proj",
-    "ffn_down": "mlp.down_proj",
-    "attn_norm": "input_layernorm",
-    "ffn_norm": "post_attention_layernorm",
-}
-_OUTER_MODULES = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
+_TENSOR_NAME = re.compile(r"(?:blk\.(\d{1,6})\.)?(.*?)(\.weight|\.bias|)", re.DOTALL)
+_DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4, "U8": 1}
+_DEFAULT_QUANTIZATION = {"group_size": GROUP_SIZE, "bits": 4, "mode": "affine"}
+_STORED_FIELDS = ("source", "path", "commit", "digest", "origin", "bits", "group_size", "context_length")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,99 +46,177 @@ class Parameter:
         return math.prod(self.shape) * _DTYPE_BYTES[self.dtype]
 
 
-def module_name(tensor: Tensor) -> str | None:
-    """Return the path of the mlx-lm module that owns a tensor, or None if there is no such module."""
-    match = re.fullmatch(r"(?:blk\.(\d+)\.)?(\w+)\.(?:weight|bias)", tensor.name)
-    if match is None:
-        return None
-    layer, module = match.groups()
-    if layer is None:
-        return _OUTER_MODULES.get(module)
-    return f"model.layers.{layer}.{_LAYER_MODULES[module]}" if module in _LAYER_MODULES else None
+@dataclass(frozen=True, slots=True)
+class Weight:
+    """One weight or bias of the converted model, and the part of a tensor that it is made from.
 
+    `layer` is None outside the layers, and `format` for floats. `Target` describes the other attributes.
+    """
 
-def affine_bits(tensor: Tensor) -> int | None:
-    """Return the bits per weight of a tensor that stays quantized, or None if it is stored as floats."""
-    return _AFFINE_BITS.get(tensor.type.name) if len(tensor.shape) == 2 else None
+    name: str
+    layer: int | None
+    shape: tuple[int, ...]
+    tensor: Tensor
+    row_axis: int
+    rows: Sequence[Rows]
+    swapped_columns: tuple[int, int]
+    function: str | None
+    format: Format | None = None
 
-
-def parameters(tensor: Tensor) -> tuple[Parameter, ...]:
-    """Return the arrays a tensor converts to: one float array, or packed weights, scales and biases."""
-    module = module_name(tensor)
-    if module is None:
-        return ()
-    if bits := affine_bits(tensor):
-        rows, columns = tensor.shape
+    @property
+    def parameters(self) -> tuple[Parameter, ...]:
+        """One float array, or packed weights, scales and, in the affine mode, biases."""
+        if self.format is None:
+            dtype = self.tensor.type.name if self.tensor.type.block_size == 1 else "F16"
+            return (Parameter(self.name, "F32" if self.function else dtype, self.shape),)
+        module, (*rows, columns) = self.name.removesuffix(".weight"), self.shape
+        dtype, names = ("F16", ("scales", "biases")) if self.format.mode == "affine" else ("U8", ("scales",))
         return (
-            Parameter(f"{module}.weight", "U32", (rows, columns * bits // 32)),
-            Parameter(f"{module}.scales", "F16", (rows, columns // GROUP_SIZE)),
-            Parameter(f"{module}.biases", "F16", (rows, columns // GROUP_SIZE)),
+            Parameter(self.name, "U32", (*rows, columns * self.format.bits // 32)),
+            *(Parameter(f"{module}.{name}", dtype, (*rows, columns // self.format.group_size)) for name in names),
         )
-    dtype = tensor.type.name if tensor.type.name in _DTYPE_BYTES else "F16"
-    return (Parameter(f"{module}.{tensor.name.rpartition('.')[2]}", dtype, tensor.shape),)
+
+    @property
+    def size_bytes(self) -> int:
+        """Size on disk and in memory."""
+        return sum(parameter.size_bytes for parameter in self.parameters)
 
 
-def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
-    """Return `card` with the sizes its weights have after conversion."""
-    sizes = {
-        tensor.name: sum(parameter.size_bytes for parameter in parameters(tensor))
-        for header in headers
-        for tensor in header.tensors
+@dataclass(frozen=True, slots=True)
+class ConversionPlan:
+    """A model's config and weights. The config lacks what needs more than the headers: stop tokens and `rope_freqs`."""
+
+    config: Config
+    weights: tuple[Weight, ...]
+
+
+def plan_conversion(headers: Sequence[Header]) -> ConversionPlan:
+    """Plan the conversion of a model, given the headers of all its parts. Raises UnsupportedGgufError."""
+    metadata, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
+    names = {re.sub(r"^blk\.\d+\.", "", tensor.name) for tensor in tensors}
+    if (name := str(metadata.get("general.architecture"))) not in GGUF_ARCHITECTURES:
+        raise UnsupportedGgufError(f"architecture {name!a:.80} (supported: {', '.join(GGUF_ARCHITECTURES)})")
+    stems = {None, *(name.partition(".")[0] for name in names)}
+    architecture = next(entry for entry in GGUF_ARCHITECTURES[name] if entry.marker in stems)
+    config = build_config(architecture, metadata, names) | {"vocab_size": check_vocabulary(metadata)}
+    if reason := find_unsupported_setting(normalize_config(config)):
+        raise UnsupportedGgufError(f"model ({reason})")
+    if ROPE_FREQS in names and (architecture.model_type != "llama" or "rope_scaling" in config):
+        raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with this architecture or RoPE scaling")
+    # Some converters store the key and value projection of latent attention in both forms.
+    unused = (ROPE_FREQS, ".attn_kv_b.weight") if "attn_k_b" in stems else (ROPE_FREQS,)
+    used = (tensor for tensor in tensors if not tensor.name.endswith(unused))
+    weights = _assign_formats([pair for tensor in used for pair in _map_tensor(architecture, config, tensor)])
+    if len({weight.name for weight in weights}) < len(weights):
+        raise UnsupportedGgufError("model that stores a weight twice")
+    return ConversionPlan(config | _describe_quantization(weights), weights)
+
+
+def _map_tensor(
+    architecture: GgufArchitecture, config: Config, tensor: Tensor
+) -> Iterator[tuple[Weight, Source | None]]:
+    """Yield the weights that a tensor holds, and for each that can stay quantized, what limits its format."""
+    match = _TENSOR_NAME.fullmatch(tensor.name)
+    assert match is not None
+    layer, stem, suffix = None if match[1] is None else int(match[1]), match[2], match[3]
+    if layer is not None and layer >= config["num_hidden_layers"]:  # Multi-token prediction.
+        return
+    if stem not in architecture.tensors or (stem in OUTER_TENSORS) != (layer is None):
+        raise UnsupportedGgufError(f"tensor {tensor.name!a:.80}")
+    if tensor.type.name in UNDECODABLE_TYPES:
+        raise UnsupportedGgufError(f"tensor type {tensor.type.name}")
+    entry = architecture.tensors[stem]
+    if stem in architecture.attention_tensors and config["layer_types"][layer] == "full_attention":
+        entry = architecture.attention_tensors[stem]
+    targets = entry if isinstance(entry, tuple) else (Target(entry) if isinstance(entry, str) else entry,)
+    # The elements of a bias correspond to the rows of its weight.
+    is_vector = len(tensor.shape) == 1 or suffix == ".bias"
+    axis = len(tensor.shape) - (1 if is_vector else 2)
+    selections = [target.rows(config) if target.rows else [Rows(0, tensor.shape[axis])] for target in targets]
+    grids = [target.swapped_columns(config) if target.swapped_columns else (1, 1) for target in targets]
+    if (
+        0 in tensor.shape
+        or (is_vector and tensor.type.block_size > 1)
+        or sum(rows.size for selection in selections for rows in selection) != tensor.shape[axis]
+        or not all(_divides(rows.grid, rows.size) for selection in selections for rows in selection)
+        or not all(_divides(grid, tensor.shape[-1]) for grid in grids)
+    ):
+        raise UnsupportedGgufError(f"{tensor.type.name} tensor {tensor.name!a:.80} of shape {tensor.shape}")
+    for target, selection, grid in zip(targets, selections, grids, strict=True):
+        shape = [*tensor.shape[:axis], sum(rows.size for rows in selection), *tensor.shape[axis + 1 :]]
+        if target.new_axis is not None and shape[target.new_axis : target.new_axis + 1] != [1]:
+            shape.insert(target.new_axis, 1)
+        path = target.path if layer is None else f"model.layers.{layer}.{target.path}"
+        name = architecture.prefix + path + ("" if target.is_parameter else suffix)
+        weight = Weight(name, layer, tuple(shape), tensor, axis, selection, grid, target.function)
+        columns = tensor.shape[-1] // math.prod(grid)
+        is_quantized = tensor.type.block_size > 1 and columns % GROUP_SIZE == 0
+        is_quantized = is_quantized and not (target.is_float or target.is_parameter or target.function)
+        yield weight, Source(tensor.type, math.gcd(columns, 128)) if is_quantized else None
+
+
+def _divides(grid: tuple[int, ...], size: int) -> bool:
+    return 0 not in grid and size % math.prod(grid) == 0 < size
+
+
+def _assign_formats(pairs: Sequence[tuple[Weight, Source | None]]) -> tuple[Weight, ...]:
+    n_weights = Counter[Source]()
+    for weight, source in pairs:
+        if source:
+            n_weights[source] += math.prod(weight.shape)
+    floats = [weight for weight, source in pairs if source is None]
+    stored_bits = sum(math.prod(weight.shape) * weight.tensor.type.bits_per_weight for weight in floats)
+    formats = select_formats(n_weights, int(stored_bits) // 8, sum(weight.size_bytes for weight in floats))
+    return tuple(replace(weight, format=formats[source]) if source else weight for weight, source in pairs)
+
+
+def _describe_quantization(weights: Sequence[Weight]) -> Config:
+    modules = {
+        weight.name.removesuffix(".weight"): {key: getattr(weight.format, key) for key in _DEFAULT_QUANTIZATION}
+        for weight in weights
+        if weight.format
     }
-    embedding_bytes = sum(size for name, size in sizes.items() if name.startswith(EMBEDDING_PREFIXES))
-    layer_bytes = Counter[str]()
-    for name, size in sizes.items():
-        layer_bytes[name.rsplit(".", 2)[0]] += size
-    attention = grouped_query_attention(card.n_heads, card.n_kv_heads, card.head_dim)
-    activation_size = mlp_activation_size(card.hidden_size, card.inner_size or 4 * card.hidden_size)
-    activation_size += (card.n_heads + card.n_kv_heads) * attention.kv_size
-    layers = [
-        LayerSpec(weight_bytes=layer_bytes[f"blk.{index}"], activation_size=activation_size, attention=attention)
-        for index in range(card.n_layers)
-    ]
-    totals = {"storage_bytes": sum(sizes.values()), "embedding_bytes": embedding_bytes}
-    return card.model_copy(update={**totals, "layout": ModelLayout.from_layers(layers)})
+    overrides = {path: options for path, options in modules.items() if options != _DEFAULT_QUANTIZATION}
+    return {"quantization": _DEFAULT_QUANTIZATION | overrides} if modules else {}
 
 
 def unsupported_feature(headers: Sequence[Header]) -> str | None:
     """Name the first feature of a model that the mlx engine does not support, or return None."""
-    metadata = headers[0].metadata
-    for label, value, supported in (
-        ("architecture", metadata.get("general.architecture"), ("llama",)),
-        ("tokenizer", metadata.get("tokenizer.ggml.model"), ("gpt2",)),
-        ("pre-tokenizer", metadata.get("tokenizer.ggml.pre") or "gpt-2", PRE_TOKENIZERS),
-        ("RoPE scaling", metadata.get("llama.rope.scaling.type", "none"), ("none", "linear")),
-    ):
-        if value not in supported:
-            return f"{label} {value!a:.80} (supported: {', '.join(supported)})"
-    for tensor in (tensor for header in headers for tensor in header.tensors):
-        if tensor.name == ROPE_FREQS and linear_rope_factor(metadata) != 1:
-            return f"linear RoPE scaling combined with {ROPE_FREQS}"
-        if tensor.name != ROPE_FREQS and module_name(tensor) is None:
-            return f"tensor {tensor.name!a:.80}"
-        if tensor.type.name in _NO_DECODER:
-            return f"tensor type {tensor.type.name}"
-    if missing := next((key for key in _REQUIRED_KEYS if key not in metadata), None):
-        return f"header without {missing}"
-    return _unsupported_dimension(metadata)
-
-
-def linear_rope_factor(metadata: Mapping[str, object]) -> object:
-    """Return the linear RoPE scaling factor. As in llama.cpp, a factor without a scaling type is linear."""
-    if metadata.get("llama.rope.scaling.type") == "none":
-        return 1
-    return metadata.get("llama.rope.scaling.factor") or metadata.get("llama.rope.scale_linear") or 1
-
-
-def _unsupported_dimension(metadata: Mapping[str, object]) -> str | None:
-    for key in ("llama.attention.head_count", "llama.attention.head_count_kv", "llama.feed_forward_length"):
-        if isinstance(metadata.get(key), tuple):
-            return f"per-layer {key}"
-    hidden, heads = metadata.get("llama.embedding_length"), metadata.get("llama.attention.head_count")
-    if not (isinstance(hidden, int) and isinstance(heads, int) and heads > 0):
-        return "model without attention heads"
-    head_dim = metadata.get("llama.attention.key_length", hidden // heads)
-    for key in ("llama.rope.dimension_count", "llama.attention.value_length"):
-        if metadata.get(key, head_dim) != head_dim:
-            return f"{key} (it differs from the head size)"
+    try:
+        plan_conversion(headers)
+    except UnsupportedGgufError as error:
+        return str(error)
     return None
+
+
+def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
+    """Return `card` with the model type and sizes that it has after conversion. Raises UnsupportedGgufError."""
+    plan, sizes = plan_conversion(headers), Counter[int | None]()
+    for weight in plan.weights:
+        sizes[weight.layer] += weight.size_bytes
+    embedding_bytes = sum(w.size_bytes for w in plan.weights if w.tensor.name.startswith(EMBEDDING_PREFIXES))
+    # The layout estimates which share of a layer is replicated or inactive. Its bytes must not round to nothing.
+    estimate = card_from_config(card.model_id, plan.config, 1 << 50)
+    assert estimate.layout is not None
+    layers = [_resize_layer(layer, sizes[index]) for index, layer in enumerate(estimate.layout.layers)]
+    totals = {"storage_bytes": sizes.total(), "embedding_bytes": embedding_bytes}
+    stored = {name: getattr(card, name) for name in _STORED_FIELDS}
+    return estimate.model_copy(update={**stored, **totals, "layout": ModelLayout.from_layers(layers)})
+
+
+def _resize_layer(layer: LayerSpec, weight_bytes: int) -> LayerSpec:
+    sizes = {name: size for name, size in layer if name.endswith("_bytes")}
+    return layer.model_copy(update={name: sizes[name] * weight_bytes // max(1, layer.weight_bytes) for name in sizes})
+
+
+def expanded_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
+    """Return `card` as older logs have it, from when types without an exact affine format were expanded to 16 bits."""
+
+    def count_bytes(tensor: Tensor) -> int:
+        exact = EXACT_FORMATS.get(tensor.type.name)
+        bits = exact.bits_per_weight if exact and exact.mode == "affine" else max(16, tensor.type.bits)
+        return int(math.prod(tensor.shape) * bits) // 8
+
+    sizes = {t.name: count_bytes(t) for header in headers for t in header.tensors if t.name != ROPE_FREQS}
+    embedding_bytes = sum(size for name, size in sizes.items() if name.startswith(EMBEDDING_PREFIXES))
+    return card.model_copy(update={"storage_bytes": sum(sizes.values()), "embedding_bytes": embedding_bytes})

@@ -1,13 +1,13 @@
-"""Stream GGUF tensors into a safetensors file, a chunk at a time.
+"""Stream GGUF tensors into a safetensors file, a few rows at a time.
 
-The `gguf` package decodes the blocks: `mx.load` decodes Q4_K incorrectly and rejects most other types. Tensors that fit
-MLX's affine format keep their integers and are never requantized. The scales of Q4_K, Q5_K and IQ4_XS are products of
-two stored factors and are rounded to float16; the other affine types convert exactly.
+The `gguf` package decodes the blocks: `mx.load` decodes Q4_K incorrectly and rejects most other types. In an exact
+format, the scales of Q4_K, Q5_K and IQ4_XS are products of two stored factors and are rounded to float16.
 """
 
 import json
+import math
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,20 +16,59 @@ from gguf import GGMLQuantizationType
 from gguf.quants import IQ4_NL, Q4_K, dequantize
 from numpy.typing import NDArray
 
-from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Header, Tensor
-from exo_cli.engine.core.models.gguf_mlx import affine_bits, parameters
-from exo_cli.engine.inference import Progress
+from exo_cli.engine.core.models.gguf_architectures import Rows
+from exo_cli.engine.core.models.gguf_formats import Format
+from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Header, Tensor, TensorType
+from exo_cli.engine.core.models.gguf_mlx import Weight
 
 Array = NDArray[Any]
 _CHUNK_WEIGHTS = 1 << 17
+_FUNCTIONS: Mapping[str, Callable[[Array], Array]] = {"decrement": lambda x: x - 1, "log_negated": lambda x: np.log(-x)}
+_FIT_ITERATIONS = 3
 
 
-def write_safetensors(headers: Mapping[Path, Header], target: Path, on_progress: Progress = lambda *_: None) -> None:
-    """Convert the weights of all parts into `target`, reporting the bytes written and their total."""
-    tensors = [(file, tensor) for file, header in headers.items() for tensor in header.tensors if parameters(tensor)]
+class TensorReader:
+    """Reads the tensors of all parts of a model. No file is mapped, because mapped pages count as resident."""
+
+    def __init__(self, headers: Mapping[Path, Header]) -> None:
+        self._locations = {
+            tensor.name: (file, header.data_offset + tensor.offset)
+            for file, header in headers.items()
+            for tensor in header.tensors
+        }
+
+    def read_floats(self, tensor: Tensor) -> Array:
+        """Decode a whole tensor into a flat float32 array."""
+        file, offset = self._locations[tensor.name]
+        return _decode(np.fromfile(file, np.uint8, tensor.size_bytes, offset=offset), tensor.type)
+
+    def read_rows(self, weight: Weight) -> Iterator[Array]:
+        """Yield a weight's rows in its own order, as uint8 chunks [rows, row_bytes]."""
+        tensor, (file, offset) = weight.tensor, self._locations[weight.tensor.name]
+        row_size = math.prod(tensor.shape[weight.row_axis + 1 :])
+        row_bytes = row_size // tensor.type.block_size * tensor.type.block_bytes
+        order, step = np.concatenate(list(map(_list_rows, weight.rows))), max(1, _CHUNK_WEIGHTS // row_size)
+        with file.open("rb", buffering=0) as stream:
+            for first_row in range(0, tensor.size_bytes // row_bytes, tensor.shape[weight.row_axis]):
+                for indexes in np.split(first_row + order, range(step, len(order), step)):
+                    chunk = bytearray()
+                    for run in np.split(indexes, np.flatnonzero(np.diff(indexes) != 1) + 1):
+                        stream.seek(offset + int(run[0]) * row_bytes)
+                        chunk += stream.read(len(run) * row_bytes)
+                    yield np.frombuffer(chunk, np.uint8).reshape(len(indexes), row_bytes)
+
+
+def _list_rows(rows: Rows) -> Array:
+    return np.arange(rows.start, rows.start + rows.size).reshape(*rows.grid, -1).swapaxes(1, 2).ravel()
+
+
+def write_safetensors(
+    reader: TensorReader, weights: Sequence[Weight], target: Path, on_written: Callable[[int], None]
+) -> None:
+    """Convert `weights` into the file `target`, reporting the size of each."""
     index: dict[str, Any] = {"__metadata__": {"format": "mlx"}}
     offsets, end = dict[str, int](), 0
-    for parameter in (parameter for _, tensor in tensors for parameter in parameters(tensor)):
+    for parameter in (parameter for weight in weights for parameter in weight.parameters):
         start, end = end, end + parameter.size_bytes
         offsets[parameter.name] = start
         index[parameter.name] = {"dtype": parameter.dtype, "shape": parameter.shape, "data_offsets": (start, end)}
@@ -38,60 +77,72 @@ def write_safetensors(headers: Mapping[Path, Header], target: Path, on_progress:
     # The safetensors library can only write tensors that are all in memory at once.
     with target.open("wb") as out:
         data_start = out.write(struct.pack("<Q", len(encoded)) + encoded)
-        for file, tensor in tensors:
-            outputs = parameters(tensor)
-            for blocks in _read_blocks(file, headers[file], tensor):
-                for parameter, array in zip(outputs, _convert_blocks(blocks, tensor), strict=True):
+        for weight in weights:
+            parameters = weight.parameters
+            for rows in reader.read_rows(weight):
+                for parameter, array in zip(parameters, _convert_rows(rows, weight), strict=True):
                     out.seek(data_start + offsets[parameter.name])
-                    offsets[parameter.name] += out.write(array.tobytes())
-            on_progress(offsets[outputs[-1].name], end)
+                    swapped = array.reshape(len(rows), *weight.swapped_columns, -1).swapaxes(1, 2)
+                    offsets[parameter.name] += out.write(swapped.tobytes())
+            on_written(weight.size_bytes)
 
 
-def read_floats(file: Path, header: Header, tensor: Tensor) -> Array:
-    """Decode a whole tensor into a flat float32 array."""
-    return np.concatenate([_decode(blocks, tensor).ravel() for blocks in _read_blocks(file, header, tensor)])
-
-
-def _read_blocks(file: Path, header: Header, tensor: Tensor) -> Iterator[Array]:
-    """Yield uint8 chunks [blocks, block_bytes]. The file is not mapped, because mapped pages count as resident."""
-    chunk_bytes = _CHUNK_WEIGHTS // tensor.type.block_size * tensor.type.block_bytes
-    with file.open("rb") as stream:
-        stream.seek(header.data_offset + tensor.offset)
-        for start in range(0, tensor.size_bytes, chunk_bytes):
-            size = min(chunk_bytes, tensor.size_bytes - start)
-            yield np.frombuffer(stream.read(size), np.uint8, size).reshape(-1, tensor.type.block_bytes)
-
-
-def _decode(blocks: Array, tensor: Tensor) -> Array:
+def _decode(blocks: Array, kind: TensorType) -> Array:
     # Passed as one row: the decoder loops over rows in Python.
-    return dequantize(blocks.reshape(1, -1), GGMLQuantizationType[tensor.type.name])
+    return dequantize(blocks.reshape(1, -1), GGMLQuantizationType[kind.name]).ravel()
 
 
-def _convert_blocks(blocks: Array, tensor: Tensor) -> tuple[Array, ...]:
-    if tensor.type.block_size == 1:
-        return (blocks,)
-    weights = _decode(blocks, tensor).reshape(-1, GROUP_SIZE)
-    bits = affine_bits(tensor)
-    if bits is None:
-        return (weights.astype(np.float16),)
-    scales, biases = _scales_and_biases(blocks, tensor)
-    divisors = np.where(scales == 0, np.float32(1), scales)
-    scales = scales.astype(np.float16)
+def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
+    """Return the values of each of a weight's parameters, in row-major order but in any shape."""
+    kind, target = weight.tensor.type, weight.format
+    blocks = rows.reshape(-1, kind.block_bytes)
+    if weight.function:
+        return (_FUNCTIONS[weight.function](_decode(blocks, kind)),)
+    if target is None:
+        return (blocks if kind.block_size == 1 else _decode(blocks, kind).astype(np.float16),)
+    if target.mode == "mxfp4":  # A block is an exponent, then its two halves in the low and high nibbles.
+        return _pack(np.concatenate([blocks[:, 1:] & 15, blocks[:, 1:] >> 4], axis=1), 4), blocks[:, 0]
+    groups = _decode(blocks, kind).reshape(-1, target.group_size)
+    scales, biases = _scales_and_biases(blocks, kind) if target.is_exact else _fit_scales_and_biases(groups, target)
     if biases is None:
-        zero_point = 1 << (bits - 1)
-        codes, biases = weights / divisors + zero_point, scales * -zero_point
+        zero_point = 1 << (target.bits - 1)
+        codes = _quantize(groups, scales, scales * -zero_point, target.bits)
+        biases = scales.astype(np.float16) * -zero_point
     else:
-        codes = (weights - biases) / divisors
-    return _pack(np.rint(codes).clip(0, (1 << bits) - 1).astype(np.uint8), bits), scales, biases.astype(np.float16)
+        codes = _quantize(groups, scales, biases, target.bits)
+    return _pack(codes.astype(np.uint8), target.bits), scales.astype(np.float16), biases.astype(np.float16)
 
 
-def _scales_and_biases(blocks: Array, tensor: Tensor) -> tuple[Array, Array | None]:
+def _quantize(groups: Array, scales: Array, biases: Array, bits: int) -> Array:
+    """Return the nearest codes, as floats."""
+    codes: Array = groups - biases
+    codes /= np.where(scales == 0, np.float32(1), scales)
+    np.rint(codes, out=codes)
+    return codes.clip(0, (1 << bits) - 1, out=codes)
+
+
+def _fit_scales_and_biases(groups: Array, target: Format) -> tuple[Array, Array]:
+    """Start from each group's range, then alternate rounding and least squares. The results are float16 values."""
+    biases = groups.min(axis=1, keepdims=True)
+    scales = (groups.max(axis=1, keepdims=True) - biases) / ((1 << target.bits) - 1)
+    # With eight bits, rounding the scale to float16 undoes the gain.
+    for _ in range(_FIT_ITERATIONS if target.bits < 8 else 0):
+        codes = _quantize(groups, scales, biases, target.bits)
+        mean_codes = codes.mean(axis=1, keepdims=True)
+        codes -= mean_codes
+        covariances, variances = (np.einsum("ij,ij->i", codes, other)[:, None] for other in (groups, codes))
+        scales = covariances / np.maximum(variances, 1e-6)
+        biases = groups.mean(axis=1, keepdims=True) - scales * mean_codes
+    return scales.astype(np.float16).astype(np.float32), biases.astype(np.float16).astype(np.float32)
+
+
+def _scales_and_biases(blocks: Array, kind: TensorType) -> tuple[Array, Array | None]:
     """Return float32 arrays [groups, 1]; symmetric types have no biases. Block layouts are those of ggml-common.h."""
 
     def half_at(offset: int) -> Array:
         return blocks[:, offset : offset + 2].view(np.float16).astype(np.float32)
 
-    match tensor.type.name:
+    match kind.name:
         case "Q4_1" | "Q5_1":
             return half_at(0), half_at(2)
         case "Q4_K" | "Q5_K":
@@ -101,7 +152,7 @@ def _scales_and_biases(blocks: Array, tensor: Tensor) -> tuple[Array, Array | No
             # With its indices zeroed, a group decodes to its scale times the first table entry.
             zeroed = blocks.copy()
             zeroed[:, 8:] = 0
-            return _decode(zeroed, tensor).reshape(-1, GROUP_SIZE)[:, :1] / IQ4_NL.kvalues[0], None
+            return _decode(zeroed, kind).reshape(-1, GROUP_SIZE)[:, :1] / IQ4_NL.kvalues[0], None
         case _:
             return half_at(0), None
 
@@ -110,6 +161,8 @@ def _pack(codes: Array, bits: int) -> Array:
     """Pack uint8 codes into a little-endian bit stream: eight codes fill `bits` bytes."""
     if bits == 8:
         return codes
+    if bits == 4:
+        return np.asarray(codes[:, ::2] | codes[:, 1::2] << 4)
     codes = codes.reshape(-1, 8)
     words = np.zeros(len(codes), np.uint64)
     for index in range(8):

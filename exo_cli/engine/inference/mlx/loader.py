@@ -88,14 +88,16 @@ def compute_in_float32(module: Any) -> None:
 
 
 def compute_in_weight_dtype(model: Any) -> None:
-    """Cast norms and biases to the float type of the matrices, if these all have the same one.
+    """Cast a model to the 16-bit float type of its matrices, if they have exactly one.
 
-    GGUF stores them as float32, which would promote the activations and double the size of the KV cache.
+    GGUF stores norms, biases and routers as float32, which would promote the activations and double the KV cache.
     """
-    matrices = (value for value in _flatten_parameters(model).values() if value.ndim > 1)
-    dtypes = {value.dtype for value in matrices if mx.issubdtype(value.dtype, mx.floating)}
+    parameters = _flatten_parameters(model)
+    dtypes = {value.dtype for value in parameters.values() if value.ndim > 1} & {mx.float16, mx.bfloat16}
     if len(dtypes) == 1:
-        model.set_dtype(dtypes.pop())
+        dtype, can_cast = dtypes.pop(), getattr(model, "cast_predicate", lambda _: True)
+        wide = (name for name, value in parameters.items() if value.dtype == mx.float32 and can_cast(name))
+        model.load_weights([(name, parameters[name].astype(dtype)) for name in wide], strict=False)
         mx.eval(model.parameters())
 
 
@@ -167,9 +169,14 @@ class ModelDirectory:
 
 
 def open_model_directory(
-    path: Path, cache_folder: Path, *, trusts_code: bool = False, on_conversion: Progress = lambda *_: None
+    path: Path,
+    cache_folder: Path,
+    *,
+    trusts_code: bool = False,
+    on_conversion: Progress = lambda *_: None,
+    layers: range | None = None,
 ) -> ModelDirectory:
-    """Read a model directory's config. If `path` is a GGUF file, use its cached conversion.
+    """Read a model directory's config. If `path` is a GGUF file, convert `layers` of it, by default all, or reuse them.
 
     Raises:
         EngineError: The model is missing, unreadable or needs untrusted remote code.
@@ -177,7 +184,7 @@ def open_model_directory(
     gguf_sampling = None
     if path.is_file():
         gguf_sampling = parse_gguf_sampling(model_files.read_gguf_headers(path)[path].metadata)
-        path = convert_gguf_cached(cache_folder, path, on_conversion)
+        path = convert_gguf_cached(cache_folder, path, on_conversion, layers)
     config = load_model_config(path)
     if "model_file" in config:
         model_files.check_remote_code(path, config["model_file"], trusts_code=trusts_code)

@@ -16,7 +16,7 @@ from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
 from exo_cli.engine.inference.mlx import device, loader
 from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
-from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
+from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion, identify_files
 from exo_cli.engine.inference.mlx.disk_cache.legacy import FAST_KERNELS_MODE, read_legacy_prefixes
 from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, quantize_kv_cache
@@ -72,8 +72,13 @@ class ShardLoader:
             on_progress((len(shard.layers) - 1) * done_bytes // total_bytes, len(shard.layers))
 
         self._folder = folder = loader.open_model_directory(
-            path, config.cache_folder, trusts_code=config.trusts_code, on_conversion=report_conversion
+            path,
+            config.cache_folder,
+            trusts_code=config.trusts_code,
+            on_conversion=report_conversion,
+            layers=shard.layers,
         )
+        self._identify_model = identify_conversion if path.is_file() else identify_files
         _check_layer_count(folder, shard.n_layers)
         if ring and not (folder.is_native if is_tensor_parallel else is_splittable(folder.config)):
             raise EngineError(
@@ -167,7 +172,7 @@ class ShardLoader:
             return None
         if (tp_size := _tensor_parallel_size(config.instance)) > 1:
             mode += f", slice {config.shard.rank} of {tp_size}"
-        name = fingerprint_model(self._folder.path, mode, config.resources.adapter_path)
+        name = fingerprint_model(self._folder.path, mode, config.resources.adapter_path, self._identify_model)
         return CacheFiles(config.prefixes_folder / name, config.prefixes_bytes)
 
     def _load_draft_model(self, cancelled: Cancelled) -> DraftModel | None:

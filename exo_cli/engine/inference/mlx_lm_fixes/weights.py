@@ -57,6 +57,8 @@ def convert_weights(model: Any, config: Config, stored: Weights) -> Weights:
     if model_type == "bailing_hybrid":  # transformers saves both kinds of attention under one kind's name.
         for name in [name for name in weights if ".dense." in name and name.rpartition(".")[0] not in modules]:
             weights[name.replace(".dense.", ".o_proj.")] = weights.pop(name)
+    if model_type == "deepseek_v2":
+        _join_latent_projections(weights)
     if model_type == "olmo_hybrid":
         _resplit_convolutions(weights, modules)
     if model_type == "gemma3n":  # mlx-lm builds key and value projections even where a layer reuses another's cache.
@@ -104,6 +106,13 @@ def _stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
         elif int(expert) < n_experts:  # LongCat also stores tensors for its identity experts.
             separate[f"{target}.{parameter}"][int(expert)] = value
     weights.update({name: mx.stack([rows[index] for index in sorted(rows)]) for name, rows in separate.items()})
+
+
+def _join_latent_projections(weights: Weights) -> None:
+    """Restore `kv_b_proj` from the per-head key [H, R, K] and value [H, V, R] projections that GGUF stores."""
+    for prefix in [name.removesuffix("embed_q.weight") for name in weights if name.endswith(".embed_q.weight")]:
+        keys, values = (weights.pop(f"{prefix}{name}.weight") for name in ("embed_q", "unembed_out"))
+        weights[f"{prefix}kv_b_proj.weight"] = mx.concatenate([keys.swapaxes(1, 2), values], axis=1).flatten(0, 1)
 
 
 def _resplit_convolutions(weights: Weights, modules: dict[str, Any]) -> None:

@@ -26,11 +26,10 @@ def write_gguf(path, tensors=None, **overrides):
     ("metadata", "tensors", "message"),
     [
         ({"general.architecture": "mamba"}, None, "architecture 'mamba'"),
-        ({}, {"blk.0.ssm.weight": mx.zeros((4, 32))}, r"tensor 'blk\.0\.ssm\.weight'"),
         (
             {"llama.embedding_length": mx.array(32), "llama.attention.head_count": mx.array(1)},
             None,
-            "header without llama.context_length",
+            "header without llama.block_count",
         ),
     ],
 )

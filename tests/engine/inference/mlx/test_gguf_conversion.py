@@ -35,7 +35,9 @@ METADATA = {
     "tokenizer.ggml.eos_token_id": 1,
 }
 TENSORS = {f"blk.0.attn_{name}.weight": (np.full((4, 256), i, np.float32), Type.F32) for i, name in enumerate("qkv")}
-EXACT = {"F32", "F16", "BF16", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0", "IQ4_NL"}
+LAYER_FILE = "model-layers-0.safetensors"
+EXACT = {"F32", "F16", "BF16", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0", "MXFP4"}
+ROUNDED_SCALES = {"Q4_K", "Q5_K"}
 
 
 def write_model(folder, tensors=TENSORS, metadata=None, architecture="llama", **split):
@@ -82,6 +84,27 @@ def test_type_table_matches_gguf_package():
         assert (actual.name, actual.block_size, actual.block_bytes) == (kind.name, *expected)
 
 
+def convert_head(folder, blocks, kind, other_tensors=()):
+    """Convert a model whose output head has these blocks. Return the head's values and size, and the model's card."""
+    file = write_model(folder, {"output.weight": (blocks, kind), **dict(other_tensors)})
+    converted = convert_gguf(file, folder / "out")
+    arrays = mx.load(str(converted / "model.safetensors"))
+    weight = arrays["lm_head.weight"]
+    if quantization := json.loads((converted / "config.json").read_text()).get("quantization"):
+        scales, biases = arrays["lm_head.scales"], arrays.get("lm_head.biases")
+        factors = [scales] if biases is None else [scales.astype(mx.float32), biases.astype(mx.float32)]
+        options = quantization.get("lm_head", quantization)
+        weight = mx.dequantize(weight, *factors, **{key: options[key] for key in ("group_size", "bits", "mode")})
+    card = resolve(file, "mlx").model_card
+    assert card.storage_bytes == sum(array.nbytes for array in arrays.values())
+    assert gguf_matches_card(file, card)
+    return np.asarray(weight.astype(mx.float32)), card
+
+
+def relative_rms(values, expected):
+    return np.linalg.norm(values - expected) / np.linalg.norm(expected)
+
+
 @pytest.mark.parametrize("kind", Type, ids=lambda kind: kind.name)
 def test_every_type_converts_correctly_or_is_rejected_before_placement(tmp_path, kind):
     try:
@@ -91,21 +114,29 @@ def test_every_type_converts_correctly_or_is_rejected_before_placement(tmp_path,
         with pytest.raises(InfeasibleError, match=f"tensor type {kind.name}"):
             resolve(write_model(tmp_path, {"output.weight": (blocks, kind)}), "mlx")
         return
-    file = write_model(tmp_path, {"output.weight": (blocks, kind)})
-    folder = convert_gguf(file, tmp_path / "out")
-    arrays = mx.load(str(folder / "model.safetensors"))
-    weight = arrays["lm_head.weight"]
-    quantization = json.loads((folder / "config.json").read_text()).get("quantization")
-    assert bool(quantization) == kind.name.startswith(("Q4", "Q5", "Q8", "IQ4"))
-    if quantization:
-        scales, biases = (arrays[f"lm_head.{name}"].astype(mx.float32) for name in ("scales", "biases"))
-        weight = mx.dequantize(weight, scales, biases, **quantization.get("lm_head", quantization))
-    expected = gguf.dequantize(blocks, kind)
-    tolerance = 0 if kind.name in EXACT else 2e-3 * np.abs(expected).max(axis=1, keepdims=True)
-    assert np.all(np.abs(np.asarray(weight.astype(mx.float32)) - expected) <= tolerance)
-    card = resolve(file, "mlx").model_card
-    assert card.storage_bytes == card.embedding_bytes == sum(array.nbytes for array in arrays.values())
-    assert gguf_matches_card(file, card)
+    values, card = convert_head(tmp_path, blocks, kind)
+    expected, bits = gguf.dequantize(blocks, kind), 8 * card.storage_bytes / values.size
+    assert card.embedding_bytes == card.storage_bytes
+    assert bits <= max(1.2 * 8 * blocks.nbytes / values.size, 3.25)
+    if kind.name in EXACT | ROUNDED_SCALES:
+        tolerance = 0 if kind.name in EXACT else 2e-3 * np.abs(expected).max(axis=1, keepdims=True)
+        assert np.all(np.abs(values - expected) <= tolerance)
+    else:
+        options = json.loads((tmp_path / "out" / "config.json").read_text())["quantization"]
+        options = {key: options.get("lm_head", options)[key] for key in ("group_size", "bits")}
+        # MLX keeps zero on its grid, which suits some of these random blocks slightly better.
+        by_mlx = np.asarray(mx.dequantize(*mx.quantize(mx.array(expected), **options), **options))
+        assert relative_rms(values, expected) < 1.1 * relative_rms(by_mlx, expected)
+
+
+@pytest.mark.parametrize(("kind", "error"), [(Type.Q6_K, 0.006), (Type.IQ4_NL, 0), (Type.IQ4_XS, 0.0005)])
+def test_spare_size_goes_to_precision(tmp_path, kind, error):
+    """A type that is a small part of its model, like Q6_K in a Q4_K_M file, gets eight bits."""
+    blocks, others = random_blocks(kind, rows=32), {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K), Type.Q4_K)}
+    values, card = convert_head(tmp_path, blocks, kind, others)
+    assert relative_rms(values, gguf.dequantize(blocks, kind)) <= error
+    assert card.embedding_bytes == 9 * values.size // 8
+    assert card.storage_bytes <= 1.2 * read_gguf(tmp_path / "m.gguf", "m")[0].storage_bytes
 
 
 def test_conversion_memory_does_not_grow_with_the_tensor(tmp_path):
@@ -125,7 +156,7 @@ def test_split_and_unsplit_models_convert_identically(tmp_path, metadata_only_fi
     files = [write_model(tmp_path / "single"), split]
     assert [read_gguf(file, "m")[0].storage_bytes for file in files] == [3 * 4096] * 2
     from_single, from_split = (convert_gguf_cached(tmp_path / "cache", file) for file in files)
-    assert (from_single / "model.safetensors").read_bytes() == (from_split / "model.safetensors").read_bytes()
+    assert (from_single / LAYER_FILE).read_bytes() == (from_split / LAYER_FILE).read_bytes()
     max(split.parent.iterdir()).touch()
     assert convert_gguf_cached(tmp_path / "cache", split) != from_split
 
@@ -162,12 +193,20 @@ def test_layers_without_attention_select_llamacpp(tmp_path, heads, kv_heads, exp
     assert (request.engine, request.model_card.n_heads, request.model_card.n_kv_heads) == ("llamacpp", *expected)
 
 
-def test_format_1_conversion_is_replaced(tmp_path):
+def test_cards_with_expanded_sizes_still_match_their_files(tmp_path):
+    tensors = {"output.weight": (random_blocks(Type.Q6_K, 8), Type.Q6_K)}
+    file = write_model(tmp_path, tensors | {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K, 8), Type.Q4_K)})
+    sizes = {"storage_bytes": 256 * (16 + 5), "embedding_bytes": 256 * 16}
+    assert gguf_matches_card(file, read_gguf(file, "m")[0].model_copy(update=sizes))
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_outdated_conversion_is_replaced(tmp_path, version):
     file = write_model(tmp_path)
-    key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f1"
+    key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f{version}"
     stale = tmp_path / "cache" / f"m-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
     stale.mkdir(parents=True)
-    assert (convert_gguf_cached(stale.parent, file) / "model.safetensors").is_file()
+    assert (convert_gguf_cached(stale.parent, file) / LAYER_FILE).is_file()
     assert not stale.exists()
 
 
@@ -206,15 +245,26 @@ def test_llama3_tokenizer_stop_tokens_and_linear_rope(tmp_path):
 @pytest.mark.parametrize(
     ("architecture", "metadata", "feature"),
     [
-        ("qwen3", {key.replace("llama.", "qwen3."): value for key, value in METADATA.items()}, "architecture 'qwen3'"),
-        ("llama", {"tokenizer.ggml.model": "llama"}, "tokenizer 'llama'"),
-        ("llama", {"tokenizer.ggml.pre": "tekken"}, "pre-tokenizer 'tekken'"),
-        ("llama", {"llama.rope.scaling.type": "yarn"}, "RoPE scaling 'yarn'"),
-        ("llama", {"llama.rope.dimension_count": 16}, "dimension_count"),
+        ("phi3", {}, "architecture 'phi3'"),
+        ("llama", {"tokenizer.ggml.model": "t5"}, "tokenizer 't5'"),
+        ("llama", {"tokenizer.ggml.model": "llama"}, "without tokenizer.ggml.scores"),
+        ("llama", {"tokenizer.ggml.pre": "falcon"}, "pre-tokenizer 'falcon'"),
+        ("llama", {"tokenizer.ggml.eot_token_id": 7}, "valid tokenizer.ggml.eot_token_id"),
+        ("llama", {"llama.rope.scaling.type": "longrope"}, "'rope.scaling.type' = 'longrope'"),
+        ("llama", {"llama.rope.dimension_count": 16}, "dimension_count' = 16"),
+        ("llama", {"llama.feed_forward_length": [8, 16]}, "feed_forward_length' for each layer"),
+        ("llama", {"llama.feed_forward_length": 2.5}, "feed_forward_length' = 2.5"),
+        ("llama", {"llama.rope.freq_base": float("nan")}, "freq_base' = nan"),
+        ("llama", {"llama.attention.scale": 0.5}, "'attention.scale' = 0.5"),
+        ("llama", {"prism.hadamard.version": 1}, "prism.hadamard.version"),
+        ("gemma3", {"gemma3.final_logit_softcapping": 30.0}, "final_logit_softcapping"),
+        ("glm4", {"glm4.rope.dimension_sections": [8, 12, 12, 0]}, "dimension_sections"),
+        ("mistral3", {}, r"tensor 'blk.0.attn_q.weight' of shape \(4, 256\)"),
     ],
 )
 def test_models_that_mlx_cannot_run_need_llamacpp(tmp_path, architecture, metadata, feature):
-    file = write_model(tmp_path, metadata=metadata, architecture=architecture)
+    renamed = {key.replace("llama.", f"{architecture}."): value for key, value in METADATA.items()}
+    file = write_model(tmp_path, metadata=renamed | metadata, architecture=architecture)
     assert resolve(file, "auto").engine == "llamacpp"
     with pytest.raises(InfeasibleError, match=feature) as raised:
         resolve(file, "auto", engines=("mlx",))
@@ -222,10 +272,21 @@ def test_models_that_mlx_cannot_run_need_llamacpp(tmp_path, architecture, metada
     assert f"{file} --engine llamacpp" in raised.value.hints[1]
 
 
+@pytest.mark.parametrize("name", ["blk.0.ssm.weight", "blk.0.output.weight", "attn_q.weight", "blk.0.attn_q.scale"])
+def test_unknown_tensors_are_rejected_before_placement(tmp_path, name):
+    with pytest.raises(InfeasibleError, match=f"tensor '{name}'"):
+        resolve(write_model(tmp_path, TENSORS | {name: (np.ones(4, np.float32), Type.F32)}), "mlx")
+
+
+def test_inconsistent_vocabulary_is_reported(tmp_path):
+    with pytest.raises(EngineError, match=r"m\.gguf has an invalid vocabulary"):
+        convert_gguf(write_model(tmp_path, metadata={"tokenizer.ggml.merges": ["a z"]}), tmp_path / "out")
+
+
 @pytest.mark.parametrize("key", METADATA)
 def test_missing_metadata_is_optional_or_rejected_before_placement(tmp_path, key):
     file = write_model(tmp_path, metadata={key: None})
-    if key == "llama.rope.freq_base":
+    if key in ("llama.rope.freq_base", "tokenizer.ggml.bos_token_id"):
         assert resolve(file, "mlx").engine == "mlx"
         assert convert_gguf(file, tmp_path / "out").is_dir()
     else:

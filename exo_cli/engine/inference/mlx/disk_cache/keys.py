@@ -25,6 +25,11 @@ def identify_files(folder: Path) -> list[tuple[object, ...]]:
     return [(str(file.resolve()), status.st_size, status.st_mtime_ns, status.st_ctime_ns) for file, status in statuses]
 
 
+def identify_conversion(folder: Path) -> list[tuple[object, ...]]:
+    """Describe a converted GGUF model, which gains a file with each layer. The directory's name covers its source."""
+    return [(str(folder.resolve()),)]
+
+
 def fingerprint_model(
     model: Path,
     compute_mode: str,

@@ -1,0 +1,72 @@
+"""Choose the MLX quantization in which each GGUF tensor is stored.
+
+Types that are `scale * integer + bias` in groups of 32, and MXFP4, keep their integers. The others, such as the groups
+of 16 in Q2_K, Q3_K and Q6_K, are requantized as finely as the model's size limit allows.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, TensorType
+
+MAX_GROWTH = 1.2
+UNDECODABLE_TYPES = frozenset({"Q8_1", "Q8_K", "Q1_0", "Q2_0", "I8", "I16", "I32", "I64", "F64"})
+
+
+class Format(NamedTuple):
+    """An MLX quantization. `is_exact` means that it holds the integers of the source."""
+
+    bits: int
+    group_size: int = GROUP_SIZE
+    mode: str = "affine"
+    is_exact: bool = False
+
+    @property
+    def bits_per_weight(self) -> float:
+        """The size with the scales and biases."""
+        return self.bits + (32 if self.mode == "affine" else 8) / self.group_size
+
+
+class Source(NamedTuple):
+    """A quantized type, and a number of columns that its groups must divide."""
+
+    type: TensorType
+    columns: int
+
+
+# The IQ4 types index a table of 8-bit integers.
+_EXACT_BITS = {"Q4_0": 4, "Q4_1": 4, "Q4_K": 4, "Q5_0": 5, "Q5_1": 5, "Q5_K": 5, "Q8_0": 8, "IQ4_NL": 8, "IQ4_XS": 8}
+EXACT_FORMATS = {
+    **{name: Format(bits, is_exact=True) for name, bits in _EXACT_BITS.items()},
+    "MXFP4": Format(4, mode="mxfp4", is_exact=True),
+}
+# By size. Two bits would add as much error as the coarsest types have.
+_LOSSY_FORMATS = [Format(bits, group_size) for bits in (3, 4, 5, 6, 8) for group_size in (128, 64, 32)]
+
+
+def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_bytes: int) -> Mapping[Source, Format]:
+    """Return the finest formats that keep a model within `MAX_GROWTH`.
+
+    All requantized types get the same limit on their growth. A model of under three bits per weight cannot fit.
+    The other weights take `other_stored_bytes` in the file, and `other_bytes` once converted.
+    """
+
+    def select(growth: float) -> dict[Source, Format]:
+        return {source: _select_format(source, growth) for source in n_weights}
+
+    stored_bits = sum(count * source.type.bits_per_weight for source, count in n_weights.items())
+    limit_bits = MAX_GROWTH * (stored_bits + 8 * other_stored_bytes) - 8 * other_bytes
+    for percent in range(220, 99, -1):
+        formats = select(percent / 100)
+        if sum(count * formats[source].bits_per_weight for source, count in n_weights.items()) <= limit_bits:
+            return formats
+    return select(MAX_GROWTH)
+
+
+def _select_format(source: Source, growth: float) -> Format:
+    stored_bits, exact = source.type.bits_per_weight, EXACT_FORMATS.get(source.type.name)
+    if exact and exact.bits_per_weight <= max(growth, MAX_GROWTH) * stored_bits:
+        return exact
+    formats = [lossy for lossy in _LOSSY_FORMATS if source.columns % lossy.group_size == 0]
+    return next((lossy for lossy in reversed(formats) if lossy.bits_per_weight <= growth * stored_bits), formats[0])

@@ -1,0 +1,100 @@
+"""The GGUF tokenizers that the mlx engine can rebuild."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from exo_cli.engine.core.models.gguf_config import UnsupportedGgufError
+
+BYTE_LEVEL, SENTENCEPIECE = "gpt2", "llama"
+_REQUIRED_KEYS = {BYTE_LEVEL: "merges", SENTENCEPIECE: "scores"}
+
+
+class PreTokenizer(NamedTuple):
+    """The patterns that split text before byte-level BPE, in order, and the defaults that come with them."""
+
+    patterns: tuple[str, ...]
+    ignores_merges: bool = False
+    """Whether a piece that is in the vocabulary becomes one token, even if no merges lead to it."""
+    adds_bos: bool = False
+
+
+_CONTRACTION = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
+_WORD_START = r"[^\r\n\p{L}\p{N}]?"
+_SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
+_GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
+
+
+def _gpt4_pattern(digits: str, letters: str = r"\p{L}") -> tuple[str]:
+    return (rf"{_CONTRACTION}|{_WORD_START}[{letters}]+|{digits}| ?[^\s{letters}\p{{N}}]+[\r\n]*|{_SPACES}",)
+
+
+def _o200k_pattern(digits: str, suffix: str = "") -> tuple[str]:
+    upper, lower = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
+    words = f"{_WORD_START}{upper}*{lower}+{suffix}|{_WORD_START}{upper}+{lower}*{suffix}"
+    return (rf"{words}|{digits}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",)
+
+
+_DIGIT, _THREE_DIGITS = r"\p{N}", r"\p{N}{1,3}"
+_DEEPSEEK_CJK = r"[\u4e00-\u9fa5\u0800-\u4e00\uac00-\ud7ff]+"
+_DEEPSEEK_CASED_LETTER = (
+    r"[\p{Lu}\p{Ll}\p{Lt}&&[^\u0560-\u0588\u10c7-\u10ff\u1c80-\u1c8a\u2d00-\u2d2d\ua790-\ua7fa\uab30-\uab68"
+    r"\x{10570}-\x{105bc}\x{16e40}-\x{1dfff}]]"
+)
+_DEEPSEEK_V2 = (
+    r"[\r\n]",
+    rf"\s?{_DEEPSEEK_CASED_LETTER}+",
+    r"\s?[!-/:-~\uff01-\uff0f\uff1a-\uff5e\u2018-\u201f\u3000-\u3002]+",
+    r"\s+$",
+    _DEEPSEEK_CJK,
+    r"\p{N}+",
+)
+_DEEPSEEK_V3 = (
+    _THREE_DIGITS,
+    r"[\u4e00-\u9fa5\u3040-\u30ff]+",
+    r"[!-/:-@\[-`{-~][A-Za-z]+|[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+| ?[\p{P}\p{S}]+[\r\n]*|" + _SPACES,
+)
+PRE_TOKENIZERS = {
+    "deepseek-coder": PreTokenizer((r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", _DEEPSEEK_CJK, _DIGIT)),
+    "deepseek-llm": PreTokenizer(_DEEPSEEK_V2),
+    "deepseek-v3": PreTokenizer(_DEEPSEEK_V3),
+    "glm4": PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True),
+    "gpt-2": PreTokenizer((_GPT2,)),
+    "gpt-4o": PreTokenizer(_o200k_pattern(_THREE_DIGITS, f"{_CONTRACTION}?")),
+    "llama-bpe": PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True, adds_bos=True),
+    "qwen35": PreTokenizer(_gpt4_pattern(_DIGIT, r"\p{L}\p{M}")),
+    "smollm": PreTokenizer((_DIGIT, _GPT2)),
+    "tekken": PreTokenizer(_o200k_pattern(_DIGIT), ignores_merges=True, adds_bos=True),
+    **dict.fromkeys(("chatglm-bpe", "smaug-bpe"), PreTokenizer(_gpt4_pattern(_THREE_DIGITS))),
+    **dict.fromkeys(("deepseek-r1-qwen", "qwen2"), PreTokenizer(_gpt4_pattern(_DIGIT))),
+}
+
+
+def get_pre_tokenizer(metadata: Mapping[str, object]) -> PreTokenizer:
+    """Return the pre-tokenizer of a byte-level vocabulary. Raises UnsupportedGgufError."""
+    name = str(metadata.get("tokenizer.ggml.pre") or "gpt-2")
+    if name not in PRE_TOKENIZERS:
+        raise UnsupportedGgufError(f"pre-tokenizer {name!a:.80}")
+    return PRE_TOKENIZERS[name]
+
+
+def check_vocabulary(metadata: Mapping[str, object]) -> int:
+    """Return the number of tokens, given metadata with summarized arrays. Raises UnsupportedGgufError."""
+    model = str(metadata.get("tokenizer.ggml.model"))
+    if model not in _REQUIRED_KEYS:
+        raise UnsupportedGgufError(f"tokenizer {model!a:.80}")
+    if model == BYTE_LEVEL:
+        get_pre_tokenizer(metadata)
+    size = _count_entries(metadata, "tokens")
+    if _count_entries(metadata, _REQUIRED_KEYS[model]) != size and model == SENTENCEPIECE:
+        raise UnsupportedGgufError("vocabulary without a score for each token")
+    for name in ("eos", "bos", "eot", "eom", "unknown"):
+        token_id = metadata.get(key := f"tokenizer.ggml.{name}_token_id", None if name == "eos" else 0)
+        if not isinstance(token_id, int) or not 0 <= token_id < size:
+            raise UnsupportedGgufError(f"header without a valid {key}")
+    return size
+
+
+def _count_entries(metadata: Mapping[str, object], name: str) -> int:
+    if not isinstance(summary := metadata.get(key := f"tokenizer.ggml.{name}"), tuple):
+        raise UnsupportedGgufError(f"header without {key}")
+    return int(summary[0])

@@ -1,0 +1,115 @@
+"""GGUF models of each family on two nodes, and their tokenizers against llama.cpp's.
+
+`LLAMA_CPP_SOURCE` names a llama.cpp source tree, for its real vocabularies. `SMOLLM3_GGUF` names SmolLM3-3B as Q4_K_M.
+"""
+
+import os
+import shutil
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import gguf
+import pytest
+
+from exo_cli.engine.core.models.gguf_mlx import converted_card
+from exo_cli.engine.core.models.gguf_vocabulary import PRE_TOKENIZERS
+from exo_cli.engine.inference.mlx.gguf_tokenizer import VOCABULARY_KEYS, Vocabulary
+from exo_cli.engine.store.gguf_reader import read_header
+from exo_cli.engine.store.inventory import read_gguf
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.models.nodes import Node, track_peak_memory
+from tests.oracle import gguf_cases, llama_cpp_tokenizer
+
+CHAT = ("chat", "--no-start", "--no-place", "--temperature", 0)
+MIB = 1 << 20
+REAL_VOCABULARIES = ("deepseek-coder", "deepseek-llm", "gpt-2", "llama-bpe", "llama-spm", "qwen2", "qwen35")
+
+
+def require_path(variable):
+    return Path(os.environ.get(variable) or pytest.skip(f"needs {variable}")).absolute()
+
+
+def build_tokenizer(file):
+    return Vocabulary(read_header(file, VOCABULARY_KEYS).metadata).build_tokenizer()
+
+
+@contextmanager
+def start_two_nodes(tmp_path_factory, *options):
+    program, homes = Path(sys.executable).with_name("exo"), [tmp_path_factory.mktemp("node") for _ in range(2)]
+    with Node(program, homes[0], {}, None, options) as first, Node(program, homes[1], {}, first, options) as second:
+        first.exo("wait", f"node/{second.name}")
+        try:
+            yield first, second
+        finally:
+            for node in (first, second):
+                shutil.rmtree(node.cache_dir, ignore_errors=True)
+
+
+@pytest.fixture(scope="module")
+def exo(tmp_path_factory):
+    with start_two_nodes(tmp_path_factory, "--cpu-dtype", "stored") as nodes:
+        yield nodes[0].exo
+
+
+@pytest.mark.parametrize(
+    ("name", "strategy"),
+    [
+        *((name, "pipeline") for name in gguf_cases.list_cases() if not name.endswith("_fused")),
+        *((name, "tensor") for name in ("deepseek_v3", "qwen3_5_moe")),
+    ],
+)
+def test_two_nodes_match_transformers(tmp_path, exo, name, strategy):
+    file, expected = gguf_cases.write_gguf(tmp_path, name), gguf_cases.load_expected(name)["top_logprobs"]
+    instance = exo("place", file, "--min-nodes", 2, "--strategy", strategy, "--context", 128, "--timeout", "10m")
+    try:
+        answer = exo(*CHAT, "--max-tokens", len(expected), "--top-logprobs", 5, gguf_cases.PROMPT)
+    finally:
+        exo("delete", instance["instance_id"])
+    assert len(instance["nodes"]) == 2
+    for step, logprobs in zip(answer["logprobs"]["content"], expected, strict=True):
+        actual = {candidate["token_id"]: candidate["logprob"] for candidate in step["top_logprobs"]}
+        assert actual == pytest.approx(dict(logprobs), abs=1e-3)
+
+
+@pytest.mark.parametrize("name", PRE_TOKENIZERS)
+def test_pre_tokenizer_matches_llama_cpp(tmp_path, monkeypatch, name):
+    monkeypatch.syspath_prepend(require_llamacpp_env()["PYTHONPATH"])
+    vocabulary = llama_cpp_tokenizer.read_vocabulary(gguf_cases.write_gguf(tmp_path, "qwen2"))
+    vocabulary["tokenizer.ggml.pre"] = name, gguf.GGUFValueType.STRING
+    vocabulary.pop("tokenizer.ggml.add_bos_token", None)
+    tokenizer = build_tokenizer(llama_cpp_tokenizer.write_empty_model(tmp_path / "m.gguf", vocabulary))
+    text = gguf_cases.select_text(name)
+    assert tokenizer.encode(text).ids == llama_cpp_tokenizer.tokenize(vocabulary, text, add_special=True)
+
+
+@pytest.mark.parametrize("name", REAL_VOCABULARIES)
+def test_real_vocabulary_passes_the_tests_of_llama_cpp(name):
+    file = require_path("LLAMA_CPP_SOURCE") / "models" / f"ggml-vocab-{name}.gguf"
+    texts = Path(f"{file}.inp").read_bytes().decode().split("\n__ggml_vocab_test__\n")[:-1]
+    expected = [list(map(int, line.split())) for line in Path(f"{file}.out").read_text().splitlines()]
+    tokenizer = build_tokenizer(file)
+    assert [tokenizer.encode(text, add_special_tokens=False).ids for text in texts] == expected
+    assert [tokenizer.decode(tokens, skip_special_tokens=False) for tokens in expected] == texts
+
+
+def test_smollm3_answers_on_two_nodes(tmp_path_factory, record_metric):
+    file = require_path("SMOLLM3_GGUF")
+    stored, headers = read_gguf(file, "m")
+    place = ("place", file, "--min-nodes", 2, "--context", 512)
+    with start_two_nodes(tmp_path_factory) as nodes:
+        exo = nodes[0].exo
+        reserved = {shard["node_id"]: shard["memory_bytes"] for shard in exo(*place, "--dry-run")["shards"]}
+        with track_peak_memory(nodes) as peaks:
+            exo(*place, "--timeout", "60m")
+            answer = exo(*CHAT, "--system", "/no_think", "--max-tokens", 40, "What is the capital of France? Be brief.")
+        converted_bytes = sum(part.stat().st_size for node in nodes for part in node.cache_dir.rglob("*.safetensors"))
+    record_metric("answer", answer["text"].strip())
+    record_metric("converted size, both nodes", f"{converted_bytes / stored.storage_bytes:.3f}x", "<= 1.2x")
+    for node_id, peak in peaks.items():
+        record_metric("peak memory", f"{peak // MIB} MiB", f"<= {reserved[node_id] // MIB} MiB")
+    assert "Paris" in answer["text"]
+    assert answer["finish_reason"] == "stop"
+    assert converted_bytes == pytest.approx(converted_card(stored, headers).storage_bytes, rel=1e-3)
+    assert converted_bytes <= 1.2 * stored.storage_bytes
+    assert all(peaks[node_id] <= reserved[node_id] for node_id in peaks)

@@ -1,0 +1,192 @@
+"""Write the cases in tests/data/gguf. Imports nothing of exo.
+
+Run `python -m tests.oracle.generate_gguf LLAMA_CPP_SOURCE [CASE...]` with torch, transformers, sentencepiece,
+protobuf and xllamacpp installed.
+"""
+
+import copy
+import io
+import json
+import logging
+import sys
+import tempfile
+import zlib
+from importlib import import_module
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import sentencepiece
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+
+from tests.oracle import cases, gguf_cases, recipes
+from tests.oracle.generate import Architecture
+
+VOCAB_SIZE = 640
+SPECIAL_TOKENS = ["<|endoftext|>", "[gMASK]", "<|user|>", "<|observation|>"]
+TEMPLATE = "{% for message in messages %}{{ message.content }}{% endfor %}"
+# All tensors repeat one sequence of prime length, so that a file compresses to a few kilobytes.
+NOISE = np.random.RandomState(0).randint(-27, 28, 1021) / 16
+
+
+class Recipe(NamedTuple):
+    """`tokenizer` is the name of a pre-tokenizer, or `spm`. `settings` are added to those of tests/oracle/recipes."""
+
+    model_type: str
+    tokenizer: str
+    settings: dict
+    options: tuple[str, ...] = ()
+
+
+# Rows are whole quantization blocks.
+SIZES = {"vocab_size": VOCAB_SIZE, "max_position_embeddings": 256, "intermediate_size": 96}
+YARN = recipes.YARN | {"original_max_position_embeddings": 64, "beta_fast": 8.0}
+EXPERTS = {"moe_intermediate_size": 32, "shared_expert_intermediate_size": 64}
+# GGUF does not store these settings, so they have the values of the published models.
+QWEN3_MOE = EXPERTS | {"norm_topk_prob": True, "rope_scaling": YARN}
+GEMMA3 = {"sliding_window_pattern": 6, "num_hidden_layers": 6, "query_pre_attn_scalar": 32, "head_dim": 32}
+LATENT = {"moe_intermediate_size": 32, "kv_lora_rank": 64, "qk_nope_head_dim": 32}
+DEEPSEEK = LATENT | {"rope_scaling": YARN | {"mscale": 0.7, "mscale_all_dim": 0.7}, "n_shared_experts": 2}
+MISTRAL_ROPE = YARN | {"rope_theta": 70.0, "mscale": 1.0, "mscale_all_dim": 1.0, "llama_4_scaling_beta": 0.3}
+MISTRAL_ROPE |= {"original_max_position_embeddings": 16, "beta_fast": 2.0}
+QWEN3_5 = {"linear_num_value_heads": 6, "mtp_num_hidden_layers": 1}
+FUSED = ("--fuse-qkv", "--fuse-gate-up-exps")
+RECIPES = {
+    "deepseek_v2": Recipe("deepseek_v2", "deepseek-llm", DEEPSEEK | {"q_lora_rank": None}),
+    "deepseek_v3": Recipe("deepseek_v3", "deepseek-v3", DEEPSEEK),
+    "gemma3": Recipe("gemma3_text", "spm", GEMMA3),
+    "glm4": Recipe("glm4", "glm4", {}),
+    "glm4_moe": Recipe(
+        "glm4_moe", "glm4", EXPERTS | {"use_qk_norm": True, "attention_bias": True, "num_nextn_predict_layers": 1}
+    ),
+    "glm4_moe_lite": Recipe(
+        "glm4_moe_lite",
+        "glm4",
+        LATENT | {"rope_scaling": None, "first_k_dense_replace": 1, "num_nextn_predict_layers": 1},
+    ),
+    "gpt_oss": Recipe("gpt_oss", "gpt-4o", {"rope_scaling": YARN | {"truncate": False}}),
+    "llama": Recipe("llama", "llama-bpe", {"rope_theta": 500000.0, "rope_scaling": None, "attention_bias": True}),
+    "ministral3": Recipe("ministral3", "tekken", {"rope_parameters": MISTRAL_ROPE, "sliding_window": None}),
+    "mistral": Recipe("mistral", "spm", {"sliding_window": None, "head_dim": 32}),
+    "mixtral": Recipe("mixtral", "spm", {"sliding_window": None}),
+    "qwen2": Recipe("qwen2", "qwen2", {"rope_scaling": YARN, "tie_word_embeddings": True}),
+    "qwen2_fused": Recipe("qwen2", "deepseek-r1-qwen", {"rope_scaling": None}, FUSED),
+    "qwen2_moe": Recipe("qwen2_moe", "qwen2", EXPERTS),
+    "qwen3": Recipe("qwen3", "qwen2", {"rope_scaling": None, "head_dim": 32}),
+    "qwen3_5": Recipe("qwen3_5", "qwen35", QWEN3_5),
+    "qwen3_5_moe": Recipe("qwen3_5_moe", "qwen35", QWEN3_5 | EXPERTS),
+    "qwen3_5_moe_fused": Recipe("qwen3_5_moe", "qwen35", QWEN3_5 | EXPERTS, FUSED),
+    "qwen3_moe": Recipe("qwen3_moe", "qwen2", QWEN3_MOE),
+    "smollm3": Recipe("smollm3", "smaug-bpe", {"no_rope_layer_interval": 4}),
+}
+
+
+def create_tensor(name, shape):
+    noise = np.resize(np.roll(NOISE, zlib.crc32(name.encode())), shape)
+    values = noise / 8 if len(shape) > 1 else noise / 4 + name.endswith("weight")
+    return torch.from_numpy(values.astype(np.float32))
+
+
+def write_checkpoint(folder, recipe):
+    """Save a model with seeded weights, and return it as transformers loads it."""
+    architecture = Architecture(recipe.model_type, folder)
+    settings = architecture.base_settings() | SIZES | recipe.settings
+    config = transformers.AutoConfig.for_model(**copy.deepcopy(architecture.wrap(settings)))
+    architecture.auto_class.from_config(config).save_pretrained(folder)
+    file = folder / "model.safetensors"
+    weights = {name: create_tensor(name, tuple(value.shape)) for name, value in load_file(file).items()}
+    # transformers does not save multi-token prediction layers. A copy of the last layer stands in for one.
+    last = f"layers.{settings['num_hidden_layers'] - 1}."
+    for key, prefix in (("mtp_num_hidden_layers", "mtp.layers.0."), ("num_nextn_predict_layers", "model.layers.4.")):
+        if settings.get(key):
+            weights |= {prefix + name.split(last)[1]: weights[name].clone() for name in weights if last in name}
+    save_file(weights, file, metadata={"format": "pt"})
+    return architecture.auto_class.from_pretrained(folder, dtype=torch.float32, attn_implementation="eager")
+
+
+def write_byte_level_tokenizer(folder):
+    """Train without pre-tokenization. Merges then cross every boundary, so a wrong split changes the tokens."""
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    trainer = trainers.BpeTrainer(
+        vocab_size=VOCAB_SIZE - 8,
+        special_tokens=SPECIAL_TOKENS,
+        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
+        max_token_length=6,
+        show_progress=False,
+    )
+    tokenizer.train_from_iterator([gguf_cases.TEXT], trainer)
+    tokenizer.add_tokens(["<think>"])
+    special = {"bos_token": "[gMASK]", "eos_token": "<|endoftext|>"}
+    transformers.TokenizersBackend(tokenizer_object=tokenizer, chat_template=TEMPLATE, **special).save_pretrained(
+        folder
+    )
+
+
+def write_sentencepiece_tokenizer(folder):
+    model = io.BytesIO()
+    sentencepiece.SentencePieceTrainer.train(
+        sentence_iterator=iter(gguf_cases.TEXT.splitlines()),
+        model_writer=model,
+        model_type="bpe",
+        vocab_size=VOCAB_SIZE,
+        byte_fallback=True,
+        normalization_rule_name="identity",
+        remove_extra_whitespaces=False,
+        allow_whitespace_only_pieces=True,
+        control_symbols=["<|user|>"],
+        minloglevel=2,
+    )
+    (folder / "tokenizer.model").write_bytes(model.getvalue())
+    (folder / "tokenizer_config.json").write_text(json.dumps({"chat_template": TEMPLATE}))
+
+
+def convert(folder, recipe):
+    """Run convert_hf_to_gguf.py. It recognizes only published vocabularies, so it is told the pre-tokenizer."""
+    script, target = import_module("convert_hf_to_gguf"), folder / "model.gguf"
+    import_module("conversion.base").TextModel.get_vocab_base_pre = lambda *_: recipe.tokenizer
+    sys.argv[1:] = [str(folder), "--outtype", "f32", "--outfile", str(target), "--model-name", "tiny", *recipe.options]
+    script.main()
+    return target
+
+
+@torch.no_grad()
+def compute_expected(model, file, recipe):
+    def forward(tokens):
+        return model(input_ids=torch.tensor([tokens]), use_cache=False).logits[0]
+
+    logits = forward(cases.TOKENS)[[end - 1 for end in cases.CHUNK_ENDS], : cases.N_LOGITS]
+    llama_cpp = import_module("tests.oracle.llama_cpp_tokenizer")  # It needs the converter's gguf package.
+    vocabulary = llama_cpp.read_vocabulary(file)
+    text = gguf_cases.select_text(recipe.tokenizer)
+    text_tokens = llama_cpp.tokenize(vocabulary, text, add_special=True)
+    sequence, steps = llama_cpp.tokenize(vocabulary, gguf_cases.PROMPT, add_special=False), []
+    for _ in range(3):
+        logprobs, tokens = forward(sequence)[-1].log_softmax(-1).topk(5)
+        steps.append(list(zip(tokens.tolist(), logprobs.tolist(), strict=True)))
+        sequence.append(int(tokens[0]))
+    return {"logits": logits.tolist(), "top_logprobs": steps, "text": text, "tokens": text_tokens}
+
+
+def main(source, *names):
+    sys.path.insert(0, source)
+    logging.disable(logging.WARNING)
+    transformers.logging.disable_progress_bar()
+    torch.set_num_threads(1)
+    for name in names or RECIPES:
+        recipe = RECIPES[name]
+        with tempfile.TemporaryDirectory() as parent:
+            folder = Path(parent, "tiny")
+            model = write_checkpoint(folder, recipe)
+            (write_sentencepiece_tokenizer if recipe.tokenizer == "spm" else write_byte_level_tokenizer)(folder)
+            file = convert(folder, recipe)
+            gguf_cases.save_case(name, file, compute_expected(model, file, recipe))
+        print(name, flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,50 @@
+"""Tiny GGUF files written by llama.cpp's converter, with transformers' logits and llama.cpp's tokens for each."""
+
+import json
+import lzma
+import unicodedata
+from functools import cache
+from pathlib import Path
+
+DATA = Path(__file__).parents[1] / "data" / "gguf"
+PROMPT = "The quick brown fox doesn't jump over 12345 lazy dogs, but they've tried."
+TEXT = (
+    f"{PROMPT}\n\n  I'LL say: HTTPServer's camelCase, WE'RE x86_64 (3.14159, 1000000)!?\r\n"
+    "def f(a):\n\tif a:\n        return {'k': [a//2]}  # path/to/\n/file...\n \n\n"
+    "Größe naïve cafe\u0301 Привет, мир! Ελλάδα हिन्दी ภาษาไทย ٣٤٥ ½\n"
+    "我想在apple工作1314天。こんにちは、カタカナ 한국어 🦙🚀 “quoted” $5+€6 <b>.method   "
+)
+"""Covers the places at which pre-tokenizers differ."""
+_UNSEEN_TEXT = "<|user|> Zebra\u00a0ǅ ☃<think>a<|user|>\n\nb  c"
+"""Special tokens, and characters that are not in the vocabularies."""
+
+
+def select_text(pre_tokenizer):
+    """Return the text on which to compare with llama.cpp.
+
+    For two pre-tokenizers, its released builds end a word at a combining mark, unlike the models' own tokenizers.
+    """
+    has_marks = pre_tokenizer not in ("gpt-4o", "tekken")
+    return "".join(char for char in TEXT + _UNSEEN_TEXT if has_marks or unicodedata.category(char)[0] != "M")
+
+
+def list_cases():
+    return sorted(file.name.removesuffix(".gguf.xz") for file in DATA.glob("*.gguf.xz"))
+
+
+def write_gguf(folder, name):
+    path = folder / f"{name}.gguf"
+    path.write_bytes(lzma.decompress((DATA / f"{name}.gguf.xz").read_bytes()))
+    return path
+
+
+@cache
+def load_expected(name):
+    """Return the `logits` of `cases.TOKENS`, a `text` and its `tokens`, and `top_logprobs` of greedy steps."""
+    return json.loads(lzma.decompress((DATA / f"{name}.json.xz").read_bytes()))
+
+
+def save_case(name, gguf_file, expected):
+    DATA.mkdir(exist_ok=True)
+    (DATA / f"{name}.gguf.xz").write_bytes(lzma.compress(gguf_file.read_bytes()))
+    (DATA / f"{name}.json.xz").write_bytes(lzma.compress(json.dumps(expected).encode()))

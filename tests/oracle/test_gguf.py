@@ -1,0 +1,180 @@
+"""Files from llama.cpp's converter against transformers' logits and llama.cpp's tokens. See generate_gguf.py."""
+
+import json
+
+import gguf
+import mlx.core as mx
+import numpy as np
+import pytest
+from gguf import GGMLQuantizationType as Type
+from mlx.utils import tree_flatten
+
+from exo_cli.engine.core.models.gguf_architectures import GGUF_ARCHITECTURES
+from exo_cli.engine.core.models.gguf_mlx import converted_card, plan_conversion
+from exo_cli.engine.inference.mlx import loader
+from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion
+from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
+from exo_cli.engine.inference.mlx.gguf_tokenizer import VOCABULARY_KEYS, Vocabulary
+from exo_cli.engine.inference.mlx.model_runner import Stage, StageSpec
+from exo_cli.engine.inference.text.tokenizer import load_tokenizer
+from exo_cli.engine.store.gguf_reader import read_header
+from exo_cli.engine.store.inventory import read_gguf
+from tests.oracle import cases, gguf_cases, runner
+from tests.oracle.test_logits import disable_compile
+from tests.support.tiers import sample
+
+__all__ = ["disable_compile"]
+
+CASES = gguf_cases.list_cases()
+
+
+def load_stage(file, layers):
+    """Load a stage as a node with its own cache does. Return its model and spec."""
+    spec = StageSpec(layers, is_first_rank=layers.start == 0)
+    folder = loader.open_model_directory(file, file.with_name(f"{file.stem}-{layers.start}"), layers=layers)
+    model = loader.load_model(folder, spec, loader.Precision(False, ""), lambda *_: None, lambda: False)
+    return model, spec
+
+
+def compute_logits(file):
+    return runner.compute_logits(runner.load(convert_gguf(file, file.with_suffix(""))))
+
+
+def rewrite(source, target, convert_tensor=lambda _, values: {_: (values, Type.F32)}, changes=()):
+    """Copy a float32 file. `convert_tensor` returns the tensors that replace one, and None in `changes` drops a key."""
+    reader = gguf.GGUFReader(source)
+    fields = {key: field for key, field in reader.fields.items() if not key.startswith("GGUF.")}
+    writer, changes = gguf.GGUFWriter(target, fields.pop("general.architecture").contents()), dict(changes)
+    for key, field in fields.items():
+        if (value := changes.get(key, field.contents())) is not None:
+            writer.add_key_value(key, value, *field.types)
+    for tensor in reader.tensors:
+        for name, (data, kind) in convert_tensor(tensor.name, np.array(tensor.data)).items():
+            writer.add_tensor(name, data, raw_dtype=kind)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return target
+
+
+@pytest.mark.long
+def test_every_model_type_has_a_case(tmp_path):
+    plans = [plan_conversion(read_gguf(gguf_cases.write_gguf(tmp_path, name), "m")[1]) for name in CASES]
+    expected = {entry.model_type for entries in GGUF_ARCHITECTURES.values() for entry in entries}
+    assert {plan.config["model_type"] for plan in plans} == expected
+
+
+@pytest.mark.parametrize("name", sample(CASES, "deepseek_v3", "gemma3", "qwen3_5_moe"))
+def test_two_stages_match_transformers_and_their_reservations(tmp_path, name):
+    file = gguf_cases.write_gguf(tmp_path, name)
+    card = converted_card(*read_gguf(file, "m"))
+    assert card.splittable
+    assert card.capabilities is None
+    loaded = [load_stage(file, layers) for layers in (range(3), range(3, card.n_layers))]
+    last_bytes = sum(layer.weight_bytes for layer in card.layout.layers[3:])
+    assert [loader.model_bytes(model) for model, _ in loaded] == [card.storage_bytes - last_bytes, last_bytes]
+    logits = runner.compute_logits(*(Stage(model, spec) for model, spec in loaded))
+    assert cases.relative_error(logits, gguf_cases.load_expected(name)["logits"]) < cases.TOLERANCE
+
+
+@pytest.mark.parametrize("name", sample(CASES, "gpt_oss", "mistral"))
+def test_tokenizer_matches_llama_cpp(tmp_path, name):
+    folder = loader.open_model_directory(gguf_cases.write_gguf(tmp_path, name), tmp_path, layers=range(1))
+    tokenizer, expected = load_tokenizer(folder.path, folder.config), gguf_cases.load_expected(name)
+    assert tokenizer.encode(expected["text"], add_special_tokens=True) == expected["tokens"]
+    assert tokenizer.decode(tokenizer.encode(gguf_cases.TEXT)) == gguf_cases.TEXT
+    assert "message.content" in tokenizer.template.source
+
+
+@pytest.mark.parametrize("name", ["gpt_oss", "ministral3"])
+def test_combining_marks_stay_in_their_word(tmp_path, name):
+    vocabulary = Vocabulary(read_header(gguf_cases.write_gguf(tmp_path, name), VOCABULARY_KEYS).metadata)
+    assert len(vocabulary.build_tokenizer().pre_tokenizer.pre_tokenize_str("cafe\u0301s हिन्दी")) == 2
+
+
+def test_each_rank_converts_only_its_layers(tmp_path):
+    file = gguf_cases.write_gguf(tmp_path, "qwen3")
+    folder = convert_gguf_cached(tmp_path / "cache", file, layers=range(2, 4))
+    names = {name for part in folder.glob("*.safetensors") for name in mx.load(str(part))}
+    assert {name.split(".")[2] for name in names} == {"2", "3"}
+    assert not (folder / "tokenizer.json").exists()
+
+    fingerprint, totals = fingerprint_model(folder, "", None, identify_conversion), set()
+    assert convert_gguf_cached(tmp_path / "cache", file, lambda _, total: totals.add(total), range(1, 3)) == folder
+    assert totals == {converted_card(*read_gguf(file, "m")).layout.layers[1].weight_bytes}
+    assert fingerprint_model(folder, "", None, identify_conversion) == fingerprint
+
+
+def write_quantized(file, kind):
+    """Quantize what llama-quantize would. Return that file, and one with the same values in float32."""
+
+    def quantize(name, values):
+        is_matrix = name.endswith(".weight") and values.ndim > 1 and "ffn_gate_inp" not in name
+        chosen = kind if is_matrix and values.shape[-1] % 32 == 0 else Type.F32
+        return {name: (gguf.quantize(values, chosen), chosen)}
+
+    def round_trip(name, values):
+        rounded = gguf.dequantize(*quantize(name, values)[name])
+        if file.stem == "deepseek_v2" and name.endswith(("attn_k_b.weight", "attn_v_b.weight")):  # Held as float16.
+            rounded = rounded.astype(np.float16).astype(np.float32)
+        return {name: (rounded, Type.F32)}
+
+    return rewrite(file, file.with_stem("quantized"), quantize), rewrite(file, file.with_stem("rounded"), round_trip)
+
+
+QUANTIZED = [*((name, "Q4_1") for name in CASES), ("gpt_oss", "MXFP4")]
+QUANTIZED_SAMPLE = [("gpt_oss", "MXFP4"), ("glm4_moe_lite", "Q4_1"), ("qwen3_5_moe_fused", "Q4_1")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("case", sample(QUANTIZED, *QUANTIZED_SAMPLE, rest=pytest.mark.accept), ids="-".join)
+def test_quantized_tensors_are_rearranged_like_floats(tmp_path, case):
+    quantized, rounded = write_quantized(gguf_cases.write_gguf(tmp_path, case[0]), Type[case[1]])
+    assert cases.relative_error(compute_logits(quantized), compute_logits(rounded)) < cases.TOLERANCE
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", sample(CASES, "glm4_moe_lite", "qwen3_5_moe", rest=pytest.mark.accept))
+def test_gpu_computes_in_16_bits_but_keeps_sensitive_parameters(tmp_path, name):
+    quantized, _ = write_quantized(gguf_cases.write_gguf(tmp_path, name), Type.Q8_0)
+    model, spec = load_stage(quantized, range(converted_card(*read_gguf(quantized, "m")).n_layers))
+    loader.compute_in_weight_dtype(model)
+    parameters = [(name.rpartition(".")[2], value.dtype) for name, value in tree_flatten(model.parameters())]
+    assert all((dtype == mx.float32) == (key in ("A_log", "e_score_correction_bias")) for key, dtype in parameters)
+    stage = Stage(model, spec)
+    assert stage.forward_tokens(mx.array([cases.TOKENS[:4]]), stage.new_cache()).dtype == mx.float16
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["deepseek_v2", "deepseek_v3"])
+def test_older_latent_attention_layout(tmp_path, name):
+    """Files from before llama.cpp absorbed the projections have `attn_kv_b`, and keys and values for every head."""
+    file, halves = gguf_cases.write_gguf(tmp_path, name), []
+
+    def join(tensor, values):
+        if not tensor.endswith(("attn_k_b.weight", "attn_v_b.weight")):
+            return {tensor: (values, Type.F32)}
+        halves.append(values)
+        if "attn_k_b" in tensor:
+            return {}
+        joint = np.concatenate([halves[-2].swapaxes(1, 2), values], axis=1)
+        return {tensor.replace("v_b", "kv_b"): (joint.reshape(-1, joint.shape[-1]), Type.F32)}
+
+    sizes = {"head_count_kv": 4, "key_length": 40, "value_length": 16, "key_length_mla": None, "value_length_mla": None}
+    older = rewrite(file, file.with_stem("older"), join, {f"deepseek2.attention.{key}": sizes[key] for key in sizes})
+    assert cases.relative_error(compute_logits(older), gguf_cases.load_expected(name)["logits"]) < cases.TOLERANCE
+
+
+def test_gemma3_27b_scales_queries_by_its_hidden_size(tmp_path):
+    header = read_header(gguf_cases.write_gguf(tmp_path, "gemma3"))
+    sizes = {"block_count": 62, "embedding_length": 5376, "attention.head_count": 32}
+    header.metadata.update({f"gemma3.{key}": size for key, size in sizes.items()})
+    assert plan_conversion([header]).config["query_pre_attn_scalar"] == 168
+
+
+def test_glm_stops_at_the_end_of_a_turn_or_tool_call(tmp_path):
+    file = gguf_cases.write_gguf(tmp_path, "glm4")
+    config = json.loads((convert_gguf_cached(tmp_path, file, layers=range(1, 2)) / "config.json").read_text())
+    tokens = read_header(file, VOCABULARY_KEYS).metadata["tokenizer.ggml.tokens"]
+    assert {tokens[index] for index in config["eos_token_id"]} == {"<|endoftext|>", "<|user|>", "<|observation|>"}
