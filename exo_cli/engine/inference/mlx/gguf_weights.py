@@ -100,17 +100,28 @@ def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
         return (_FUNCTIONS[weight.function](_decode(blocks, kind)),)
     if target is None:
         return (blocks if kind.block_size == 1 else _decode(blocks, kind).astype(np.float16),)
-    if target.mode == "mxfp4":  # A block is an exponent, then its two halves in the low and high nibbles.
-        return _pack(np.concatenate([blocks[:, 1:] & 15, blocks[:, 1:] >> 4], axis=1), 4), blocks[:, 0]
-    groups = _decode(blocks, kind).reshape(-1, target.group_size)
-    scales, biases = _scales_and_biases(blocks, kind) if target.is_exact else _fit_scales_and_biases(groups, target)
-    if biases is None:
-        zero_point = 1 << (target.bits - 1)
-        codes = _quantize(groups, scales, scales * -zero_point, target.bits)
-        biases = scales.astype(np.float16) * -zero_point
-    else:
-        codes = _quantize(groups, scales, biases, target.bits)
-    return _pack(codes.astype(np.uint8), target.bits), scales.astype(np.float16), biases.astype(np.float16)
+    if target.mode == "mxfp4":
+        return _reorder_nibbles(blocks, kind), blocks[:, 0]
+    if not target.is_exact:
+        groups = _decode(blocks, kind).reshape(-1, target.group_size)
+        return _quantize_and_pack(groups, *_fit_scales_and_biases(groups, target), target.bits)
+    scales, biases = _scales_and_biases(blocks, kind)
+    if biases is None:  # From the rounded scale, so that the middle code stays zero.
+        biases = scales.astype(np.float16).astype(np.float32) * -(1 << (target.bits - 1))
+    if target.bits == 4:  # The bulk of most models, so it is not decoded.
+        return _reorder_nibbles(blocks, kind), scales.astype(np.float16), biases.astype(np.float16)
+    return _quantize_and_pack(_decode(blocks, kind).reshape(-1, GROUP_SIZE), scales, biases, target.bits)
+
+
+def _reorder_nibbles(blocks: Array, kind: TensorType) -> Array:
+    """Pack the codes that end a 4-bit block. Each run of bytes there holds low nibbles first, then high ones."""
+    runs = blocks[:, -kind.block_size // 2 :].reshape(-1, 32 if kind.name == "Q4_K" else 16)
+    return _pack(np.concatenate([runs & 15, runs >> 4], axis=1), 4)
+
+
+def _quantize_and_pack(groups: Array, scales: Array, biases: Array, bits: int) -> tuple[Array, ...]:
+    codes = _quantize(groups, scales, biases, bits).astype(np.uint8)
+    return _pack(codes, bits), scales.astype(np.float16), biases.astype(np.float16)
 
 
 def _quantize(groups: Array, scales: Array, biases: Array, bits: int) -> Array:
