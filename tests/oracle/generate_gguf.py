@@ -57,6 +57,7 @@ FUSED = ("--fuse-qkv", "--fuse-gate-up-exps")
 RECIPES = {
     "deepseek_v2": Recipe("deepseek_v2", "deepseek-llm", DEEPSEEK | {"q_lora_rank": None}),
     "deepseek_v3": Recipe("deepseek_v3", "deepseek-v3", DEEPSEEK),
+    "deepseek_v32": Recipe("deepseek_v32", "deepseek-v3", DEEPSEEK),
     "gemma3": Recipe("gemma3_text", "spm", GEMMA3),
     "glm4": Recipe("glm4", "glm4", {}),
     "glm4_moe": Recipe(
@@ -148,7 +149,10 @@ def write_sentencepiece_tokenizer(folder):
 def convert(folder, recipe):
     """Run convert_hf_to_gguf.py. It recognizes only published vocabularies, so it is told the pre-tokenizer."""
     script, target = import_module("convert_hf_to_gguf"), folder / "model.gguf"
-    import_module("conversion.base").TextModel.get_vocab_base_pre = lambda *_: recipe.tokenizer
+    base = import_module("conversion.base").TextModel
+    base.get_vocab_base_pre = lambda *_: recipe.tokenizer
+    # The override only demands `add_bos_token`, which transformers 5 does not save.
+    import_module("conversion.deepseek").DeepseekV32Model.set_vocab = base.set_vocab
     sys.argv[1:] = [str(folder), "--outtype", "f32", "--outfile", str(target), "--model-name", "tiny", *recipe.options]
     script.main()
     return target

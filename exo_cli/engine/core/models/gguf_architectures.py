@@ -212,6 +212,12 @@ _LATENT_ATTENTION: Tensors = {
 # Loading joins or splits these if the model holds them in the other form, which would requantize them.
 _JOINT_KV: Tensors = {"attn_kv_b": Target("self_attn.kv_b_proj", is_float=True)}
 _SPLIT_KV = {"attn_k_b": "self_attn.embed_q", "attn_v_b": "self_attn.unembed_out"}
+_INDEXER = {
+    "indexer.attn_q_b": "self_attn.indexer.wq_b",
+    "indexer.attn_k": "self_attn.indexer.wk",
+    "indexer.k_norm": "self_attn.indexer.k_norm",
+    "indexer.proj": "self_attn.indexer.weights_proj",
+}
 
 _ROUTING = {"num_experts": "expert_count", "num_experts_per_tok": "expert_used_count"}
 _LOCAL_ROUTING = {"num_local_experts": "expert_count", "num_experts_per_tok": "expert_used_count"}
@@ -258,6 +264,18 @@ GGUF_ARCHITECTURES: Mapping[str, tuple[GgufArchitecture, ...]] = {
             "deepseek_v2",
             {**_LATENT_ATTENTION, **_JOINT_KV, **{name: Target(_SPLIT_KV[name], is_float=True) for name in _SPLIT_KV}},
             {key: source for key, source in _LATENT_SETTINGS.items() if key != "norm_topk_prob"},
+        ),
+    ),
+    "deepseek32": (
+        GgufArchitecture(
+            "deepseek_v32",
+            {**_LATENT_ATTENTION, **_SPLIT_KV, **_INDEXER},
+            {
+                **_LATENT_SETTINGS,
+                "index_n_heads": "attention.indexer.head_count",
+                "index_head_dim": "attention.indexer.key_length",
+                "index_topk": "attention.indexer.top_k",
+            },
         ),
     ),
     "gemma3": (GgufArchitecture("gemma3_text", _GEMMA3, {"rope_local_base_freq": ("rope.freq_base_swa", 10000.0)}),),

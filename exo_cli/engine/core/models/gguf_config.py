@@ -173,7 +173,7 @@ def _read_family_settings(metadata: _Metadata, config: Config, tensor_names: Col
         case "deepseek_v2":
             metadata.require("expert_gating_func", _SOFTMAX)
             config["topk_method"] = "group_limited_greedy" if config["n_group"] > config["topk_group"] else "greedy"
-        case "deepseek_v3":
+        case "deepseek_v3" | "deepseek_v32":
             metadata.require("expert_gating_func", _SIGMOID)
         case "glm4_moe":
             metadata.require("expert_gating_func", _SIGMOID)
