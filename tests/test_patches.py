@@ -129,6 +129,18 @@ def test_kernel_modules():
     assert [nn.GELU(approx)._approx for approx in ("none", "precise", "fast")] == ["none", "precise", "fast"]
 
 
+@needs_mlx_vlm
+def test_mtp_experts():
+    experts = import_mlx_vlm("models.switch_layers").SwitchGLU(64, 64, 4)
+    nn.quantize(experts, class_predicate=lambda path, _: path == "up_proj")
+    x, indices = mx.random.normal((1, 3, 64)), mx.array([[[0, 1], [2, 3], [3, 0]]])
+    expected = experts(x, indices)
+    for module in (experts.gate_proj, experts.up_proj, experts.down_proj):
+        module.global_scale = None
+        patches.replace_class(module, getattr(import_model_module("switch_layers"), type(module).__name__))
+    assert mx.allclose(experts(x, indices), expected, atol=1e-5)
+
+
 def test_graph_capture():
     """The export keeps `depends`, numbers reductions as the rules expect, and refuses to evaluate a traced array."""
     events = []

@@ -59,6 +59,11 @@ PATCHES = {
         ".inference.mlx.cpu.linear .inference.mlx.cpu.encoder_ops",
         "Swaps the classes of loaded modules for multithreaded kernels, and reads `GELU._approx`.",
     ),
+    "mtp_experts": Patch(
+        "mlx-lm mlx-vlm",
+        ".inference.mlx.mtp",
+        "Gives the experts of mlx-vlm's MTP heads mlx-lm's classes on a CPU.",
+    ),
     "graph_capture": Patch(
         "mlx mlx-lm",
         ".inference.mlx.cpu.graph.tracing .inference.mlx.cpu.graph.replay .inference.mlx.cpu.all_reduce",

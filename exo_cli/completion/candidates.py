@@ -143,7 +143,9 @@ def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
     if current.startswith((".", "/", "~")):
         return None
     names = (
-        [("lookup", ""), ("none", ""), *_complete_resource("model")] if kind == "draft" else _complete_resource(kind)
+        [("lookup", ""), ("mtp", ""), ("none", ""), *_complete_resource("model")]
+        if kind == "draft"
+        else _complete_resource(kind)
     )
     return None if current and not any(name.startswith(current) for name, _ in names) else names
 

@@ -29,8 +29,8 @@ RequestedStrategy = Annotated[
     str, AfterValidator(lambda strategy: strategy if strategy == AUTO_STRATEGY else validate_strategy(strategy))
 ]
 Precision = Literal["stored", "float32"]
-Draft = ModelCard | Literal["lookup", "none"]
-"""The source of draft tokens for speculative decoding: a draft model, prompt lookup, or none."""
+Draft = ModelCard | Literal["lookup", "mtp", "none"]
+"""The source of draft tokens for speculative decoding: a draft model, prompt lookup, the MTP head, or none."""
 
 
 class OptionsModel(BaseModel):

@@ -17,7 +17,7 @@ from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 Transport = Literal["tls", "tcp", "rdma"]
 """How ranks exchange activations. Without a choice, they use TLS where they can."""
-DRAFT_KEYWORDS = ("lookup", "none")
+DRAFT_KEYWORDS = ("lookup", "mtp", "none")
 HelpGroup = Literal["Model", "Sharding", "Scheduling"]
 
 
@@ -77,7 +77,7 @@ class EngineOptions:
         str | None,
         Option(
             "--draft",
-            "Speculative decoding: a small draft model, lookup (prompt lookup) or none.",
+            "Speculative decoding: a small draft model, lookup (prompt lookup), mtp (the model's own head) or none.",
             metavar="MODEL",
             default_help="lookup on mlx",
             keywords=DRAFT_KEYWORDS,

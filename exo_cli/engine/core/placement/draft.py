@@ -1,11 +1,18 @@
 """Compatibility of a draft source with the model and engine that it drafts for."""
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.instance import Draft
+from exo_cli.engine.core.instance import Draft, Precision
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.vision import LIBRARY_BYTES
+from exo_cli.engine.core.placement.memory import bits_per_weight
+from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, RuntimeMemory
 
 _MAX_VOCABULARY_PADDING = 128
 """Models with one tokenizer may pad their embeddings differently, as the sizes of Qwen2.5 do."""
+MTP_FAMILIES = ("glm_moe_dsa", "qwen3_5", "qwen3_5_moe", "qwen3_next")
+"""The architectures whose multi-token prediction head mlx-vlm can run beside mlx-lm's model."""
+MTP_CONTEXT_TOKENS = 4096
+"""The most positions that such a head attends to. It then starts again."""
 
 
 def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str | None:
@@ -14,7 +21,20 @@ def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str |
         return None
     if engine not in {"mlx", "llamacpp"}:
         return f"the {engine!a} engine does not support speculative decoding"
+    if draft == "mtp" and (engine != "mlx" or target.source == "gguf" or target.own_code):
+        return "mtp needs the mlx engine and a safetensors model without remote code"
+    if draft == "mtp" and target.family not in MTP_FAMILIES:
+        return f"mtp supports {', '.join(MTP_FAMILIES)}, but {target.model_id} has architecture {target.family!a}"
     return None if isinstance(draft, str) else _validate_draft_model(target, draft, engine)
+
+
+def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | None) -> int:
+    """Estimate what an MTP head adds to rank 0: a layer and a projection, often not quantized, and a cache."""
+    memory = RuntimeMemory(card, MTP_CONTEXT_TOKENS, on_cpu=on_cpu)
+    specs, element_bytes = memory.layout.specs, 4 if precision == "float32" else 2
+    n_weights = max(spec.weight_bytes for spec in specs) * 8 / bits_per_weight(card) + 2 * card.hidden_size**2
+    cache_bytes = max(memory.cache_bytes(spec, MTP_CONTEXT_TOKENS + CACHE_GROWTH_TOKENS) for spec in specs)
+    return int(element_bytes * n_weights) + cache_bytes + LIBRARY_BYTES * (not card.supports("vision"))
 
 
 def _validate_draft_model(target: ModelCard, draft: ModelCard, engine: str) -> str | None:

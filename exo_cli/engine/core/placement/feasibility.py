@@ -17,6 +17,7 @@ from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, form
 from exo_cli.engine.core.placement.adapter import estimate_adapter_bytes
 from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
+from exo_cli.engine.core.placement.draft import estimate_mtp_bytes
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import (
     ENGINES,
@@ -384,6 +385,9 @@ class PlacementProblem:
         )
         if adapter := self.command.adapter:
             cost = replace(cost, runner_bytes=cost.runner_bytes + estimate_adapter_bytes(card, adapter, on_cpu=on_cpu))
+        if self.command.draft == "mtp":
+            mtp_bytes = estimate_mtp_bytes(card, on_cpu=on_cpu, precision=precision)
+            return replace(cost, embedding_bytes=cost.embedding_bytes + mtp_bytes)
         if not isinstance(draft := self.command.draft, ModelCard):
             return cost
         draft_bytes = estimate_draft_bytes(draft, engine, context_tokens, on_cpu=on_cpu, precision=precision)

@@ -74,9 +74,8 @@ class DecodeBatch:
     `unverified` lists the draft tokens of those windows, which follow the request's `num_computed_tokens` in the cache.
     """
 
-    def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_id: int) -> None:
-        self._model_runner, self._cache_manager = model_runner, cache_manager
-        self._batch_runner = BatchRunner(model_runner, batch_id)
+    def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_runner: BatchRunner) -> None:
+        self._model_runner, self._cache_manager, self._batch_runner = model_runner, cache_manager, batch_runner
         self.requests: list[Request] = []
         self._sampled: SampledTokens | None = None
         self._num_emitted = 0

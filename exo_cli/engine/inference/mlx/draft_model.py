@@ -32,6 +32,9 @@ class DraftModel:
     Windows and recurrent states have snapshots at the start of the last draft and, for the next turn, of the response.
     """
 
+    hidden_states = None
+    """Unlike an MTP head, it needs none from the target."""
+
     def __init__(self, model: ModelAdapter, card: ModelCard, target: ModelCard, context_tokens: int) -> None:
         self._model, self.context_tokens = model, context_tokens
         self._vocab_size, self._target_vocab_size = card.vocab_size, target.vocab_size

@@ -219,10 +219,10 @@ def load_model(
             raise OperationCancelledError("load")
         # Read before converting or sharding: Metal aborts a command buffer that waits for the disk for a few seconds.
         mx.eval(unread.pop(index, []))
-        _materialize(layer, precision)
+        materialize(layer, precision)
         on_progress(min(loaded, total), total)
     mx.eval(model.parameters())  # The embedding, final norm and LM head remain.
-    _materialize(model, precision)
+    materialize(model, precision)
     on_progress(total, total)
     return model
 
@@ -255,7 +255,7 @@ def _local_layers(model: Any) -> dict[int, Any]:
     return {index: layer for index, layer in enumerate(getattr(model, "layers", ())) if isinstance(layer, nn.Module)}
 
 
-def _materialize(module: Any, precision: Precision) -> None:
+def materialize(module: Any, precision: Precision) -> None:
     """Evaluate a module's weights at `precision` and free the buffers that they were computed from."""
     if precision.float32:
         to_float32(module)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import mlx.core as mx
 
+from exo_cli.engine.inference.mlx.hidden_states import HiddenStateLog
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 
 if TYPE_CHECKING:
@@ -75,8 +76,8 @@ class SnapshotLog:
 class BatchRunner:
     """Runs one decode batch from rank 0, and recomputes the accepted positions that a rollback has lost."""
 
-    def __init__(self, model_runner: "ModelRunner", batch: int) -> None:
-        self._model_runner, self._batch = model_runner, batch
+    def __init__(self, model_runner: "ModelRunner", batch: int, hidden_states: HiddenStateLog | None = None) -> None:
+        self._model_runner, self._batch, self._hidden_states = model_runner, batch, hidden_states
         self._recent_tokens: list[int] = []
         self._lost_tokens: list[int] = []
         self._next_rope_positions: mx.array | None = None
@@ -104,7 +105,8 @@ class BatchRunner:
         if n_tentative:
             self._recent_tokens += cast("list[list[int]]", tokens.tolist())[0]
             self._next_rope_positions = None if rope_positions is None else rope_positions + tokens.shape[1]
-        return self._forward(tokens, rope_positions, n_tentative, n_lost)
+        future = self._forward(tokens, rope_positions, n_tentative, n_lost)
+        return self._hidden_states.track(future, tokens[:, n_lost:], self._batch) if self._hidden_states else future
 
     def discard(self, count: int) -> None:
         """Remove the last `count` positions, which must be tentative. All others become final."""
@@ -112,11 +114,15 @@ class BatchRunner:
         self._lost_tokens, self._recent_tokens = self._recent_tokens[-n_removed:-count], []
         if self._next_rope_positions is not None:
             self._next_rope_positions = self._next_rope_positions - n_removed
+        if self._hidden_states:
+            self._hidden_states.discard(count)
 
     def add(self, cache_id: int, count: int) -> None:
         """Move the `count` rows of a detached cache into the batch."""
         self._recompute()
         self._model_runner.add_to_batch(cache_id, count, self._batch)
+        if self._hidden_states:
+            self._hidden_states.clear()
 
     def remove(self, row: int, cache_id: int) -> None:
         """Detach a row as `cache_id`, or free it if that is 0."""
@@ -124,6 +130,8 @@ class BatchRunner:
             self._recompute()
         self._lost_tokens = []
         self._model_runner.remove_from_batch(row, cache_id, self._batch)
+        if self._hidden_states:
+            self._hidden_states.clear()
 
     def _recompute(self) -> None:
         if tokens := self._lost_tokens:

@@ -25,6 +25,7 @@ from exo_cli.engine.inference.mlx.decode_batch import DecodeBatch, SampledTokens
 from exo_cli.engine.inference.mlx.kv_cache_manager import KVCacheManager
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.rollback import BatchRunner
 from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
@@ -227,8 +228,10 @@ class Scheduler:
         return [max(0, token) for token in tokens[start : request.images.align_chunk(start, end)]]
 
     def _reset_decode_batches(self) -> None:
+        draft_model = self._config.speculation.draft_model if self._config.speculation else None
+        hidden_states = draft_model.hidden_states if draft_model else None
         self._decode_batches = [
-            DecodeBatch(self._model_runner, self._cache_manager, index)
+            DecodeBatch(self._model_runner, self._cache_manager, BatchRunner(self._model_runner, index, hidden_states))
             for index in range(self._model_runner.num_microbatches)
         ]
 

@@ -30,6 +30,7 @@ from exo_cli.engine.inference.mlx.model_runner import (
     Stage,
     StageSpec,
 )
+from exo_cli.engine.inference.mlx.mtp import MtpDrafter, open_mtp_head
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
 from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig, estimate_forward_overhead
 from exo_cli.engine.inference.mlx.speculation import SpeculationConfig
@@ -88,6 +89,7 @@ class ShardLoader:
         if shard.rank == 0:  # Before the weights, so that a broken tokenizer fails quickly.
             tokenizer_path = adapter.tokenizer_path if adapter else folder.path
             self._tokenizer = load_tokenizer(tokenizer_path, folder.config, trusts_code=config.trusts_code)
+            self._mtp_head = open_mtp_head(folder) if instance.draft == "mtp" else None
         self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
         self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
         self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
@@ -126,8 +128,9 @@ class ShardLoader:
         """Add the parts that only rank 0 has: speculation and image input."""
         config, instance, folder = self._config, self._config.instance, self._folder
         speculation = vision = profiler = None
+        mtp = self._load_mtp_drafter()
         if instance.effective_draft != "none":
-            speculation = SpeculationConfig(draft_model=self._load_draft_model(cancelled))
+            speculation = SpeculationConfig(draft_model=mtp or self._load_draft_model(cancelled))
         if supports_image_input(folder.config):
             from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
@@ -136,11 +139,15 @@ class ShardLoader:
         if not folder.is_native:
             generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
             runner = LocalModelRunner(self._capture(generic, self._model), eager=self._is_eager)
-        elif self._ring is None:
-            runner = LocalModelRunner(self._create_stage(self._model, self._stage_spec), eager=self._is_eager)
         else:
-            runner = leader = self._strategy.Leader(self._create_stage(self._model, self._stage_spec), self._ring)
-            profiler = RankProfiler(leader)
+            stage = self._create_stage(self._model, self._stage_spec)
+            if mtp is not None:
+                mtp.hidden_states.attach(stage)
+            if self._ring is None:
+                runner = LocalModelRunner(stage, eager=self._is_eager)
+            else:
+                runner = leader = self._strategy.Leader(stage, self._ring)
+                profiler = RankProfiler(leader)
         runner.rank_cache.files = self._open_cache_files()
         legacy_prefixes: Iterable[tuple[list[int], PromptCache]] = ()
         if config.prefixes_folder is not None and self._ring is None:
@@ -192,6 +199,17 @@ class ShardLoader:
         self.model_bytes += loader.model_bytes(model)
         self._install_cpu_kernels(model)
         return DraftModel(self._create_stage(model, stage_spec), card, target, draft.context_tokens)
+
+    def _load_mtp_drafter(self) -> MtpDrafter | None:
+        if (head := self._mtp_head) is None:
+            return None
+        loader.materialize(head, self.precision)
+        self.model_bytes += loader.model_bytes(head)
+        if self._is_eager:
+            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+
+            install_matmul_kernels(head, self._kernel_thread_count(), int8=self.precision.fast_kernels)
+        return MtpDrafter(head, self._model, self._config.instance.context_tokens)
 
     def _create_stage(self, model: object, stage_spec: StageSpec) -> Stage:
         return self._capture(Stage(model, stage_spec), model)

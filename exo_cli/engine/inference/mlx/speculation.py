@@ -1,4 +1,4 @@
-"""Draft tokens for speculative decoding, from prompt lookup or a draft model.
+"""Draft tokens for speculative decoding, from prompt lookup, a draft model or an MTP head.
 
 `DecodeBatch` verifies a draft with the request's own sampler, so drafts affect only speed and rounding. A window is the
 input of one such forward pass: a draft and the token before it. A pipeline can have several in flight, in which case
@@ -18,6 +18,7 @@ import mlx.core as mx
 
 from exo_cli.engine.inference.mlx.draft_costs import MAX_DRAFT_TOKENS, DraftCosts, WindowCost
 from exo_cli.engine.inference.mlx.draft_model import DraftModel
+from exo_cli.engine.inference.mlx.mtp import MtpDrafter
 from exo_cli.engine.inference.mlx.request import Request
 
 MAX_WINDOWS = 4
@@ -43,7 +44,7 @@ class SpeculationConfig:
     """What speculation costs on an instance, and its draft model if it has one."""
 
     costs: DraftCosts = field(default_factory=DraftCosts)
-    draft_model: DraftModel | None = None
+    draft_model: DraftModel | MtpDrafter | None = None
 
 
 class PromptLookup:
@@ -149,7 +150,7 @@ class Drafter:
             seconds, self._start_time = time.perf_counter() - self._start_time, 0.0
             self.costs.budget += cost.latency - self.costs.record_window(self._length, seconds, stage_seconds)
 
-    def _run_model(self, model: DraftModel, length: int) -> list[int]:
+    def _run_model(self, model: DraftModel | MtpDrafter, length: int) -> list[int]:
         position, start_time = len(self.request.output_tokens), time.perf_counter()
 
         def sample(logits: mx.array, offset: int) -> int:
@@ -162,7 +163,7 @@ class Drafter:
             self.costs.budget -= length * self.costs.estimate_draft_token(model.token_cost)
         return list(self._model_draft)
 
-    def _plan(self) -> tuple[int, DraftModel | None]:
+    def _plan(self) -> tuple[int, DraftModel | MtpDrafter | None]:
         """Return the draft length, and the model to draft with or None for prompt lookup."""
         self._update()
         if self.costs.budget + _CREDIT_PER_PREDICTION * self._lookup.n_correct < 0:

@@ -8,6 +8,7 @@ from pydantic import ValidationError
 from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout
 from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
+from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, CacheBudget, RuntimeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -141,3 +142,14 @@ def test_only_a_recurrent_model_that_speculates_reserves_a_snapshot():
 
     assert [count_states(make_4bit_card(QWEN), draft) for draft in (None, "lookup", "none")] == [5, 5, 4]
     assert count_states(make_4bit_card("openai/gpt-oss-120b"), "lookup") == 4
+
+
+def test_an_mtp_head_is_reserved_unquantized_and_refused_without_a_drafter():
+    card = make_4bit_card(QWEN)
+    layer_bytes = max(spec.weight_bytes for spec in card.layout.specs)
+    state = make_state(nodes={"a": make_node_facts("a", memory_bytes=64 * GIB)})
+    commands = (make_place_command(card, context_tokens=1024, draft=draft) for draft in ("lookup", "mtp"))
+    plain, drafted = (choose_plan(state, command).shards[0].memory_bytes for command in commands)
+    assert 3 * layer_bytes < drafted - plain < 8 * layer_bytes
+    assert validate_draft(card, "mtp", "mlx") is None
+    assert "has architecture 'gpt_oss'" in validate_draft(make_4bit_card("openai/gpt-oss-120b"), "mtp", "mlx")

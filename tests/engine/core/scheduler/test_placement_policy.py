@@ -37,6 +37,7 @@ def test_options_select_the_engine_and_strategy(options, engine, strategy):
         ({"transport": "tls", "strategy": "tensor"}, "the pipeline strategy", "--strategy pipeline --transport tls"),
         ({"transport": "rdma", "engine": "llamacpp"}, "the tensor strategy", "--strategy tensor --transport rdma"),
         ({"kv_bits": 8, "engine": "llamacpp"}, "requires the mlx engine", "--engine llamacpp"),
+        ({"draft": "mtp", "engine": "llamacpp"}, "mtp needs the mlx engine", "--engine llamacpp"),
         ({"kv_bits": 8, "reschedule": False}, "cannot be quantized", " --no-reschedule"),
     ],
 )

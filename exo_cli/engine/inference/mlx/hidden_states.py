@@ -1,0 +1,62 @@
+"""Keeps the final hidden states of a request that decodes alone, on rank 0, for a drafter that needs them."""
+
+from collections.abc import Callable
+from typing import Any
+
+import mlx.core as mx
+
+_MAX_POSITIONS = 256
+
+
+class HiddenStateLog:
+    """The latest consecutive positions of one row. Each is its pass's result, empty until it arrives, and an index."""
+
+    def __init__(self) -> None:
+        self._positions: list[tuple[list[mx.array], int]] = []
+        self._latest: list[mx.array] = []
+        self._batch: int | None = None
+        self._is_continuation = False
+
+    def attach(self, stage: Any) -> None:
+        """Observe the input of a stage's LM head."""
+        compute_logits = stage.compute_logits
+
+        def observe(hidden: mx.array) -> Any:
+            self._latest = [hidden]
+            return compute_logits(hidden)
+
+        stage.compute_logits = observe
+
+    def track(self, logits_future: Callable[[], mx.array], tokens: mx.array, batch: int) -> Callable[[], mx.array]:
+        """Add the positions of a decode step with tokens [B, L]. Return the future to call in place of its own."""
+        if batch != self._batch or len(tokens) > 1 or len(self._positions) >= _MAX_POSITIONS:
+            self.clear()
+        if len(tokens) > 1:
+            return logits_future
+        result: list[mx.array] = []
+        self._batch = batch
+        self._positions += [(result, index) for index in range(tokens.shape[1])]
+
+        def wait_for_logits() -> mx.array:
+            logits = logits_future()
+            result[:] = self._latest
+            return logits
+
+        return wait_for_logits
+
+    def discard(self, count: int) -> None:
+        del self._positions[-count:]
+
+    def clear(self) -> None:
+        self._positions, self._latest, self._is_continuation = [], [], False
+
+    def take(self) -> tuple[mx.array | None, bool]:
+        """Remove and return the states [1, N, D], and whether they follow those last taken.
+
+        Return None for the states if there are none, or a step is still in flight.
+        """
+        if not self._positions or not self._positions[-1][0]:
+            return None, False
+        hidden = mx.concatenate([result[0][index] for result, index in self._positions])[None]
+        is_continuation, self._positions, self._is_continuation = self._is_continuation, [], True
+        return hidden, is_continuation

@@ -1,0 +1,102 @@
+"""Draft with a checkpoint's own multi-token prediction (MTP) head, on rank 0, through mlx-vlm's drafters.
+
+The head predicts a token from the one before it and from the hidden state that produced that one. Rank 0 has the hidden
+states of the response under every strategy, but not those of the prompt, so the head attends to the response only.
+"""
+
+import itertools
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import mlx.core as mx
+
+from exo_cli.engine.core.placement.draft import MTP_CONTEXT_TOKENS
+from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.hidden_states import HiddenStateLog
+from exo_cli.engine.inference.mlx.loader import ModelDirectory
+from exo_cli.engine.inference.mlx.prefix_cache import common_prefix_length
+from exo_cli.engine.inference.mlx_lm_imports import get_model_parts, import_model_module
+from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+
+_INITIAL_TOKEN_COST = 0.15
+
+
+def open_mtp_head(folder: ModelDirectory) -> Any:
+    """Return mlx-vlm's drafter for a checkpoint, with lazy weights.
+
+    Raises:
+        EngineError: mlx-vlm is not installed, or the MTP weights are missing or do not match the config.
+    """
+    name = folder.path.name
+    splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(source_config=folder.config)
+    files = splitter and [
+        file for file, _ in splitter.iter_selected(folder.path, splitter.read_text_config(folder.config))
+    ]
+    if not files:
+        reason = f"{name} has no MTP weights, which most conversions drop; place it without --draft"
+        raise EngineError(f"--draft mtp: {reason}", "bad_model")
+    if missing := [file.name for file in files if not file.is_file()]:
+        reason = f"rank 0 lacks {', '.join(missing)}; download the whole model on its node"
+        raise EngineError(f"--draft mtp: {reason}", "bad_model")
+    try:
+        head = splitter.load(folder.path, lazy=True, source_config=folder.config)
+    except (ValueError, LookupError, TypeError) as error:
+        reason = f"the MTP weights of {name} do not match its config.json: {str(error)[:300]}"
+        raise EngineError(f"--draft mtp: {reason}", "bad_model") from error
+    for module in () if device.on_gpu() else head.modules():
+        if (class_name := type(module).__name__) in ("SwitchLinear", "QuantizedSwitchLinear"):
+            module.global_scale = None  # The CPU kernels know only mlx-lm's classes, which have this attribute.
+            patches.replace_class(module, getattr(import_model_module("switch_layers"), class_name))
+    return head
+
+
+class MtpDrafter:
+    """Has the interface of `DraftModel`. It drafts only from tokens whose hidden states are in `hidden_states`."""
+
+    token_cost = _INITIAL_TOKEN_COST
+
+    def __init__(self, head: Any, model: Any, context_tokens: int) -> None:
+        """Share the embedding, final norm and LM head of the target `model`."""
+        parts = get_model_parts(model)
+        embedding = parts.backbone.embed_tokens
+        lm_head = parts.language_model.get("lm_head") or embedding.as_linear
+        self._target = SimpleNamespace(model=SimpleNamespace(embed_tokens=embedding), lm_head=lm_head)
+        self._head, self._norm = head, parts.backbone.norm
+        self.context_tokens, self.hidden_states = context_tokens, HiddenStateLog()
+        self._last_draft: list[int] = []
+        self._n_cached = 0
+
+    def propose(
+        self, tokens: list[int], length: int, sample: Callable[[mx.array, int], int], _prompt_length: int = 0
+    ) -> list[int]:
+        """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft."""
+        hidden, is_continuation = self.hidden_states.take()
+        if hidden is None:
+            return []
+        hidden, offsets = self._norm(hidden), itertools.count()
+        n_new, n_cached, self._n_cached = hidden.shape[1], self._n_cached, 0  # An error leaves the cache unusable.
+
+        def sampler(logits: mx.array) -> mx.array:
+            return mx.array([[sample(logits[0], next(offsets))]])
+
+        if is_continuation and 0 < n_cached <= MTP_CONTEXT_TOKENS - n_new - length:
+            self._extend(tokens[-n_new:], hidden, sampler)
+        else:
+            n_cached = 0
+            self._head.reset(self._target)
+            self._head.prefill_from_target_hidden(mx.array([tokens[-n_new - 1 : -1]]), hidden, tokens[-1], sampler)
+        draft = self._head.draft_block(tokens[-1], hidden[:, -1:], None, length + 1, sampler)
+        mx.eval(self._head.draft_eval_state())
+        self._last_draft, self._n_cached = cast("list[int]", draft[0].tolist()), n_cached + n_new
+        return list(self._last_draft)
+
+    def _extend(self, tokens: list[int], hidden: mx.array, sampler: Callable[[mx.array], mx.array]) -> None:
+        """Report the outcome of the last draft, then any later tokens. `hidden[:, i]` produced `tokens[i]`."""
+        n_verified = 1 + common_prefix_length(self._last_draft, tokens[:-1])
+        for start, end in itertools.pairwise(sorted({0, n_verified, len(tokens)})):
+            part, is_last = tokens[start:end], end == len(tokens)
+            self._head.accept_verified_tokens(
+                hidden[:, start:end], mx.array([part]), len(part) - 1, part, sampler, greedy=not is_last
+            )

@@ -1,0 +1,182 @@
+"""`--draft mtp` against mlx-vlm's own model and decoding loop, on tiny checkpoints."""
+
+import json
+from contextlib import ExitStack
+from functools import partial
+from types import SimpleNamespace
+
+import mlx.core as mx
+import pytest
+from mlx.utils import tree_flatten
+
+from exo_cli.engine.core.placement.draft import MTP_FAMILIES
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, Stage
+from exo_cli.engine.inference.mlx.mtp import MtpDrafter, open_mtp_head
+from exo_cli.engine.inference.mlx.prefix_cache import common_prefix_length
+from exo_cli.engine.inference.mlx.rollback import BatchRunner
+from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.store.inventory import card_from_folder
+from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.inference.rank_worker import ALL_LAYERS
+from tests.engine.inference.tiny_models import LAYERS
+from tests.engine.runner.child_harness import RunnerProcess, make_chat_params
+from tests.support.tiers import sample
+from tests.support.tiny_architectures import write_tiny_model
+
+pytestmark = pytest.mark.long
+
+PROMPT = list(range(30, 50))
+
+
+def write_mtp_model(folder, name, dtype=mx.float32):
+    """Write a model with an MTP head. Only two tokens are likely, so that random drafts are often right."""
+    options = {"rope_parameters": {"type": "default", "rope_theta": 1e4, "partial_rotary_factor": 0.25}}
+    options["rope_parameters"]["mrope_section"] = [2, 1, 1]
+    write_tiny_model(folder, name, **options if name.startswith("qwen") else {})
+    config, weights = json.loads((folder / "config.json").read_text()), mx.load(str(folder / "model.safetensors"))
+    splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(source_config=config)
+    module = import_mlx_vlm(f"speculative.drafters.{splitter.output_model_type}")
+    head = module.Model(module.ModelConfig.from_dict({"text_config": splitter.read_text_config(config)}))
+    for key, value in tree_flatten(head.parameters()):
+        stored = f"mtp.{key}" if name.startswith("qwen") else key.replace("mtp.", f"model.layers.{LAYERS}.")
+        weights[stored] = (value + 0.05 * mx.random.normal(value.shape)).astype(dtype)
+    [key] = (key for key in weights if key.endswith("lm_head.weight"))
+    weights[key] = mx.zeros_like(weights[key]).at[mx.array([97, 98])].add(mx.array([[20], [-20]]) * weights[key][0])
+    mx.eval(weights)
+    mx.save_safetensors(str(folder / "model.safetensors"), weights)
+    return folder
+
+
+class Session:
+    """Greedy decoding of `PROMPT`, which has run one plain step."""
+
+    def __init__(self, path):
+        folder = open_model_directory(path, path)
+        model = load_model(folder, ALL_LAYERS, Precision(False, ""), lambda *_: None, lambda: False)
+        self.drafter, stage = MtpDrafter(open_mtp_head(folder), model, 1024), Stage(model, ALL_LAYERS)
+        self.drafter.hidden_states.attach(stage)
+        runner = LocalModelRunner(stage)
+        self._batch = BatchRunner(runner, 0, self.drafter.hidden_states)
+        runner.fork(1, 0, 0)
+        self.tokens = [*PROMPT, runner.prefill(1, mx.array([PROMPT]), True).argmax().item()]
+        self._batch.add(1, 1)
+        assert self.propose(2) == [], "no hidden state has been seen"
+        self.verify([])
+
+    def propose(self, length):
+        return self.drafter.propose(self.tokens, length, self._sample)
+
+    def _sample(self, logits, _offset):
+        self.last_logits = logits
+        return logits.argmax().item()
+
+    def verify(self, draft):
+        sampled = self._batch.decode(mx.array([self.tokens[-1:] + draft]), len(draft))().argmax(-1).tolist()
+        n_accepted = common_prefix_length(sampled, draft)
+        if n_accepted < len(draft):
+            self._batch.discard(len(draft) - n_accepted)
+        self.tokens += sampled[: n_accepted + 1]
+        return n_accepted
+
+
+def load_library_models(path, name):
+    """Return mlx-vlm's language model and drafter."""
+    config = json.loads((path / "config.json").read_text())
+    splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(source_config=config)
+    drafter = splitter.load(path)
+    language = import_mlx_vlm(f"models.{name}.language")
+    model = language.LanguageModel(drafter.config.text_config)
+    weights = {
+        key.removeprefix("language_model."): value for key, value in mx.load(str(path / "model.safetensors")).items()
+    }
+    model.load_weights([(key, weights[key]) for key, _ in tree_flatten(model.parameters())])
+    model.eval()
+    return model, drafter
+
+
+@pytest.mark.parametrize("name", sample(["qwen3_5", "qwen3_5_moe", "glm_moe_dsa"], "qwen3_5", rest=pytest.mark.accept))
+def test_drafts_equal_those_of_the_library(tmp_path, monkeypatch, name):
+    session = Session(path := write_mtp_model(tmp_path / "m", name))
+    *prefix, bonus = session.tokens
+    drafts, n_accepted = [], set()
+    for _ in range(20):
+        drafts.append(session.propose(2))
+        n_accepted.add(session.verify(drafts[-1]))
+    assert n_accepted >= {0, 2}
+
+    model, drafter = load_library_models(path, name)
+    cache, expected, draft_block = model.make_cache(), [], type(drafter).draft_block
+
+    def record(*args, **options):
+        expected.append((draft := draft_block(*args, **options))[0].tolist())
+        return draft
+
+    monkeypatch.setattr(type(drafter), "draft_block", record)
+    positions = mx.arange(len(prefix))[None]
+    hidden = model(mx.array([prefix]), cache=cache, return_hidden=True, position_ids=positions).hidden_states[-1]
+    model._rope_deltas = mx.zeros((1, 1), mx.int32)
+    rounds = import_mlx_vlm("speculative.mtp")._mtp_rounds(
+        SimpleNamespace(language_model=model), drafter, cache, hidden[:, -1:], {}, first_bonus=bonus,
+        prompt_tokens=mx.array([prefix[-1:]]), max_tokens=len(session.tokens) - len(prefix) + 3,
+        sampler=lambda logits: logits.argmax(-1), draft_block_size=3,
+    )  # fmt: skip
+    tokens = [*prefix, bonus, *(token for token, _ in rounds)]
+    assert (tokens[: len(session.tokens)], expected[: len(drafts)]) == (session.tokens, drafts)
+
+
+@pytest.mark.parametrize("name", sample(MTP_FAMILIES, "qwen3_5", rest=pytest.mark.accept))
+def test_head_catches_up_after_backing_off(tmp_path, name):
+    resumed, fresh = Session(path := write_mtp_model(tmp_path / "m", name)), Session(path)
+    for n_plain_steps in (0, 3, 1, 2):
+        resumed.verify(resumed.propose(1))
+        for _ in range(n_plain_steps):
+            resumed.verify([])
+    while len(fresh.tokens) < len(resumed.tokens):
+        fresh.verify([])
+    assert resumed.propose(2) == fresh.propose(2)
+    assert mx.allclose(resumed.last_logits, fresh.last_logits, atol=1e-4)
+
+
+def test_missing_or_mismatched_weights_are_named(tmp_path):
+    def explain(path):
+        with pytest.raises(EngineError) as caught:
+            open_mtp_head(open_model_directory(path, path))
+        assert caught.value.code == "bad_model"
+        return str(caught.value)
+
+    assert "plain has no MTP weights" in explain(write_tiny_model(tmp_path / "plain", "qwen3_5"))
+    file = write_mtp_model(tmp_path / "m", "qwen3_5") / "model.safetensors"
+    mx.eval(weights := mx.load(str(file)))
+    mx.save_safetensors(str(file), {key: value for key, value in weights.items() if key != "mtp.fc.weight"})
+    assert "do not match its config.json" in explain(file.parent)
+    (file.parent / "model.safetensors.index.json").write_text(
+        json.dumps({"weight_map": {"mtp.fc.weight": "b.safetensors"}})
+    )
+    assert "rank 0 lacks b.safetensors" in explain(file.parent)
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize(
+    ("name", "ranks", "strategy", "precision"),
+    [
+        ("qwen3_5", 2, "pipeline", "stored"),
+        ("qwen3_5_moe", 2, "tensor", "stored"),
+        *((name, 1, "pipeline", "auto") for name in MTP_FAMILIES),
+    ],
+)
+def test_runners_draft_with_the_head(tmp_path, name, ranks, strategy, precision):
+    path = write_mtp_model(tmp_path / "m", name, mx.bfloat16 if precision == "auto" else mx.float32)
+    sampling = {"temperature": 1, "seed": 1, "max_tokens": 12}
+    fields = {"strategy": strategy, "model_card": card_from_folder(path, "m", "folder"), "draft": "mtp"}
+    with ExitStack() as stack:
+        child = partial(RunnerProcess, env=blas_environment(tmp_path, 1))
+        group = RunnerGroup(stack, path, ranks, child=child, precisions=[precision] * ranks, **fields)
+        group.submit("drafted", **sampling)
+        assert group.done("drafted")[0].usage.draft_tokens
+        group.submit_params("plain", make_chat_params(**sampling).model_copy(update={"benchmark": True}))
+        group.done("plain")
+        assert group.text("drafted") == group.text("plain")
+        group.stop()
