@@ -83,6 +83,22 @@ def test_sampling_and_limits_are_unchanged(monkeypatch, llama, eager, sampling, 
     assert 0 < request.accepted_draft_tokens < request.draft_tokens
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss", "nemotron_h"], "qwen3_5", rest=pytest.mark.accept))
+def test_speculation_stays_within_the_reservation_and_saves_a_correct_prefix(monkeypatch, tmp_path, name):
+    folder = write_model(tmp_path / "m", name)
+    server, sizes = Server(folder, context=80, disk=tmp_path), []
+    step, server.scheduler._cache_manager._disk = server.step, None
+    server.step = lambda: step() or sizes.append(server.runner.kv_caches.size_bytes)
+    request = compare_with_plain(monkeypatch, server, chat(max_tokens=18))
+    assert max(sizes) <= server.budget.reserved_bytes[0]
+    params = FIRST.model_copy(update={"raw": True, "prompt_token_ids": (*request.tokens, 5)})
+    restarted = Server(folder, disk=tmp_path)
+    follow_up = restarted.run(params)
+    assert follow_up.cached_tokens >= len(request.tokens) - 1
+    restarted.assert_matches_cold_run(follow_up, params)
+
+
 def test_grammar_and_stop_string_apply_within_a_draft(monkeypatch, llama):
     for stop, text in (((), '"abcdefghijk"'), (("ef",), '"abcd')):
         server = Server(llama)
