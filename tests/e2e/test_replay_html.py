@@ -203,12 +203,15 @@ def test_mouse_and_keyboard_select_spans_and_zoom(open_page, export_html):
 
 
 @pytest.mark.system
-def test_incident_is_marked_on_a_time_axis_with_named_lanes(open_page, export_html, tmp_path):
-    page = open_page(export_html(write_segments(tmp_path / "log", FAILOVER)))
+def test_incident_is_marked_on_a_local_time_axis_with_named_lanes(open_page, export_html, tmp_path, monkeypatch):
+    file = export_html(write_segments(tmp_path / "log", FAILOVER))
+    monkeypatch.setenv("TZ", "Asia/Kolkata")
+    page = open_page(file)
+    assert " 05:30:00 GMT+5:30 to " in page.evaluate("document.querySelector('#summary').textContent")
     assert page.evaluate("document.querySelector('h2').textContent") == "1 incident, none ongoing"
     names = page.evaluate("[...document.querySelectorAll('#names title')].map((name) => name.textContent)")
     assert {"node lost", "laptop.local n-b", "qwen3-4b i-new", "mini i-new-1"} <= set(names)
-    assert {tick.count(":") for tick in page.evaluate(TICKS)} == {2}
+    assert {tick[:6] for tick in page.evaluate(TICKS)} == {"05:30:"}
     page.click("#scale")
     assert page.evaluate(TICKS)[0] == "0"
     page.click("#incidents a")
