@@ -192,6 +192,16 @@ def test_all_addresses_change(cluster, record_metric):
     record_metric("recovery after every IP changes", f"{cluster.assert_recovers():.1f} s")
 
 
+def test_master_takes_the_address_of_a_machine_that_is_off(cluster, record_metric):
+    master, absent = cluster.find(is_master=True), cluster.find(is_master=False)
+    master_lease, absent_lease = (int(machine.ip.rpartition(".")[2]) for machine in (master, absent))
+    power_off(absent)
+    absent.set_address(master_lease)
+    master.set_address(absent_lease)
+    boot(absent)
+    record_metric("recovery after two machines swap addresses", f"{cluster.assert_recovers():.1f} s")
+
+
 def test_staggered_reboot(cluster, record_metric):
     """One machine boots alone, and the last one starts its node before it gets a DHCP lease."""
     last = cluster.find(is_master=True)
