@@ -218,6 +218,19 @@ def test_resets_between_working_periods_are_separate_outages(exo, write_log):
     assert [incident["recovery_seconds"] for incident in read_incidents(exo, log)] == [0.8] * 3
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "kinds"),
+    [
+        ([NEW_ADDRESS, *STOP], LOSS, ["address_changed", "node_lost"]),
+        ([*STOP, join("n-a", 2)], LOSS, ["node_restarted", "node_lost"]),
+        ([*STOP, join("n-a", 2)], [NEW_ADDRESS, *STOP], ["node_restarted", "address_changed"]),
+    ],
+)
+def test_fault_soon_after_a_recovery_is_a_separate_incident(exo, write_log, first, second, kinds):
+    incidents = read_incidents(exo, write_log([*SERVING, *first, *ready(), *second]))
+    assert [(item["kind"], item["status"]) for item in incidents] == [(kinds[0], "recovered"), (kinds[1], "ongoing")]
+
+
 def test_terminal_shows_local_time_and_json_utc(exo, write_log, monkeypatch):
     log = write_log([*SERVING, *LOSS])
     with monkeypatch.context() as patch:

@@ -39,15 +39,15 @@ def group_by_root_cause(faults: Iterable[Incident]) -> list[Incident]:
 
 
 def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
-    unavailable = {
-        outage.placement_id
-        for earlier in group
-        for outage in earlier.outages
-        if outage.end is None or outage.end.index >= fault.start.index
-    }
-    # A fault that also takes down a healthy model begins an outage of its own.
-    if fault.outages and all(outage.placement_id in unavailable for outage in fault.outages):
+    outages = [outage for earlier in group for outage in earlier.outages]
+    unavailable = {item.placement_id for item in outages if item.end is None or item.end.index >= fault.start.index}
+    recovered = {outage.placement_id for outage in outages} - unavailable
+    affected = {outage.placement_id for outage in fault.outages}
+    if affected and affected <= unavailable:
         return True
+    # A model that recovered had working hosts, so its next outage has a new cause, unless a partition is healing.
+    if affected & recovered and fault.kind != "placement_pending":
+        return False
     if fault.kind in HOST_KINDS and any((old.kind, old.node_id) == (fault.kind, fault.node_id) for old in group):
         return False
     return any(_is_same_host_event(earlier, fault) for earlier in group)
