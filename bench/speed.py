@@ -117,7 +117,7 @@ def place_option(machine: Machine, model: Path, plan: JsonObject) -> str:
     if plan["is_auto"]:
         item = place(machine, model, strategy="auto")["item"]
     else:
-        layers = [end - start for start, end in plan["layers"]] if plan["strategy"] == "pipeline" else None
+        layers = plan["shares"] or [end - start for start, end in plan["layers"]]
         item = place(machine, model, strategy=plan["strategy"], nodes=plan["nodes"], layers=layers)["item"]
     assert (item["strategy"], set(item["nodes"])) == (plan["strategy"], set(plan["nodes"]))
     return item["instance_id"]
@@ -152,13 +152,18 @@ def compare_plans(machine: Machine, model: Path, label: str) -> Iterator[Measure
     yield Measurement(f"{label}, auto / best plan", rates[0] / max(rates), MIN_SHARE_OF_BEST)
 
 
+def prepare_model() -> Path:
+    cache = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve())
+    if not (model := cache.root / "SmolLM2-1.7B-Instruct-4bit").exists():
+        quantize_model(cache.checkpoint("1.7b"), model, 4)
+    return model
+
+
 def run(setups: tuple[Setup, ...] = SETUPS) -> list[Measurement]:
     if sys.platform != "linux" or os.geteuid():
         print("speed: not run, because network namespaces need Linux and root")
         return []
-    cache = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve())
-    if not (model := cache.root / "SmolLM2-1.7B-Instruct-4bit").exists():
-        quantize_model(cache.checkpoint("1.7b"), model, 4)
+    model = prepare_model()
     rows: list[Measurement] = []
     for setup in setups:
         if setup.first_node_cpu_share and not supports_cpu_quota():

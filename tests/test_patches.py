@@ -196,6 +196,12 @@ def test_lora_modules():
     assert module.parameters().keys() == {"weight"}
 
 
+def test_tensor_slices():
+    for row_parallel in (nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear):
+        source = inspect.getsource(row_parallel.__call__)
+        assert source.index("mx.distributed.all_sum(x, group=self.group)") < source.index('self["bias"]')
+
+
 def test_pipeline_stages():
     """A model calls whatever is in its list of layers, and finds attributes that are not among its parameters."""
     model, tokens = make_llama(), mx.array([[1]])

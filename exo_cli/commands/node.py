@@ -495,7 +495,7 @@ def start(
     The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach.
 
     With a cluster secret (exo cluster init), other machines can connect and node-to-node traffic is encrypted.
-    So are the activations of a pipeline by default, but not those of tensor parallelism. Without a secret,
+    So are activations by default, except those of a tensor split on GPUs. Without a secret,
     the node accepts only local connections.
     """
     host, options = Host.of(ctx), parse_node_options(ctx.params)

@@ -66,7 +66,7 @@ PATCHES = {
     ),
     "graph_capture": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.graph.tracing .inference.mlx.cpu.graph.replay .inference.mlx.cpu.all_reduce",
+        ".inference.mlx.cpu.graph.tracing .inference.mlx.cpu.graph.replay",
         "Traces with the experimental `export_function`, replacing norms, RoPE, attention and `all_sum` meanwhile.",
     ),
     "model_fixes": Patch(
@@ -76,8 +76,13 @@ PATCHES = {
     ),
     "lora_modules": Patch(
         "mlx",
-        ".inference.mlx.lora.layers .inference.mlx.lora.adapter",
+        ".inference.mlx.lora.layers",
         "Swaps the classes of loaded modules, so that an adapter leaves the names and sharding of weights unchanged.",
+    ),
+    "tensor_slices": Patch(
+        "mlx mlx-lm",
+        ".inference.mlx.parallel.tensor_slicing .inference.mlx.parallel.tensor .inference.mlx.parallel.tensor_channel",
+        "Slices modules and wraps `all_sum`, because mlx-lm splits layers only evenly, and MLX does not encrypt.",
     ),
     "pipeline_stages": Patch(
         "mlx-lm",

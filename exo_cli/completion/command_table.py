@@ -416,7 +416,7 @@ TABLE: "dict[str, Any]" = {
     '--kv-bits': ('Quantize the KV cache. Requests then run one at a time', ('4', '8')),
     '--draft': ("Speculative decoding: a small draft model, lookup (prompt lookup), mtp (the model's own head) or none", 'draft'),
     '--adapter': ("Apply a LoRA adapter (PEFT or mlx-lm) and serve the model under the adapter's name", 'model'),
-    '--layers': ('Exact nodes and the number of layers on each', 'layers'),
+    '--layers': ('Exact nodes and their layer counts, or their tensor shares', 'layers'),
     '--nodes': ('Candidate nodes, in order of preference', 'nodes'),
     '--min-nodes': ('Minimum number of nodes to use', 'number'),
     '--strategy': ('Sharding strategy; auto picks the fastest plan', ('pipeline', 'tensor', 'auto')),

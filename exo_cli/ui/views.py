@@ -354,9 +354,15 @@ def format_placement(item: rpc.Instance) -> str:
     original = item.get("shortened_from_tokens")
     note = f" (shortened from {format_cell(original)} to fit in memory)" if original else ""
     return (
-        f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}, "
+        f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}{_format_shares(item)}, "
         f"{format_cell(item.get('context_tokens'))} tokens of context{note}"
     )
+
+
+def _format_shares(item: rpc.Instance) -> str:
+    """Format the shares of an uneven tensor split: ` (71%, 29%)`."""
+    shares = item.get("shares") or []
+    return f" ({', '.join(f'{share / sum(shares):.0%}' for share in shares)})" if len({*shares}) > 1 else ""
 
 
 def format_dry_run(item: rpc.Instance, revision: object) -> str:

@@ -1,5 +1,6 @@
 """`--transport` from the command line to the ranks' sockets."""
 
+import os
 import sys
 
 import psutil
@@ -16,29 +17,33 @@ pytestmark = pytest.mark.long
 
 def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
     model, home, peer = write_tiny_model(tmp_path / "tiny", "llama"), new_home(), new_home()
+    secret = Secret(os.urandom(32))  # Nodes of concurrent tests would find each other with a fixed one.
     for each in (home, peer):
-        write_secret(each.path / "data" / "secret", Secret(bytes(32)))
+        write_secret(each.path / "data" / "secret", secret)
     home.start()
     peer.start(peer=home)
     wait_until(lambda: len(home.nodes()) == 2, "both nodes")
     split = ("place", model, "--min-nodes", 2)
     assert "are encrypted" in home.exo(*split, "--dry-run").ok().err
     assert "are unencrypted" in home.exo(*split, "--transport", "tcp", "--dry-run").ok().err
-    assert home.exo(*split, "--transport", "tls", "--strategy", "tensor").code == 9
 
     answers = []
-    for options, is_encrypted in ((("--strategy", "pipeline"), True), (("--strategy", "tensor"), False)):
-        item = home.exo(*split, *options, "-o", "json", seconds=100).ok().item
-        assert item["encrypted"] is is_encrypted
+    # With TCP, CPU ranks add the all-reduce connection to the two of MLX's ring.
+    for strategy, transport, n_sockets in (
+        ("pipeline", (), 3),
+        ("tensor", (), 1),
+        ("tensor", ("--transport", "tcp"), 3),
+    ):
+        item = home.exo(*split, "--strategy", strategy, *transport, "-o", "json", seconds=100).ok().item
+        assert item["encrypted"] is (not transport)
         [runner] = home.runner_processes()
         connections = runner.net_connections("tcp")
         listening = [each.laddr for each in connections if each.status == psutil.CONN_LISTEN]
-        assert [peer_requires_tls(*address, 30) for address in listening] == [True] * is_encrypted
-        # CPU ranks add the all-reduce connection to the two of MLX's ring.
-        assert len(connections) == 3 or sys.platform != "linux"
+        assert [peer_requires_tls(*address, 30) for address in listening] == [True] * (strategy == "pipeline")
+        assert len(connections) == n_sockets or sys.platform != "linux"
         answers.append(home.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 12, "hello").ok().out)
         home.exo("delete", item["instance_id"]).ok()
-    assert answers[0] == answers[1] != "\n"
+    assert answers[0] == answers[1] == answers[2] != "\n"
 
 
 def test_tls_is_refused_without_a_secret(new_home, tmp_path):

@@ -106,13 +106,12 @@ def test_placement_uses_only_a_full_mesh():
         plan(cluster(), strategy="pipeline")
 
 
-@pytest.mark.parametrize(("transport", "strategy"), [("rdma", "tensor"), ("tls", "pipeline")])
-def test_listed_plans_can_use_the_requested_transport(transport, strategy):
+def test_listed_plans_can_use_rdma():
     speed = NodeSpeed(float16=10**12, int8=10**12, int4=10**12)
     state = make_state(nodes={name: make_node_facts(name, rdma=mac(name).rdma, speed=speed) for name in "ab"})
-    options = list(list_plan_options(state, make_place_command(transport=transport)))
-    assert {option.strategy for option in options if not option.why_not} == {strategy}
-    assert [option.strategy for option in options if option.is_auto] == [strategy]
+    options = list(list_plan_options(state, make_place_command(transport="rdma")))
+    assert {option.strategy for option in options if not option.why_not} == {"tensor"}
+    assert [option.strategy for option in options if option.is_auto] == ["tensor"]
 
 
 def test_suggested_pipeline_does_not_ask_for_rdma():

@@ -3,10 +3,12 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.models.tensor_split import TensorUnits
 from exo_cli.engine.core.protocol.commands import CordonNode
 from exo_cli.engine.core.topology import NodeSpeed
 from tests.sim.links import Links
 from tests.sim.test_placements import Cluster
+from tests.support.builders import make_card
 
 pytestmark = pytest.mark.long
 
@@ -52,6 +54,18 @@ def test_split_by_speed_survives_a_link_outage():
     cluster.run(40)
     [instance] = cluster.settle()
     assert [len(shard.layers) for shard in instance.shards] == [3, 9]
+
+
+def test_tensor_shares_and_encryption_survive_a_node_loss():
+    cluster, units = start(1, 3, 3), TensorUnits(attention=4, recurrent=0, mlp=8)
+    card = make_card("good").model_copy(update={"tensor_sizes": (2, 3, 4), "tensor_units": units})
+    cluster.place(card, strategy="tensor", nodes=("n0", "n1", "n2"))
+    [instance] = cluster.settle()
+    assert (instance.node_ids, instance.shares, instance.prefers_tls) == (("n0", "n1"), (1, 3), True)
+    cluster.nodes[1].kill()
+    cluster.run(25)
+    [instance] = cluster.nodes[0].replica.state.instances.values()
+    assert (instance.node_ids, instance.shares, instance.prefers_tls) == (("n0", "n2"), (1, 3), True)
 
 
 def test_auto_placement_stays_automatic_after_a_drain():

@@ -4,7 +4,7 @@ A card is built from `config.json` and the weight file sizes, or from a GGUF hea
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Self
 
@@ -22,7 +22,13 @@ from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.quantization import read_foreign_quantization
-from exo_cli.engine.core.models.sharding import MAX_TENSOR_RANKS, is_splittable, tensor_parallel_sizes
+from exo_cli.engine.core.models.sharding import (
+    MAX_TENSOR_RANKS,
+    count_tensor_units,
+    is_splittable,
+    tensor_parallel_sizes,
+)
+from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice, TensorUnits
 from exo_cli.engine.core.models.weight_files import get_text_config
 
 
@@ -72,6 +78,8 @@ class ModelCard(FrozenModel):
         default=None, max_length=MAX_TENSOR_RANKS, exclude_if=lambda value: value is None
     )
     """The node counts that tensor parallelism can use, if the architecture supports it."""
+    tensor_units: TensorUnits | None = Field(default=None, exclude_if=lambda value: value is None)
+    """How finely tensor parallelism can divide the layers. Without it, all ranks get equal shares."""
     layout: ModelLayout | None = Field(default=None, exclude_if=lambda value: value is None)
     """Each layer's weights and cache in the MLX engine. Without it, all layers are equal and have full attention."""
     capabilities: tuple[Capability, ...] | None = Field(
@@ -113,6 +121,12 @@ class ModelCard(FrozenModel):
     def layer_bytes(self) -> int:
         """The average weight size of one layer, excluding embeddings."""
         return -(-(self.storage_bytes - self.embedding_bytes) // self.n_layers)
+
+    def tensor_slices(self, shares: Sequence[int]) -> list[TensorSlice]:
+        """Return what each of the ranks that share a layer holds of it."""
+        if len(shares) == 1:
+            return [WHOLE]
+        return self.tensor_units.split(shares) if self.tensor_units else [TensorSlice.even(len(shares))] * len(shares)
 
     def kv_bytes(self, tokens: int, n_layers: int, bytes_per_number: int = 4) -> int:
         """Return the size of the KV cache for `tokens` positions in `n_layers` layers."""
@@ -177,6 +191,7 @@ def card_from_config(
         capabilities=capabilities_from_config(config, has_pooling=config.get("has_pooling") is True),
         splittable=is_splittable(config),
         tensor_sizes=tensor_parallel_sizes(config),
+        tensor_units=count_tensor_units(config),
     )
     if card.supports("embedding") or card.supports("rerank"):
         # RoBERTa's positions start after its padding index.

@@ -4,6 +4,7 @@ An instance's shards cover the model exactly once: consecutive layers per rank w
 every layer with tensor parallelism. Layer ranges are half-open: [start_layer, end_layer).
 """
 
+from collections.abc import Sequence
 from functools import partial
 from operator import eq
 from typing import Annotated, Any, Literal
@@ -13,8 +14,9 @@ from pydantic import AfterValidator, BaseModel, Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
 from exo_cli.engine.core.placement_options import InstanceOptions, Transport, option_values, options_of
-from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES, load_strategy
 
 
 def validate_strategy(strategy: str) -> str:
@@ -62,7 +64,8 @@ class Shard(FrozenModel):
     """The part of a model assigned to one runner: layers [start_layer, end_layer) of `n_layers`.
 
     `memory_bytes` is the memory reserved at placement. `precision` is the in-memory weight format on nodes that can
-    upcast (see `NodeFacts.widens`). Both are null in older logs.
+    upcast (see `NodeFacts.widens`). Both are null in older logs. Tensor-parallel ranks divide each layer in
+    proportion to their `share`.
     """
 
     runner_id: Identifier
@@ -74,6 +77,7 @@ class Shard(FrozenModel):
     n_layers: int = Field(ge=1)
     memory_bytes: int | None = Field(default=None, ge=0)
     precision: Precision | None = None
+    share: int = Field(default=1, ge=1, le=MAX_SHARE, exclude_if=partial(eq, 1))
 
     @property
     def layers(self) -> range:
@@ -84,6 +88,12 @@ class Shard(FrozenModel):
     def partial_layers(self) -> range | None:
         """The layers whose weights this shard needs, or None if it needs the whole model."""
         return None if len(self.layers) == self.n_layers else self.layers
+
+
+def split_counts(strategy: str, shards: Sequence[Shard]) -> tuple[int, ...]:
+    """Return the values of `--layers` that reproduce a split: layer counts, or with tensor parallelism the shares."""
+    is_sliced = load_strategy(strategy).tensor_parallel_size(len(shards)) > 1
+    return tuple(shard.share if is_sliced else len(shard.layers) for shard in shards)
 
 
 class Placement(FrozenModel):
@@ -125,6 +135,7 @@ class _InstanceFields(FrozenModel):
     replaces: Identifier | None = None
     placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
     is_resumed: bool = omitted_if_unset(False)
+    defaults_to_tls: bool = omitted_if_unset(False)
 
 
 class Instance(ResolvedOptions, _InstanceFields):
@@ -132,7 +143,8 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
     delete once this one is ready. `placement` is null in format 1 logs. `is_resumed` marks an instance that was created
-    again after a pause, so its runners may be older than it is.
+    again after a pause, so its runners may be older than it is. `defaults_to_tls` gives a tensor split the default
+    transport of a pipeline.
     """
 
     @property
@@ -144,14 +156,24 @@ class Instance(ResolvedOptions, _InstanceFields):
     @property
     def prefers_tls(self) -> bool:
         """Whether the traffic between ranks is encrypted, provided that the cluster has a secret."""
-        return self.transport in (None, "tls") and self.engine == "mlx" and self.strategy == "pipeline"
+        return self.engine == "mlx" and self.effective_transport == "tls"
 
     @property
-    def effective_transport(self) -> Transport | None:
-        """The transport in a cluster with a secret, or None if rescheduling may replace TLS with TCP."""
-        if self.prefers_tls and self.placement and self.placement.is_auto:
-            return self.transport
-        return self.transport or ("tls" if self.prefers_tls else "tcp")
+    def effective_transport(self) -> Transport:
+        """The transport in a cluster with a secret."""
+        is_tls_default = self.engine == "mlx" and (self.strategy == "pipeline" or self.defaults_to_tls)
+        return self.transport or ("tls" if is_tls_default else "tcp")
+
+    @property
+    def shares(self) -> tuple[int, ...]:
+        """Each rank's share of every layer with tensor parallelism, and otherwise nothing."""
+        is_sliced = load_strategy(self.strategy).tensor_parallel_size(len(self.shards)) > 1
+        return tuple(shard.share for shard in self.shards) if is_sliced else ()
+
+    @property
+    def tensor_slices(self) -> list[TensorSlice]:
+        """What each rank holds of its layers."""
+        return self.model_card.tensor_slices(self.shares) if self.shares else [WHOLE] * len(self.shards)
 
     @property
     def effective_draft(self) -> Draft:

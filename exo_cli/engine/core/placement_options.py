@@ -104,7 +104,7 @@ class InstanceOptions(EngineOptions):
             "--transport",
             "How the nodes of a split model exchange activations. Only tls is encrypted.",
             "Sharding",
-            default_help="tls for a pipeline in a cluster with a secret",
+            default_help="tls in a cluster with a secret, but tcp for a tensor split on GPUs",
             since_protocol=3,
         ),
     ]
@@ -147,7 +147,13 @@ class PlacementOptions(InstanceOptions, PresetOptions):
     ]
     layers: Annotated[
         tuple[int, ...] | None,
-        Option("--layers", "Exact nodes and the number of layers on each.", "Sharding", "NODE=N,...", in_files=False),
+        Option(
+            "--layers",
+            "Exact nodes and their layer counts, or their tensor shares.",
+            "Sharding",
+            "NODE=N,...",
+            in_files=False,
+        ),
     ]
     strategy: Annotated[
         str | None,

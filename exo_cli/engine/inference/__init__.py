@@ -91,7 +91,7 @@ class EngineResources:
     """What the node obtains only after it created the engine. The runner fills in each before the call that needs it.
 
     Attributes:
-        ring_key: For `connect`: the key that encrypts the traffic between ranks.
+        ring_key: For `connect`: the key that authenticates the ranks, and with TLS encrypts their traffic.
         rdma_devices: For `connect`: the devices that connect the ranks by RDMA.
         draft_path: For `load` on rank 0: the files of the draft model.
         adapter_path: For `load`: the files of the LoRA adapter.

@@ -73,7 +73,7 @@ class _RunnerProcess:
     error: str | None = None
     memory: Memory | None = None
     spare_bytes: tuple[int, ...] = ()
-    uses_tls: bool = False
+    can_rejoin: bool = False
     disconnected: trio.Event | None = None
     is_spare: bool = False
     commands: list[RunnerCommand] = field(default_factory=list[RunnerCommand])
@@ -279,9 +279,9 @@ class ActionExecutor:
             await process.handle.stop()
 
     async def _shut_down_to_spare(self, runner_id: str) -> None:
-        """End a runner, but keep its process and weights for the next attempt. Only a TLS ring can be joined twice."""
+        """End a runner, but keep its process and weights for the next attempt. Only a TLS pipeline can rejoin."""
         process = self._processes.get(runner_id)
-        if process is None or process.handle is None or not process.uses_tls:
+        if process is None or process.handle is None or not process.can_rejoin:
             await self.shut_down(runner_id)
             return
         local, process.disconnected = process.local, trio.Event()
@@ -318,9 +318,9 @@ class ActionExecutor:
         # Peers dial the advertised host, but this rank must bind to a local one.
         rank = process.local.shard.rank
         ring[rank] = f"{process.bind_host}:{ring[rank].rpartition(':')[2]}"
-        secret = self._secret() if instance.prefers_tls else None
+        secret = self._secret() if instance.engine == "mlx" else None
         key = secret.derive_ring_key(instance_id).text if secret else None
-        process.uses_tls = key is not None
+        process.can_rejoin = key is not None and instance.prefers_tls and not instance.shares
         process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:

@@ -35,6 +35,11 @@ def usable_cpu_count(root: Path = ROOT) -> int:
     return max(1, min([allowed, *(int(quota) for quota in _cgroup_cpu_quotas(root))]))
 
 
+def is_cpu_throttled(root: Path = ROOT) -> bool:
+    """Return whether a cgroup quota allows less than one CPU."""
+    return any(0 < quota < 1 for quota in _cgroup_cpu_quotas(root))
+
+
 def _host_memory_bytes(root: Path) -> tuple[int, int]:
     meminfo = _read_stat_file(root / "proc/meminfo")
     if "MemTotal:" in meminfo and "MemAvailable:" in meminfo:

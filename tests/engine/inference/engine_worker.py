@@ -2,19 +2,22 @@
 
 Unlike `rank_worker`, it loads each model through `MlxEngine`, with the CPU ops and kernels that a runner uses. Rank 0
 prints [sequence, position, logits] for every step of `run_requests`.
+
+The variables SHARES (JSON) and TRANSPORT configure a tensor split.
 """
 
 import json
+import os
 import random
 import sys
 from pathlib import Path
 
 import mlx.core as mx
 
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx.engine import MlxEngine
-from exo_cli.engine.inference.mlx.parallel.ring import Ring
 from tests.engine.inference.rank_worker import SPLIT_RATIOS
 from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import make_instance
@@ -94,14 +97,18 @@ def run_requests(runner):
 def load_engines(strategy, rank_arg, addresses, *folders):
     """Yield (model name, engine) with this rank's shard of each model. All engines share one ring."""
     rank, size = int(rank_arg), len(addresses.split(","))
-    ring = Ring(addresses.split(","), rank) if size > 1 else None
-    instance = make_instance("mlx", layers=LAYERS, ranks=size, strategy=strategy)
+    transport, shares = os.environ.get("TRANSPORT"), json.loads(os.environ.get("SHARES", "null")) or [1] * size
+    instance = make_instance("mlx", layers=LAYERS, ranks=size, strategy=strategy, transport=transport, shares=shares)
+    ring = None
     layers = load_strategy(strategy).split(LAYERS, SPLIT_RATIOS[size], [LAYERS] * size)[rank]
     shard = instance.shards[rank].model_copy(update={"start_layer": layers.start, "end_layer": layers.stop})
     assert shard.layers == layers
     for folder in map(Path, folders):
         engine = MlxEngine(EngineConfig(instance, shard, 1, "stored", *RunnerOptions(folder)), "")
-        engine._ring = ring
+        engine._config.resources.ring_key = Secret(bytes(32)) if transport else None
+        if ring is None:
+            engine.connect(addresses.split(","), rank)
+        ring = engine._ring = ring or engine._ring
         engine.load(folder, lambda *_: None, lambda: False)
         yield folder.name, engine
 

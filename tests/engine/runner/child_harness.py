@@ -31,7 +31,7 @@ from tests.support import fork_server
 TIMEOUT_SECONDS = 60
 
 
-def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline", **fields):
+def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline", shares=(), **fields):
     layer_ranges = load_strategy(strategy).split(layers, [1] * ranks, [layers] * ranks)
     layer_ranges = [range(*bounds) for bounds in pairwise(borders)] if borders else layer_ranges
     card = ModelCard(
@@ -41,6 +41,7 @@ def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strat
     shards = tuple(
         Shard(
             runner_id=f"i-1-{rank}", node_id=f"n-{rank}", rank=rank, world_size=ranks,
+            share=shares[rank] if shares else 1,
             start_layer=layer_ranges[rank].start, end_layer=layer_ranges[rank].stop, n_layers=layers,
         )
         for rank in range(ranks)

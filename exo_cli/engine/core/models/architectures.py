@@ -18,8 +18,6 @@ class Architecture:
     module: str
     supports_tensor_parallel: bool = False
     supports_batching: bool = True
-    replicates_kv_heads: bool = False
-    """Whether `shard()` copies the KV heads when there are more ranks than heads."""
     cross_layer_options: tuple[str, ...] = ()
     """Config keys, enabled by default, that make a layer depend on more than the previous layer's output."""
     shared_layer_lists: tuple[str, ...] = ()
@@ -32,10 +30,6 @@ class Architecture:
     """Values that transformers leaves out of `text_config`."""
     backbone_name: str = "model"
     embedding_name: str = "embed_tokens"
-
-    def can_split_kv_heads(self, n_kv_heads: int, ranks: int) -> bool:
-        """Return whether tensor parallelism can give each rank the same number of KV heads."""
-        return n_kv_heads % ranks == 0 or (self.replicates_kv_heads and ranks % n_kv_heads == 0)
 
 
 BASELINE_ARCHITECTURES: Mapping[str, Architecture] = {
@@ -122,8 +116,8 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "mistral4": Architecture("mistral4", supports_tensor_parallel=True),
     "nemotron_h": Architecture("nemotron_h", backbone_name="backbone", embedding_name="embeddings"),
     "qwen2_5_vl": Architecture("qwen2_vl", supports_tensor_parallel=True, inherited_options=("tie_word_embeddings",)),
-    "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True, replicates_kv_heads=True),
-    "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True, replicates_kv_heads=True),
+    "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True),
+    "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True),
     "qwen3_next": Architecture("qwen3_next"),
     "qwen3_vl": Architecture("qwen3_vl", supports_tensor_parallel=True, inherited_options=("tie_word_embeddings",)),
     "smolvlm": _IDEFICS3,

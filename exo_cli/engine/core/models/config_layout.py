@@ -102,6 +102,7 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
             LayerSpec(
                 weight_bytes=weight_bytes,
                 replicated_bytes=weight_bytes * (mixer.n_replicated + mlp.n_replicated) // n_weights,
+                mixer_bytes=weight_bytes * (mixer.n_weights - mixer.n_replicated) // n_weights,
                 inactive_bytes=weight_bytes * mlp.n_inactive // n_weights,
                 activation_size=max(mixer.activation_size + mlp.activation_size, logits_size),
                 attention=mixer.attention,

@@ -1,10 +1,12 @@
 """The per-layer dimensions on a model card. Sizes count elements unless their name says bytes."""
 
+import math
 from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
 from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.models.tensor_split import TensorSlice
 
 Size = Annotated[int, Field(ge=0, lt=1 << 60)]
 
@@ -32,6 +34,7 @@ class LayerSpec(FrozenModel):
 
     Attributes:
         replicated_bytes: The part of `weight_bytes` that every tensor-parallel rank holds in full.
+        mixer_bytes: The part of `weight_bytes` in attention or recurrent heads, which tensor parallelism divides.
         inactive_bytes: The part of `weight_bytes` in experts that a token is not routed to.
         activation_size: Intermediate values per token of a forward pass.
         conv_size: The convolution state of a recurrent layer.
@@ -40,11 +43,18 @@ class LayerSpec(FrozenModel):
 
     weight_bytes: Size
     replicated_bytes: Size = 0
+    mixer_bytes: Size = Field(default=0, exclude_if=lambda value: not value)
     inactive_bytes: Size = Field(default=0, exclude_if=lambda value: not value)
     activation_size: Size = 0
     attention: AttentionSpec | None = None
     conv_size: Size = 0
     state_size: Size = 0
+
+    def sliced_bytes(self, tensor_slice: TensorSlice) -> int:
+        """Return the size of the weights on a rank that holds `tensor_slice`."""
+        mixer = tensor_slice.attention if self.attention else tensor_slice.recurrent
+        mlp_bytes = self.weight_bytes - self.replicated_bytes - self.mixer_bytes
+        return self.replicated_bytes + math.ceil(self.mixer_bytes * mixer + mlp_bytes * tensor_slice.mlp)
 
 
 class ModelLayout(FrozenModel):

@@ -1,14 +1,14 @@
 """Decide from config.json how a model can be sharded, so that placement can refuse before any download."""
 
+import math
 from collections.abc import Mapping
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.tensor_split import SplitDimension, TensorUnits
 from exo_cli.engine.core.models.weight_files import get_text_config, is_known_architecture
 
 MAX_TENSOR_RANKS = 128
-_SPLIT_KEYS = ("hidden_size", "num_attention_heads", "linear_num_key_heads", "linear_num_value_heads")
-_KV_HEAD_KEYS = ("num_key_value_heads", "num_attention_groups")
-_MLP_KEYS = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size", "share_expert_dim")
+_MLP_KEYS = ("moe_intermediate_size", "intermediate_size", "shared_expert_intermediate_size", "share_expert_dim")
 _THIRD_PARTY_GROUP_SIZE = 32
 
 
@@ -23,36 +23,53 @@ def is_splittable(config: Mapping[str, object]) -> bool:
 
 
 def tensor_parallel_sizes(config: Mapping[str, object]) -> tuple[int, ...] | None:
-    """Return the rank counts that split every layer evenly, or None if the architecture has no tensor parallelism."""
+    """Return the rank counts that give each rank a part of every block, or None without tensor parallelism."""
+    if (blocks := _split_dimensions(config)) is None:
+        return None
+    max_ranks = min((dimension.max_ranks for dimensions in blocks for dimension in dimensions), default=0)
+    return tuple(range(2, min(max_ranks, MAX_TENSOR_RANKS) + 1))
+
+
+def count_tensor_units(config: Mapping[str, object]) -> TensorUnits | None:
+    """Return how finely each kind of block can be divided, or None if the architecture has no tensor parallelism."""
+    if (blocks := _split_dimensions(config)) is None:
+        return None
+    attention, recurrent, mlps = blocks
+    return TensorUnits(
+        attention=math.gcd(*(dimension.n_units for dimension in attention)),
+        recurrent=math.gcd(*(dimension.n_units for dimension in recurrent)),
+        mlp=mlps[0].align_to_kernels().n_units if mlps else 0,
+    )
+
+
+def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension], ...] | None:
+    """Return the dimensions of the attention blocks, the recurrent blocks and the MLPs, with experts first."""
     architecture = ARCHITECTURES.get(str(config.get("model_type")))
     if architecture is None or not architecture.supports_tensor_parallel:
         return None
     fields = get_text_config(config)
-    layer_configs = [fields]
+    attention = [_attention_dimension(fields)]
     if isinstance(sliding_fields := fields.get("attention_other_setting"), dict):
-        layer_configs.append({**fields, **sliding_fields})
-    dimensions = [dimension for layer in layer_configs for dimension in _split_dimensions(layer)]
-    kv_heads = [_get_size(layer, key) for layer in layer_configs for key in _KV_HEAD_KEYS]
-    return tuple(
-        ranks
-        for ranks in range(2, MAX_TENSOR_RANKS + 1)
-        if all(size % (unit * ranks) == 0 for size, unit in dimensions)
-        and all(architecture.can_split_kv_heads(count, ranks) for count in kv_heads)
+        attention.append(_attention_dimension({**fields, **sliding_fields}))
+    recurrent = []
+    if n_groups := _get_size(fields, "linear_num_key_heads"):
+        n_heads, head_size = _get_size(fields, "linear_num_value_heads"), _get_size(fields, "linear_value_head_dim")
+        recurrent.append(
+            SplitDimension(n_groups, n_heads // n_groups or 1, head_size, _max_group_size(fields, "out_proj"))
+        )
+    widths, alignment = (_get_size(fields, key) for key in _MLP_KEYS), _max_group_size(fields, "down_proj")
+    return attention, recurrent, [SplitDimension(width, alignment=alignment) for width in widths if width]
+
+
+def _attention_dimension(fields: Mapping[str, object]) -> SplitDimension:
+    n_heads = _get_size(fields, "num_attention_heads") or 1
+    n_groups = _get_size(fields, "num_attention_groups") or _get_size(fields, "num_key_value_heads") or n_heads
+    if "kv_lora_rank" in fields:  # Each head derives its own keys and values from the latent vector.
+        n_groups = n_heads
+    head_size = (
+        _get_size(fields, "v_head_dim") or _get_size(fields, "head_dim") or _get_size(fields, "hidden_size") // n_heads
     )
-
-
-def _split_dimensions(fields: Mapping[str, object]) -> list[tuple[int, int]]:
-    """Return (size, indivisible unit) for each dimension that is split. An absent dimension has size 0."""
-    head_dim = _get_size(fields, "v_head_dim") or _get_size(fields, "head_dim")
-    attention_size = _get_size(fields, "num_attention_heads") * head_dim or _get_size(fields, "hidden_size")
-    linear_attention_size = _get_size(fields, "linear_num_value_heads") * _get_size(fields, "linear_value_head_dim")
-    mlp_group_size = _max_group_size(fields, "down_proj")
-    return [
-        *((_get_size(fields, key), 1) for key in _SPLIT_KEYS),
-        *((_get_size(fields, key), mlp_group_size) for key in _MLP_KEYS),
-        (attention_size, _max_group_size(fields, "o_proj")),
-        (linear_attention_size, _max_group_size(fields, "out_proj")),
-    ]
+    return SplitDimension(n_groups, n_heads // n_groups or 1, head_size, _max_group_size(fields, "o_proj"))
 
 
 def _max_group_size(fields: Mapping[str, object], module: str) -> int:
@@ -66,4 +83,4 @@ def _max_group_size(fields: Mapping[str, object], module: str) -> int:
 
 def _get_size(fields: Mapping[str, object], key: str) -> int:
     value = fields.get(key)
-    return value if type(value) is int and value > 0 else 0
+    return value if type(value) is int and 0 < value <= 1_000_000 else 0

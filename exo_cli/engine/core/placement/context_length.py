@@ -36,7 +36,7 @@ def _leave_slack(plan: Plan) -> Plan:
         return plan
     layers = [shard.layers for shard in plan.shards]
     for context_tokens in range(longest, longest - longest // _MAX_CUT_DIVISOR - 1, -CONTEXT_STEP):
-        shorter = build_plan(problem, context_tokens, plan.node_ids, layers)
+        shorter = build_plan(problem, context_tokens, plan.node_ids, layers, plan.shares)
         budgets = [(shard.memory_bytes, problem.memory[shard.node_id]) for shard in shorter.shards]
         if all(size <= memory.usable_bytes - memory.free_bytes // _SLACK_DIVISOR for size, memory in budgets):
             break
@@ -83,7 +83,7 @@ def with_context(command: PlaceInstance, context_tokens: int) -> PlaceInstance:
 def _is_slower(plan: Plan, baseline: Plan) -> bool:
     model = DecodeModel(plan.problem.state, plan.problem.command)
     seconds, baseline_seconds = (
-        model.token_seconds(each.problem.strategy, each.node_ids, [shard.layers for shard in each.shards])
+        model.token_seconds(each.node_ids, [shard.layers for shard in each.shards], each.shares)
         if model.rates.keys() >= {*each.node_ids}
         else math.inf
         for each in (plan, baseline)

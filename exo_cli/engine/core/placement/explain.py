@@ -198,6 +198,7 @@ class KindOfPlan(FrozenModel):
     n_nodes: int | None
     nodes: tuple[str, ...] = ()
     layers: tuple[tuple[int, int], ...] = ()
+    shares: tuple[int, ...] = ()
     context_tokens: int | None = None
     needed_bytes: int | None = None
     missing_bytes: int | None = None
@@ -212,7 +213,7 @@ def explain_speed(state: State, command: PlaceInstance, instance: Instance) -> d
     model = DecodeModel(state, command.model_copy(update={"transport": instance.transport}))
     layers = [shard.layers for shard in instance.shards]
     return {
-        "tokens_per_second": model.tokens_per_second(instance.strategy, instance.node_ids, layers),
+        "tokens_per_second": model.tokens_per_second(instance.node_ids, layers, instance.shares),
         "links": [edge.model_dump(mode="json") for edge in _ring_links(model, instance.node_ids)],
     }
 
@@ -268,11 +269,12 @@ def _summarize_option(model: DecodeModel, strategy: str, n_nodes: int, plan: Pla
         n_nodes=n_nodes,
         nodes=plan.node_ids,
         layers=tuple((shard.layers.start, shard.layers.stop) for shard in plan.shards),
+        shares=plan.shares,
         context_tokens=fit.context_tokens,
         needed_bytes=fit.needed_bytes,
         missing_bytes=fit.missing_bytes,
         why_not=f"{format_bytes(fit.missing_bytes)} more than available" if fit.missing_bytes else None,
-        tokens_per_second=None if fit.missing_bytes else model.tokens_per_second(strategy, plan.node_ids, layers),
+        tokens_per_second=None if fit.missing_bytes else model.tokens_per_second(plan.node_ids, layers, plan.shares),
         links=_ring_links(model, plan.node_ids),
     )
 
@@ -341,7 +343,7 @@ def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInsta
         yield "on {nodes}", _amend_command(command, nodes=(), layers=None)
     if command.strategy not in (None, "pipeline", AUTO_STRATEGY):
         transport = None if command.transport == "rdma" else command.transport
-        pipeline = _amend_command(command, strategy="pipeline", min_nodes=1, transport=transport)
+        pipeline = _amend_command(command, strategy="pipeline", min_nodes=1, layers=None, transport=transport)
         yield "with the pipeline strategy", pipeline
 
 

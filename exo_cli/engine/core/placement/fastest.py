@@ -16,10 +16,12 @@ from exo_cli.engine.core.placement.feasibility import (
     PlacementProblem,
     assign_ranks,
     can_hold_model,
+    can_hold_with_rank0,
     layer_limits,
     split_layers,
 )
 from exo_cli.engine.core.placement.plan import Plan, build_plan
+from exo_cli.engine.core.placement.tensor_shares import split_shares
 from exo_cli.engine.core.placement.throughput import DecodeModel
 
 TOLERANCE = 1.05
@@ -33,6 +35,7 @@ class _Candidate:
     problem: PlacementProblem
     node_ids: Sequence[str]
     layers: Sequence[range]
+    shares: Sequence[int]
 
 
 def fastest_plan(defaults: Sequence[Plan]) -> Plan:
@@ -49,10 +52,10 @@ def fastest_plan(defaults: Sequence[Plan]) -> Plan:
         if node_id in model.rates:
             model.rates[node_id] /= 1 + count
     candidates = [
-        _Candidate(model.token_seconds(plan.problem.strategy, node_ids, layers), plan.problem, node_ids, layers)
+        _Candidate(model.token_seconds(node_ids, layers, shares), plan.problem, node_ids, layers, shares)
         for plan in defaults
         for node_ids in dict.fromkeys(_rank_orders(plan, model))
-        for layers in _splits(plan, node_ids, model.rates)
+        for layers, shares in _splits(plan, node_ids, model.rates)
     ]
     if not candidates:
         return defaults[0]
@@ -60,7 +63,7 @@ def fastest_plan(defaults: Sequence[Plan]) -> Plan:
         candidates = [each for each in candidates if has_multimodal(state.nodes[each.node_ids[0]].facts)] or candidates
     limit = TOLERANCE * min(candidate.seconds for candidate in candidates)
     best = min((each for each in candidates if each.seconds <= limit), key=lambda each: len(each.node_ids))
-    return build_plan(best.problem, context_tokens, best.node_ids, best.layers)
+    return build_plan(best.problem, context_tokens, best.node_ids, best.layers, best.shares)
 
 
 def _rank_orders(default: Plan, model: DecodeModel) -> Iterator[tuple[str, ...]]:
@@ -77,7 +80,7 @@ def _rank_orders(default: Plan, model: DecodeModel) -> Iterator[tuple[str, ...]]
     if is_small:
         return
     capacities = problem.capacities(default.context_tokens, problem.node_counts[-1])
-    min_layers = problem.card.n_layers if problem.rules.tensor_parallel_size(problem.node_counts[-1]) > 1 else 1
+    min_layers = problem.card.n_layers if problem.is_sliced(problem.node_counts[-1]) else 1
     usable = {node_id: capacities[node_id] for node_id in measured if capacities[node_id].max_layers >= min_layers}
     for seed in sorted(usable, key=lambda node_id: -model.rates[node_id])[:_MAX_SEEDS]:
         cliques = (group.node_ids for group in problem.groups if not group.is_ring and seed in group.node_ids)
@@ -92,7 +95,7 @@ def _grow_ring(
     problem, n_layers, ring = default.problem, default.problem.card.n_layers, [seed]
     tp_size = problem.rules.tensor_parallel_size(problem.node_counts[-1])
     layer_seconds = {
-        node.node_id: model.compute_seconds(node.node_id, range(n_layers), tp_size) / n_layers
+        node.node_id: model.compute_seconds(node.node_id, range(n_layers)) / tp_size / n_layers
         for node in members
         if node.node_id != seed
     }
@@ -117,14 +120,23 @@ def _capacities(default: Plan, node_ids: Sequence[str]) -> list[NodeCapacity]:
     return [capacities[node_id] for node_id in node_ids]
 
 
-def _splits(default: Plan, node_ids: Sequence[str], rates: Mapping[str, float]) -> Iterator[list[range]]:
-    """Yield the balanced split, which is best for prefill, then the one that fills the fastest stages first."""
-    ranks, n_layers, rules = _capacities(default, node_ids), default.problem.card.n_layers, default.problem.rules
-    if (balanced := split_layers(ranks, n_layers, rules)) is None:
+def _splits(
+    default: Plan, node_ids: Sequence[str], rates: Mapping[str, float]
+) -> Iterator[tuple[list[range], Sequence[int]]]:
+    """Yield layers and shares: the balanced split, which is best for prefill, then the fastest stages filled first."""
+    problem, ranks = default.problem, _capacities(default, node_ids)
+    n_layers, rules = problem.card.n_layers, problem.rules
+    if (
+        not can_hold_with_rank0(ranks[0], ranks, n_layers, rules)
+        or (balanced := split_layers(ranks, n_layers, rules)) is None
+    ):
         return
-    yield balanced
-    if len(ranks) > 1 and rules.tensor_parallel_size(len(ranks)) == 1:
+    if problem.is_sliced(len(ranks)):
+        yield balanced, split_shares(problem, ranks)
+        return
+    yield balanced, ()
+    if len(ranks) > 1:
         counts, limits = [1] * len(ranks), layer_limits(ranks)
         for rank in sorted(range(len(ranks)), key=lambda rank: -rates[node_ids[rank]]):
             counts[rank] = min(limits[rank], 1 + n_layers - sum(counts))
-        yield [range(start, end) for start, end in pairwise(accumulate(counts, initial=0))]
+        yield [range(start, end) for start, end in pairwise(accumulate(counts, initial=0))], ()

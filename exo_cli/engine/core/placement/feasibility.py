@@ -5,14 +5,18 @@ polynomial and complete.
 """
 
 import math
+from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from fractions import Fraction
+from functools import cache, partial
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.instance import Precision, StrategyName
 from exo_cli.engine.core.links import best_link, best_links, describe_blocked_port
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
+from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice, TensorUnits
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.adapter import estimate_adapter_bytes
 from exo_cli.engine.core.placement.capability_match import has_multimodal
@@ -222,7 +226,7 @@ def _find_rings(adjacency: Adjacency, mutual: Adjacency) -> Iterator[tuple[str, 
 
 
 # Weight the layer split by speed only if nodes differ by more than the measurement error.
-_MIN_SPEED_RATIO, _MIN_BANDWIDTH_RATIO = 1.25, 4.0
+MIN_SPEED_RATIO, _MIN_BANDWIDTH_RATIO = 1.25, 4.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +234,8 @@ class NodeCapacity:
     """How many layers a candidate node can hold. `bandwidth` (bytes/s) and `speed` (weights/s) are 0 if unmeasured.
 
     `spare_bytes` is available for layers, minus `embedding_bytes` on rank 0. A layer costs the same on every node, so
-    more spare memory never means fewer layers at the same rank.
+    more spare memory never means fewer layers at the same rank. `max_share` is the fraction of every layer that the
+    node can hold in an uneven tensor split. Its layer counts are then those for the smallest share.
     """
 
     node_id: str
@@ -240,6 +245,11 @@ class NodeCapacity:
     max_layers_as_rank0: int
     bandwidth: float = 0.0
     speed: float = 0.0
+    max_share: Fraction | int = 1
+    max_share_as_rank0: Fraction | int = 1
+
+    def share_limit(self, *, is_first: bool) -> Fraction | int:
+        return self.max_share_as_rank0 if is_first else self.max_share
 
 
 def can_hold_model(capacities: Sequence[NodeCapacity], n_layers: int, rules: Strategy) -> bool:
@@ -249,12 +259,22 @@ def can_hold_model(capacities: Sequence[NodeCapacity], n_layers: int, rules: Str
     eligible = [capacity for capacity in capacities if capacity.max_layers_as_rank0 > 0]
     if not eligible:
         return False
-    first = min(eligible, key=lambda capacity: capacity.max_layers - capacity.max_layers_as_rank0)
+    first = min(
+        eligible,
+        key=lambda each: (each.max_layers - each.max_layers_as_rank0, each.max_share - each.max_share_as_rank0),
+    )
+    return can_hold_with_rank0(first, capacities, n_layers, rules)
+
+
+def can_hold_with_rank0(
+    first: NodeCapacity, capacities: Sequence[NodeCapacity], n_layers: int, rules: Strategy
+) -> bool:
+    """Return whether the nodes together can hold `n_layers` if `first`, which is one of them, is rank 0."""
+    limits = (capacity.max_layers_as_rank0 if capacity is first else capacity.max_layers for capacity in capacities)
     return (
-        rules.total_layer_capacity(
-            capacity.max_layers_as_rank0 if capacity is first else capacity.max_layers for capacity in capacities
-        )
-        >= n_layers
+        first.max_layers_as_rank0 > 0
+        and rules.total_layer_capacity(limits) >= n_layers
+        and sum(capacity.share_limit(is_first=capacity is first) for capacity in capacities) >= 1
     )
 
 
@@ -285,8 +305,7 @@ def assign_ranks(
 ) -> list[NodeCapacity]:
     """Order nodes by rank, starting with the first that can be rank 0. A ring is only rotated."""
     for index, first in enumerate(capacities):
-        limits = [capacity.max_layers_as_rank0 if capacity is first else capacity.max_layers for capacity in capacities]
-        if first.max_layers_as_rank0 > 0 and rules.total_layer_capacity(limits) >= n_layers:
+        if can_hold_with_rank0(first, capacities, n_layers, rules):
             return (
                 [*capacities[index:], *capacities[:index]]
                 if is_ring
@@ -307,8 +326,8 @@ def split_layers(ranks: Sequence[NodeCapacity], n_layers: int, rules: Strategy) 
     speeds, bandwidths = [capacity.speed for capacity in ranks], [capacity.bandwidth for capacity in ranks]
     limits = layer_limits(ranks)
     if min(speeds) > 0:
-        if max(speeds) >= _MIN_SPEED_RATIO * min(speeds):
-            weights = _water_fill(n_layers, speeds, limits)
+        if max(speeds) >= MIN_SPEED_RATIO * min(speeds):
+            weights = water_fill(n_layers, speeds, limits)
     elif min(bandwidths) > 0 and max(bandwidths) >= _MIN_BANDWIDTH_RATIO * min(bandwidths):
         weights = [weight * bandwidth for weight, bandwidth in zip(weights, bandwidths, strict=True)]
     return rules.split(n_layers, weights, limits)
@@ -319,7 +338,7 @@ def layer_limits(ranks: Sequence[NodeCapacity]) -> list[int]:
     return [capacity.max_layers if rank else capacity.max_layers_as_rank0 for rank, capacity in enumerate(ranks)]
 
 
-def _water_fill(total: float, weights: Sequence[float], limits: Sequence[int]) -> list[float]:
+def water_fill(total: float, weights: Sequence[float], limits: Sequence[int]) -> list[float]:
     """Divide `total` in proportion to `weights`, passing what exceeds a limit on to the others in proportion."""
     shares, remaining_weight = [0.0] * len(weights), sum(weights)
     for index in sorted(range(len(weights)), key=lambda index: limits[index] / weights[index]):
@@ -350,8 +369,8 @@ class PlacementProblem:
     node_counts: tuple[int, ...]
     state: State
     counts_disk: bool = False
-    _capacities: dict[tuple[int, int], dict[str, NodeCapacity]] = field(
-        default_factory=dict[tuple[int, int], dict[str, NodeCapacity]]
+    _capacities: dict[tuple[int, TensorSlice], dict[str, NodeCapacity]] = field(
+        default_factory=dict[tuple[int, TensorSlice], dict[str, NodeCapacity]]
     )
     _bandwidths: dict[tuple[str, str], int] = field(default_factory=dict[tuple[str, str], int])
 
@@ -363,12 +382,15 @@ class PlacementProblem:
     def rules(self) -> Strategy:
         return load_strategy(self.strategy)
 
+    def is_sliced(self, n_nodes: int) -> bool:
+        """Return whether `n_nodes` ranks would each hold a slice of every layer."""
+        return self.rules.tensor_parallel_size(n_nodes) > 1
+
     def cost(
-        self, context_tokens: int, n_nodes: int, *, on_cpu: bool, precision: Precision | None = None
+        self, context_tokens: int, tensor_slice: TensorSlice, *, on_cpu: bool, precision: Precision | None = None
     ) -> MemoryCost:
-        """Estimate the memory cost per rank when the model is sharded across `n_nodes`."""
-        parts, engine = self.rules.tensor_parallel_size(n_nodes), self.command.engine
-        card = self.card
+        """Estimate the memory cost of a rank that holds `tensor_slice` of its layers."""
+        card, engine = self.card, self.command.engine
         if card.supports("vision") and not any(has_multimodal(node.facts) for node in self.state.nodes.values()):
             card = card.model_copy(update={"capabilities": None})
         # Rank 0 sizes the caches and chunks of its whole group, so one node without the kernels decides.
@@ -377,7 +399,7 @@ class PlacementProblem:
             card,
             engine,
             context_tokens,
-            tp_size=parts,
+            tensor_slice=tensor_slice,
             on_cpu=on_cpu,
             precision=precision,
             options=self.command,
@@ -406,18 +428,35 @@ class PlacementProblem:
 
     def capacities(self, context_tokens: int, n_nodes: int) -> dict[str, NodeCapacity]:
         """Return each node's capacity as one of `n_nodes` ranks. Cached, since hundreds of groups may need it."""
-        key = (context_tokens, self.rules.tensor_parallel_size(n_nodes))
-        if key not in self._capacities:
-            self._capacities[key] = dict(self._compute_capacities(context_tokens, n_nodes))
+        units = self.card.tensor_units if self.is_sliced(n_nodes) else None
+        tp_size = self.rules.tensor_parallel_size(n_nodes)
+        smallest = units.largest_slice(1) if units else TensorSlice.even(tp_size) if tp_size > 1 else WHOLE
+        if (key := (context_tokens, smallest)) not in self._capacities:
+            self._capacities[key] = dict(self._compute_capacities(context_tokens, smallest, units))
         return self._capacities[key]
 
-    def _compute_capacities(self, context_tokens: int, n_nodes: int) -> Iterator[tuple[str, NodeCapacity]]:
-        costs = {flag: self.cost(context_tokens, n_nodes, on_cpu=flag) for flag in (False, True)}
+    def _compute_capacities(
+        self, context_tokens: int, smallest: TensorSlice, units: TensorUnits | None
+    ) -> Iterator[tuple[str, NodeCapacity]]:
+        cost_of = cache(partial(self.cost, context_tokens))
+
+        def find_max_share(usable_bytes: int, *, on_cpu: bool, is_first: bool) -> Fraction | int:
+            if units is None:
+                return 1
+
+            def required_bytes(share: int) -> int:
+                cost = cost_of(units.largest_slice(share), on_cpu=on_cpu)
+                return cost.total_bytes(self.card.n_layers, is_first=is_first)
+
+            total = units.total_share  # Other ranks hold at least one.
+            return Fraction(bisect_right(range(1, total), usable_bytes, key=required_bytes), total)
+
         for node_id in self.node_ids:
-            cost, usable = costs[self.on_cpu(node_id)], self.memory[node_id].usable_bytes
+            on_cpu = self.on_cpu(node_id)
+            cost, usable = cost_of(smallest, on_cpu=on_cpu), self.memory[node_id].usable_bytes
             if self.counts_disk and (n_stored := storable_layers(self.state, node_id, self.card)) < self.card.n_layers:
                 # As a memory limit, so that more spare bytes still never mean fewer layers.
-                is_sliced = self.rules.tensor_parallel_size(n_nodes) > 1  # every rank needs every file
+                is_sliced = smallest != WHOLE  # every rank needs every file
                 usable = min(usable, cost.total_bytes(0 if is_sliced else n_stored, is_first=False))
             max_layers, max_layers_as_rank0 = (
                 min(self.card.n_layers, cost.max_layers(usable, is_first=flag)) for flag in (False, True)
@@ -433,6 +472,7 @@ class PlacementProblem:
                     max_layers_as_rank0,
                     facts.bytes_per_second or 0.0,
                     weights_per_second(facts, self.card),
+                    *(find_max_share(usable, on_cpu=on_cpu, is_first=flag) for flag in (False, True)),
                 ),
             )
 
@@ -460,12 +500,28 @@ def build_problem(state: State, command: PlaceInstance, *, counts_disk: bool = F
     memory = node_memory(state, command.engine)
     node_ids = tuple(eligible if command.nodes else sorted(eligible, key=_NodePreference(state, card, memory).sort_key))
     groups = find_groups(state, node_ids)
+    if command.engine == "mlx" and load_strategy(strategy).tensor_parallel_size(sizes[0]) > 1:
+        # Metal aborts a command buffer that waits a few seconds for a slower rank, and the activation types differ.
+        on_cpu = {node_id for node_id in node_ids if runs_on_cpu(command.engine, state.nodes[node_id].facts)}
+        if max(len(on_cpu), len(node_ids) - len(on_cpu)) < sizes[0]:
+            error = f"tensor parallelism cannot mix GPU and CPU nodes, and needs {sizes[0]} of one kind"
+            return reject_infeasible(error, "exo node list")
+        groups = list(_partition_groups(groups, on_cpu))
     if command.transport == "rdma":
         nodes = {node_id: state.nodes[node_id].facts for node_id in node_ids}
         groups = list(find_meshes(groups, rdma_links(nodes)))
         if not any(group.allows_size(sizes[0]) for group in groups) and (reason := explain_incomplete_mesh(nodes)):
             return reject_infeasible(f"cannot use RDMA: {reason}", "exo doctor  # on each Mac")
     return PlacementProblem(command, strategy, node_ids, tuple(groups), memory, sizes, state, counts_disk)
+
+
+def _partition_groups(groups: Sequence[NodeGroup], kind: Collection[str]) -> Iterator[NodeGroup]:
+    """Narrow `groups` to the nodes inside `kind` and to those outside it. A ring cannot lose members."""
+    for group in groups:
+        for is_inside in (False, True):
+            members = tuple(node_id for node_id in group.node_ids if (node_id in kind) == is_inside)
+            if members == group.node_ids or (members and not group.is_ring):
+                yield replace(group, node_ids=members)
 
 
 def find_meshes(groups: Sequence[NodeGroup], links: Mapping[str, Collection[str]]) -> Iterator[NodeGroup]:
@@ -482,8 +538,6 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
         return f"the {command.engine} engine cannot split a model"
     if command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
         return f"RDMA requires the tensor strategy and at most {MAX_RDMA_RANKS} nodes"
-    if command.transport == "tls" and strategy != "pipeline":
-        return "TLS requires the pipeline strategy"
     if n_nodes > 1 and profile.shards_known_architectures_only:
         is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
         if not is_known or card.family not in rules.architectures:

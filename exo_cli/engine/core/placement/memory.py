@@ -4,6 +4,7 @@ An instance reserves its full cost, including an empty KV cache, from placement 
 loaded or not. Nodes therefore report the budget for all their runners, not just currently free memory.
 """
 
+import math
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator
@@ -15,13 +16,13 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
+from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu, runs_on_cpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.placement_options import EngineOptions
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.core.topology import NodeFacts
 
 # Each node keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
@@ -67,18 +68,18 @@ def estimate_memory(
     engine: str,
     context_tokens: int,
     *,
-    tp_size: int = 1,
+    tensor_slice: TensorSlice = WHOLE,
     on_cpu: bool = True,
     precision: Precision | None = None,
     options: EngineOptions | None = None,
     fast_kernels: bool = False,
 ) -> MemoryCost:
-    """Estimate a model's memory cost per rank. `tp_size` is the number of ranks that share each layer."""
+    """Estimate a model's memory cost on a rank that holds `tensor_slice` of its layers."""
     if engine == "mlx" and card.layout is not None:
         runtime = RuntimeMemory(
-            card, context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=options, fast_kernels=fast_kernels
+            card, context_tokens, on_cpu=on_cpu, tensor_slice=tensor_slice, options=options, fast_kernels=fast_kernels
         )
-        return _estimate_from_layout(card, runtime, tp_size, on_cpu=on_cpu, precision=precision)
+        return _estimate_from_layout(card, runtime, on_cpu=on_cpu, precision=precision)
     if engine == "mlx-embedding":
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
     if engine == "mlx-diffusion" and card.supports("image"):
@@ -95,7 +96,7 @@ def estimate_memory(
         embedding *= 2
     embedding += profile.vocab_token_bytes * card.vocab_size
     step_tokens = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
-    step = on_cpu * profile.step_bytes * card.n_heads * step_tokens // tp_size
+    step = int(on_cpu * profile.step_bytes * card.n_heads * step_tokens * tensor_slice.attention)
     # The dequantization buffer is freed before the first step, so the two peaks do not add up.
     runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + max(step, dequantize_bytes)
     if not on_cpu:
@@ -105,7 +106,7 @@ def estimate_memory(
         )
         runner += 4 * profile.gpu_batch_tokens * activations
     cache = card.kv_bytes(profile.n_contexts * context_tokens, 1, element_bytes)
-    layer = -(-(-(-layers // card.n_layers) + cache) // tp_size)
+    layer = math.ceil(-(-layers // card.n_layers) * tensor_slice.mlp + cache * tensor_slice.attention)
     return MemoryCost(runner, embedding, layer)
 
 
@@ -136,13 +137,13 @@ def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> 
 
 
 def _estimate_from_layout(
-    card: ModelCard, runtime: RuntimeMemory, tp_size: int, *, on_cpu: bool, precision: Precision | None
+    card: ModelCard, runtime: RuntimeMemory, *, on_cpu: bool, precision: Precision | None
 ) -> MemoryCost:
     profile, specs, pattern = engine_profile("mlx"), runtime.layout.specs, runtime.layout.pattern
     embedding = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
-    weights = [-(-(spec.weight_bytes + (tp_size - 1) * spec.replicated_bytes) // tp_size) for spec in specs]
-    # Loading reads a whole layer before slicing or converting it. That memory is free again by the first step.
-    load_bytes = max(spec.weight_bytes for spec in specs) * ((tp_size > 1) + bool(card.loaded_bytes))
+    weights = [spec.sliced_bytes(runtime.tensor_slice) for spec in specs]
+    # A layer that needs conversion is read whole before it is sliced. That memory is free again by the first step.
+    load_bytes = max(spec.weight_bytes for spec in specs) * ((runtime.tensor_slice != WHOLE) + bool(card.loaded_bytes))
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
     if precision == "float32":
         encoder_bytes = max(0, embedding - card.embedding_bytes) if vision else 0
@@ -214,8 +215,8 @@ def shard_bytes(instance: Instance, shard: Shard) -> int:
     """Return a shard's reserved memory, estimating it for old logs that did not record it."""
     if shard.memory_bytes is not None:
         return shard.memory_bytes
-    tp_size = load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards))
-    cost = estimate_memory(instance.model_card, instance.engine, instance.context_tokens, tp_size=tp_size)
+    tensor_slice = instance.tensor_slices[shard.rank]
+    cost = estimate_memory(instance.model_card, instance.engine, instance.context_tokens, tensor_slice=tensor_slice)
     return cost.total_bytes(len(shard.layers), is_first=shard.rank == 0)
 
 

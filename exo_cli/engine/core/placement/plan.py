@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from exo_cli.engine.core.ids import derive_instance_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Precision, Shard
+from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.placement.disk import storable_layers
 from exo_cli.engine.core.placement.feasibility import PlacementProblem
 from exo_cli.engine.core.placement.memory import weight_bytes_per_token
@@ -20,6 +21,8 @@ class PlannedShard:
     memory_bytes: int
     missing_bytes: int
     precision: Precision | None
+    share: int
+    tensor_slice: TensorSlice
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +44,18 @@ class Plan:
         return tuple(shard.node_id for shard in self.shards)
 
     @property
+    def shares(self) -> tuple[int, ...]:
+        """Each rank's share of every layer with tensor parallelism, and otherwise nothing."""
+        return tuple(shard.share for shard in self.shards) if self.problem.is_sliced(len(self.shards)) else ()
+
+    @property
     def shards_without_disk(self) -> list[PlannedShard]:
         """The shards whose files are not known to be on their nodes, and would not fit there."""
         state, card = self.problem.state, self.problem.card
         return [shard for shard in self.shards if len(shard.layers) > storable_layers(state, shard.node_id, card)]
 
-    def to_instance(self, command_id: str) -> Instance:
-        """Create the instance for this plan, deriving its IDs from `command_id`."""
+    def to_instance(self, command_id: str, predecessor: Instance | None = None) -> Instance:
+        """Create the instance for this plan, with IDs from `command_id`. It is encrypted if its `predecessor` was."""
         instance_id, card = derive_instance_id(command_id), self.problem.card
         shards = tuple(
             Shard(
@@ -60,6 +68,7 @@ class Plan:
                 n_layers=card.n_layers,
                 memory_bytes=shard.memory_bytes,
                 precision=shard.precision,
+                share=shard.share,
             )
             for rank, shard in enumerate(self.shards)
         )
@@ -71,32 +80,56 @@ class Plan:
             context_tokens=self.context_tokens,
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
+            defaults_to_tls=self._defaults_to_tls(predecessor),
             **option_values(self.problem.command, InstanceOptions),
         )
 
+    def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
+        """Encrypt a tensor split on CPUs, where that costs little. A GPU would have to stop for each all-reduce."""
+        problem = self.problem
+        is_supported = any((node.facts.protocol or 1) >= 4 for node in problem.state.nodes.values())
+        if not (is_supported and self.shares and problem.command.transport is None):
+            return False
+        return all(map(problem.on_cpu, self.node_ids)) or (predecessor is not None and predecessor.prefers_tls)
+
 
 def build_plan(
-    problem: PlacementProblem, context_tokens: int, node_ids: Sequence[str], layers: Sequence[range]
+    problem: PlacementProblem,
+    context_tokens: int,
+    node_ids: Sequence[str],
+    layers: Sequence[range],
+    shares: Sequence[int] = (),
 ) -> Plan:
-    """Build the plan that assigns `layers[rank]` to `node_ids[rank]`."""
-    shards = (_plan_shard(problem, context_tokens, node_ids, rank, each) for rank, each in enumerate(layers))
+    """Build the plan that assigns `layers[rank]` to `node_ids[rank]`. Tensor `shares` are equal by default."""
+    n_ranks = len(node_ids)
+    shares = shares or [1] * n_ranks
+    slices = problem.card.tensor_slices(shares) if problem.is_sliced(n_ranks) else [WHOLE] * n_ranks
+    ranks = enumerate(zip(node_ids, layers, shares, slices, strict=True))
+    shards = (_plan_shard(problem, context_tokens, *parts, is_first=rank == 0) for rank, parts in ranks)
     return Plan(problem, context_tokens, tuple(shards))
 
 
 def _plan_shard(
-    problem: PlacementProblem, context_tokens: int, node_ids: Sequence[str], rank: int, layers: range
+    problem: PlacementProblem,
+    context_tokens: int,
+    node_id: str,
+    layers: range,
+    share: int,
+    tensor_slice: TensorSlice,
+    *,
+    is_first: bool,
 ) -> PlannedShard:
-    on_cpu, usable = problem.on_cpu(node_ids[rank]), problem.memory[node_ids[rank]].usable_bytes
+    on_cpu, usable = problem.on_cpu(node_id), problem.memory[node_id].usable_bytes
 
     def required_bytes(precision: Precision | None) -> int:
-        cost = problem.cost(context_tokens, len(node_ids), on_cpu=on_cpu, precision=precision)
-        return cost.total_bytes(len(layers), is_first=rank == 0, start=layers.start)
+        cost = problem.cost(context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
+        return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
 
     precision: Precision | None = None
-    if on_cpu and problem.command.engine == "mlx" and problem.state.nodes[node_ids[rank]].facts.widens:
+    if on_cpu and problem.command.engine == "mlx" and problem.state.nodes[node_id].facts.widens:
         precision = "float32" if required_bytes("float32") <= usable else "stored"
     needed = required_bytes(precision)
-    return PlannedShard(node_ids[rank], layers, needed, max(0, needed - usable), precision)
+    return PlannedShard(node_id, layers, needed, max(0, needed - usable), precision, share, tensor_slice)
 
 
 def estimate_tokens_per_second(plan: Plan, active_fraction: float = 1.0) -> float | None:
@@ -109,13 +142,13 @@ def estimate_tokens_per_second(plan: Plan, active_fraction: float = 1.0) -> floa
     `active_fraction` is the fraction of a layer's weights used per token (below 1 for a mixture of experts).
     """
     seconds: list[float] = []
-    tp_size = plan.problem.rules.tensor_parallel_size(len(plan.shards))
     for rank, shard in enumerate(plan.shards):
         bandwidth = plan.problem.state.nodes[shard.node_id].facts.bytes_per_second
         if bandwidth is None:
             return None
         on_cpu = plan.problem.command.engine == "mlx" and plan.problem.on_cpu(shard.node_id)
         head, layer = weight_bytes_per_token(plan.problem.card, shard.precision, on_cpu=on_cpu)
-        seconds.append((active_fraction * layer / tp_size * len(shard.layers) + head * (rank == 0)) / bandwidth)
-    token_seconds = sum(seconds) if tp_size == 1 else max(seconds)
+        layer *= active_fraction * shard.tensor_slice.mlp
+        seconds.append((layer * len(shard.layers) + head * (rank == 0)) / bandwidth)
+    token_seconds = max(seconds) if plan.shares else sum(seconds)
     return 1 / token_seconds if token_seconds else None

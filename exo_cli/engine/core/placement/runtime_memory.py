@@ -3,15 +3,17 @@
 Placement reserves these amounts, and the runner's scheduler uses the same functions to stay within them.
 """
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from itertools import zip_longest
+from itertools import cycle, zip_longest
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.config_layout import SPARSE_ATTENTION
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout, grouped_query_attention
+from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.placement_options import EngineOptions
 
 CACHE_GROWTH_TOKENS = 256
@@ -30,7 +32,7 @@ _CPU_SCORE_COPIES, _GPU_SCORE_COPIES = 5, 2
 
 
 class RuntimeMemory:
-    """The sizes on one rank of an instance. `tp_size` ranks share each layer.
+    """The sizes on one rank of an instance, which holds `tensor_slice` of its layers.
 
     With `fast_kernels`, a CPU keeps keys and values in float16 and does not store attention scores. `chunk_tokens` is
     the largest prefill chunk.
@@ -42,17 +44,17 @@ class RuntimeMemory:
         context_tokens: int,
         *,
         on_cpu: bool,
-        tp_size: int = 1,
+        tensor_slice: TensorSlice = WHOLE,
         options: EngineOptions | None = None,
         fast_kernels: bool = False,
     ) -> None:
         self.layout = card.layout or _uniform_layout(card)
-        self._context_tokens, self._on_cpu, self._tp_size = context_tokens, on_cpu, tp_size
+        self._context_tokens, self._on_cpu, self.tensor_slice = context_tokens, on_cpu, tensor_slice
         self._kv_bits = options.kv_bits if options else None
         # To reject a draft, a recurrent model returns to a snapshot, which is as large as a checkpoint.
         speculates = options is None or options.draft != "none"
         self._n_checkpoints = MAX_CHECKPOINTS + (speculates and any(spec.state_size for spec in self.layout.specs))
-        is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tp_size > 1)
+        is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tensor_slice != WHOLE)
         self._element_bytes = 4 if is_float32 else 2
         is_fast = on_cpu and fast_kernels and card.layout is not None
         self._kv_bytes = 2 if is_fast else self._element_bytes
@@ -82,7 +84,7 @@ class RuntimeMemory:
         if spec.attention and spec.attention.window:
             positions = min(positions, spec.attention.window)
         state_bytes = self._element_bytes * spec.conv_size + 4 * spec.state_size
-        return positions * self._position_bytes(spec) + state_bytes // self._tp_size
+        return positions * self._position_bytes(spec) + int(state_bytes * self.tensor_slice.recurrent)
 
     def checkpoint_bytes(self, spec: LayerSpec) -> int:
         """Return the size of a layer's checkpoint. Full attention needs none, because its cache can be trimmed."""
@@ -117,7 +119,7 @@ class RuntimeMemory:
         if (attention := spec.attention) is None:
             return 0
         # A rank holds whole heads, so a latent cache is replicated.
-        size = -(-attention.n_kv_heads // self._tp_size) * attention.kv_size
+        size = math.ceil(attention.n_kv_heads * self.tensor_slice.attention) * attention.kv_size
         if self._kv_bits and attention.kv_group_size:
             return size * self._kv_bits // 8 + 2 * self._element_bytes * size // attention.kv_group_size
         return size * self._kv_bytes
@@ -125,13 +127,13 @@ class RuntimeMemory:
     def _retained_bytes(self, spec: LayerSpec) -> int:
         if spec.attention and spec.attention.window:
             return self._position_bytes(spec)
-        return self._element_bytes * spec.conv_size // 3 // self._tp_size  # The state has three positions.
+        return int(self._element_bytes * spec.conv_size // 3 * self.tensor_slice.recurrent)  # It has three positions.
 
     def _attention_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
         if (attention := spec.attention) is None:
             return 0
         kv_len = min(kv_len, (attention.window or kv_len) + chunk_tokens)
-        n_heads = -(-attention.n_heads // self._tp_size)
+        n_heads = math.ceil(attention.n_heads * self.tensor_slice.attention)
         if self._streams_scores:
             # Latent attention widens each query and result to the size of the cache. A mask takes three steps to build.
             return chunk_tokens * (bool(attention.expanded_size) * 16 * n_heads * attention.kv_size + 3 * kv_len)
@@ -146,16 +148,26 @@ class RuntimeMemory:
 class CacheBudget:
     """The cache reservations of all ranks. Their layers differ, so any of them may fill up first."""
 
-    def __init__(self, memory: RuntimeMemory, shards: Iterable[range]) -> None:
-        self.memory, layers = memory, memory.layout.layers
-        self._ranks = [Counter(layers[shard.start : shard.stop]) for shard in shards]
-        self.reserved_bytes = [sum(map(memory.reserved_cache_bytes, rank.elements())) for rank in self._ranks]
-        self._checkpoint_bytes = [sum(map(memory.checkpoint_bytes, rank.elements())) for rank in self._ranks]
+    def __init__(self, memory: RuntimeMemory, shards: Iterable[range], followers: Sequence[RuntimeMemory] = ()) -> None:
+        """Rank i holds the layers `shards[i]`. `memory` describes rank 0, and without `followers` also the others."""
+        self.memory, self._memories, layers = memory, (memory, *followers), memory.layout.layers
+        self._ranks = [
+            (each, Counter(layers[shard.start : shard.stop])) for shard, each in zip(shards, cycle(self._memories))
+        ]
+        self.reserved_bytes = [sum(map(each.reserved_cache_bytes, specs.elements())) for each, specs in self._ranks]
+        self._checkpoint_bytes = [sum(map(each.checkpoint_bytes, specs.elements())) for each, specs in self._ranks]
         self._cached_sequence_bytes = lru_cache(maxsize=1024)(self.sequence_bytes)
+
+    def fits_workspace(self, rows: int, chunk_tokens: int, kv_len: int) -> bool:
+        return all(memory.fits_workspace(rows, chunk_tokens, kv_len) for memory in self._memories)
+
+    def fit_chunk(self, chunk_tokens: int, position: int) -> int:
+        """Shorten a prefill chunk that starts at `position` until it fits in the workspace of every rank."""
+        return min(memory.fit_chunk(chunk_tokens, position) for memory in self._memories)
 
     def sequence_bytes(self, tokens: int) -> list[int]:
         """Return the size of one sequence's cache on each rank."""
-        return [sum(n * self.memory.cache_bytes(spec, tokens) for spec, n in rank.items()) for rank in self._ranks]
+        return [sum(n * each.cache_bytes(spec, tokens) for spec, n in specs.items()) for each, specs in self._ranks]
 
     def excess_bytes(self, lengths: Iterable[int], n_checkpoints: int, spare_bytes: Sequence[int] = ()) -> int:
         """Return by how much these sequences and checkpoints exceed the memory of the fullest rank, or 0.

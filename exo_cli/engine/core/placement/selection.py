@@ -31,6 +31,7 @@ from exo_cli.engine.core.placement.feasibility import (
     split_layers,
 )
 from exo_cli.engine.core.placement.plan import Plan, build_plan
+from exo_cli.engine.core.placement.tensor_shares import split_shares
 from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
@@ -177,7 +178,9 @@ def _preferred_plan(problem: PlacementProblem, context_tokens: int) -> Plan:
 def _plan_from_ranks(problem: PlacementProblem, context_tokens: int, ranks: Sequence[NodeCapacity]) -> Plan:
     layers = split_layers(ranks, problem.card.n_layers, problem.rules)
     assert layers is not None, "the selected nodes must be able to hold the model"
-    return build_plan(problem, context_tokens, [capacity.node_id for capacity in ranks], layers)
+    return build_plan(
+        problem, context_tokens, [capacity.node_id for capacity in ranks], layers, split_shares(problem, ranks)
+    )
 
 
 def _best_overcommitted_plan(problem: PlacementProblem, context_tokens: int) -> Plan | Rejection:
@@ -206,17 +209,20 @@ def _plan_explicit_layers(problem: PlacementProblem, counts: Sequence[int]) -> P
     card, names = problem.card, problem.command.nodes
     if not len(counts) == len(names) == len({*names}) > 0:
         return _reject_usage("--layers: list each node once, with its layer count")
-    if problem.rules.tensor_parallel_size(len(names)) > 1:
-        return _reject_usage(f"--layers requires the pipeline strategy, not {problem.strategy}")
-    if sum(counts) != card.n_layers:
+    shares = counts if problem.is_sliced(len(names)) else ()
+    if len({*shares}) > 1 and card.tensor_units is None:
+        return _reject_usage(f"--layers: tensor parallelism can split {card.model_id} only into equal shares")
+    if not shares and sum(counts) != card.n_layers:
         breakdown = f" ({' + '.join(map(str, counts))})" if len(counts) > 1 else ""
         return _reject_usage(f"--layers: {sum(counts)} layers{breakdown}, but {card.model_id} has {card.n_layers}")
     if not any(group.connects(names) for group in problem.groups):
         reason = f"--layers: {', '.join(names)} cannot reach each other in this order"
         return reject_unreachable(problem.state, names, reason)
     layers = [range(start, end) for start, end in pairwise(accumulate(counts, initial=0))]
+    if shares:
+        layers = [range(card.n_layers)] * len(names)
     plans = [
-        build_plan(problem, context_tokens, names, layers)
+        build_plan(problem, context_tokens, names, layers, shares)
         for context_tokens in candidate_context_lengths(problem.command)
     ]
     return next((plan for plan in reversed(plans) if plan.missing_bytes == 0), plans[0])

@@ -7,13 +7,13 @@ and link. Attention over a long context, speculation and other load are ignored.
 
 from collections.abc import Sequence
 from itertools import accumulate
+from operator import truediv
 
 from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.placement.engines import has_gpu
 from exo_cli.engine.core.placement.memory import bits_per_weight, weights_per_second
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import load_strategy
 
 # Fixed costs. The CPU figures are checked by `python -m bench speed`; the GPU figures are assumptions.
 _CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 2e-3, 1e-3
@@ -45,31 +45,54 @@ class DecodeModel:
         sizes = active_sizes or [card.layer_bytes] * card.n_layers
         self._cumulative_weights = [size * weights_per_byte for size in accumulate(sizes, initial=0)]
         self._replicated_weights = sum(spec.replicated_bytes for spec in specs) * weights_per_byte
+        attention = sum(spec.mixer_bytes for spec in specs if spec.attention) * weights_per_byte
+        recurrent = sum(spec.mixer_bytes for spec in specs if not spec.attention) * weights_per_byte
+        mlp = self._cumulative_weights[-1] - self._replicated_weights - attention - recurrent
+        self._block_weights = attention, recurrent, mlp  # as in a `TensorSlice`
 
-    def tokens_per_second(self, strategy: str, node_ids: Sequence[str], layers: Sequence[range]) -> float | None:
+    def tokens_per_second(
+        self, node_ids: Sequence[str], layers: Sequence[range], shares: Sequence[int]
+    ) -> float | None:
         """Return the rate to show to users, or None for a node, engine or transport that was not measured."""
         is_modeled = self._command.engine == "mlx" and self._command.transport != "rdma"
         if not is_modeled or not all(node_id in self.rates for node_id in node_ids):
             return None
-        return float(f"{1 / self.token_seconds(strategy, node_ids, layers):.3g}")
+        return float(f"{1 / self.token_seconds(node_ids, layers, shares):.3g}")
 
-    def token_seconds(self, strategy: str, node_ids: Sequence[str], layers: Sequence[range]) -> float:
-        """Return the time per token if `node_ids[rank]` holds `layers[rank]`. All nodes must be measured."""
-        card, first, tp_size = self._card, node_ids[0], load_strategy(strategy).tensor_parallel_size(len(node_ids))
+    def token_seconds(self, node_ids: Sequence[str], layers: Sequence[range], shares: Sequence[int]) -> float:
+        """Return the time per token if `node_ids[rank]` holds `layers[rank]`, or with `shares` a slice of them.
+
+        All nodes must be measured.
+        """
+        card, first = self._card, node_ids[0]
         seconds = card.vocab_size * card.hidden_size / self.rates[first]
         seconds += _GPU_TOKEN_SECONDS if first in self._gpus else _CPU_TOKEN_SECONDS
-        compute = [self.compute_seconds(*shard, tp_size) for shard in zip(node_ids, layers, strict=True)]
         hops = [_STAGE_SECONDS + self.transfer_seconds(*hop) for hop in ring_hops(node_ids)]
-        if tp_size == 1:
-            return seconds + sum(compute) + sum(hops)
-        return seconds + max(compute) + sum(hops[:-1]) + 2 * card.n_layers * self._all_reduce_seconds(node_ids)
+        if not shares:
+            return seconds + sum(map(self.compute_seconds, node_ids, layers)) + sum(hops)
+        seconds += self._sliced_seconds(node_ids, shares)
+        return seconds + sum(hops[:-1]) + 2 * card.n_layers * self._all_reduce_seconds(node_ids)
 
-    def compute_seconds(self, node_id: str, layers: range, tp_size: int = 1) -> float:
-        """Return the time that a node takes for its slice of `layers`."""
+    def compute_seconds(self, node_id: str, layers: range) -> float:
+        """Return the time that a node takes for the whole of `layers`."""
         n_weights = self._cumulative_weights[layers.stop] - self._cumulative_weights[layers.start]
-        n_weights = (n_weights + (tp_size - 1) * self._replicated_weights) / tp_size
-        overhead = _GPU_LAYER_SECONDS if node_id in self._gpus else _CPU_LAYER_SECONDS
-        return n_weights / self.rates[node_id] + len(layers) * overhead
+        return n_weights / self.rates[node_id] + len(layers) * self._layer_overhead_seconds(node_id)
+
+    def _sliced_seconds(self, node_ids: Sequence[str], shares: Sequence[int]) -> float:
+        """Each block ends in an all-reduce, so it takes as long as on the rank that is slowest at its part."""
+        rates, by_block = (
+            [self.rates[node_id] for node_id in node_ids],
+            zip(*self._card.tensor_slices(shares), strict=True),
+        )
+        seconds = sum(
+            n_weights * float(max(map(truediv, fractions, rates)))
+            for n_weights, fractions in zip(self._block_weights, by_block, strict=True)
+        )
+        overhead = self._card.n_layers * max(map(self._layer_overhead_seconds, node_ids))
+        return seconds + self._replicated_weights / min(rates) + overhead
+
+    def _layer_overhead_seconds(self, node_id: str) -> float:
+        return _GPU_LAYER_SECONDS if node_id in self._gpus else _CPU_LAYER_SECONDS
 
     def transfer_seconds(self, source: str, sink: str, n_parts: int = 1) -> float:
         """Return the time to send one of `n_parts` of a token's hidden state, which is float32 from a CPU."""

@@ -26,7 +26,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     The options below differ from the request's, because the receiving node has resolved their names and defaults.
 
     Attributes:
-        layers: The number of layers for each of `nodes`, in rank order.
+        layers: The number of layers, or with tensor parallelism the share, for each of `nodes` in rank order.
         planned_at: The log index at which the plan was computed. A plan that no longer fits is a conflict.
         keep_alive_seconds: The idle timeout of a newly created instance.
         reschedule: Null in protocol 1, which has no placements.

@@ -113,6 +113,8 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
     }
     if original_tokens := instance.shortened_from_tokens:
         item["shortened_from_tokens"] = original_tokens
+    if instance.shares and not pending:
+        item["shares"] = list(instance.shares)
     if instance.adapter:
         item["base_model"] = instance.model_card.model_id
     return cast("rpc.Instance", {**item, **options})

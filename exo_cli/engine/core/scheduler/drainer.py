@@ -68,7 +68,7 @@ def decide_migration_step(state: State, command: MoveInstance, command_id: str, 
         if isinstance(plan, Rejection):
             return plan
         updates = {"replaces": command.instance_id, "placement": _relax_constraints(instance.placement, plan)}
-        return creation_events(state, copy_with(plan.to_instance(command_id), updates))
+        return creation_events(state, copy_with(plan.to_instance(command_id, instance), updates))
     if not is_serving(state, replacement) or is_in_use(state, instance, busy):
         return ()
     return deletion_events(state, command.instance_id, DeleteReason.MOVED)

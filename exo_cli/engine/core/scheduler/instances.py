@@ -18,7 +18,7 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
 )
 from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
-from exo_cli.engine.core.instance import Instance, Placement, display_value
+from exo_cli.engine.core.instance import Instance, Placement, display_value, split_counts
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import (
     Plan,
@@ -67,7 +67,6 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
 
 
 def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
-    layer_counts = {shard.node_id: len(shard.layers) for shard in instance.shards}
     return (
         instance.model_card.model_id == command.model_card.model_id
         and instance.engine == command.engine
@@ -79,9 +78,13 @@ def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
         and len(instance.shards) >= command.min_nodes
         and command.strategy in (None, AUTO_STRATEGY, instance.strategy)
         and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
-        and (command.layers is None or layer_counts == dict(zip(command.nodes, command.layers, strict=False)))
+        and (command.layers is None or _has_split(instance, dict(zip(command.nodes, command.layers, strict=False))))
         and (command.is_default_context or (command.context_tokens or 0) <= instance.context_tokens)
     )
+
+
+def _has_split(instance: Instance, counts: dict[str, int]) -> bool:
+    return counts == dict(zip(instance.node_ids, split_counts(instance.strategy, instance.shards), strict=True))
 
 
 def select_context(state: State, command: PlaceInstance) -> PlaceInstance:

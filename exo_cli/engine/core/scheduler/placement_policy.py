@@ -158,21 +158,20 @@ def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) ->
 
 
 def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> PlaceInstance:
-    """Restrict RDMA to tensor parallelism and TLS to pipelines. Raises InfeasibleError if the command cannot be."""
+    """Restrict RDMA to tensor parallelism, and TLS to mlx with a secret. Raises InfeasibleError otherwise."""
     if command.transport == "rdma":
-        supported = copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": None})
-        if command.engine != "mlx" or command.strategy == "pipeline" or command.layers:
+        layers = command.layers if command.strategy == "tensor" else None
+        supported = copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": layers})
+        if command.engine != "mlx" or command.strategy == "pipeline" or command.layers != layers:
             reason = "--transport rdma requires the mlx engine and the tensor strategy"
             raise InfeasibleError(reason, format_place_command(supported))
         return supported
-    if command.transport != "tls":
-        return command
-    if command.engine != "mlx" or command.strategy == "tensor":
-        hint = format_place_command(copy_with(command, {"engine": "mlx", "strategy": "pipeline"}))
-        raise InfeasibleError("--transport tls requires the mlx engine and the pipeline strategy", hint)
-    if not has_secret:
+    if command.transport == "tls" and command.engine != "mlx":
+        hint = format_place_command(copy_with(command, {"engine": "mlx"}))
+        raise InfeasibleError("--transport tls requires the mlx engine", hint)
+    if command.transport == "tls" and not has_secret:
         raise InfeasibleError("--transport tls requires a cluster secret", "exo cluster init")
-    return copy_with(command, {"strategy": command.strategy or "pipeline"})
+    return command
 
 
 def unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
@@ -197,6 +196,6 @@ def unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -
     if command.model_card.storage_bytes < MIN_MODEL_BYTES:
         return []
     plan = plan_with_evictions(state, command)[1]
-    if not isinstance(plan, Plan) or len(plan.shards[0].layers) == command.model_card.n_layers:
+    if not isinstance(plan, Plan) or len(plan.shards) == 1:
         return []
     return [shard.node_id for shard in plan.shards if shard.node_id in unmeasured]

@@ -24,7 +24,7 @@ from exo_cli.engine.core.events import (
     PlacementBlocked,
     PlacementDeleted,
 )
-from exo_cli.engine.core.instance import Instance, Placement, Shard
+from exo_cli.engine.core.instance import Instance, Placement, Shard, split_counts
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.capability_match import has_multimodal
@@ -36,7 +36,6 @@ from exo_cli.engine.core.scheduler.hosts import follow_hosts
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
 from exo_cli.engine.core.scheduler.pause import fits_again
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
-from exo_cli.engine.core.strategies import load_strategy
 
 LARGE_DOWNLOAD_BYTES = 1 << 30
 REJOIN_SECONDS = 15.0
@@ -110,7 +109,7 @@ def _placement(instance: Instance) -> Placement:
 def _build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
     placement = _placement(lost)
     placement = copy_with(placement, {"original_shards": placement.original_shards or lost.shards})
-    return copy_with(plan.to_instance(command_id), {"placement": placement})
+    return copy_with(plan.to_instance(command_id, lost), {"placement": placement})
 
 
 def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) -> bool:
@@ -217,8 +216,7 @@ def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard], node_ids
     strategy = lost.strategy
     if _placement(lost).is_auto:  # The original instance may have had another strategy.
         strategy = "tensor" if len(shards) > 1 and shards[0].partial_layers is None else "pipeline"
-    splits_by_layer = load_strategy(strategy).tensor_parallel_size(len(shards)) == 1
-    layers = tuple(len(shard.layers) for shard in shards) if splits_by_layer else None
+    layers = split_counts(strategy, shards)
     pins = {"strategy": strategy, "nodes": tuple(node_ids), "min_nodes": len(shards), "layers": layers}
     return choose_plan(state, copy_with(replacement_command(lost), pins))
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.lib.apportionment import apportion
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 
 architectures = frozenset(ARCHITECTURES)
@@ -26,20 +27,5 @@ def total_layer_capacity(capacities: Iterable[int]) -> int:
 
 
 def split(n_layers: int, weights: Sequence[float], capacities: Sequence[int]) -> list[range] | None:
-    """Partition the layers in proportion to `weights`, giving rank i between 1 and `capacities[i]` layers.
-
-    Use the largest remainder (Hamilton) method among ranks with spare capacity. Return None if infeasible.
-    """
-    n, total = len(weights), sum(weights)
-    if n == 0 or n > n_layers or total <= 0 or min(capacities) < 1 or sum(capacities) < n_layers:
-        return None
-    shares = [n_layers * weight / total for weight in weights]
-    counts = [min(limit, max(1, int(share))) for share, limit in zip(shares, capacities, strict=True)]
-    while sum(counts) < n_layers:
-        growable = [rank for rank in range(n) if counts[rank] < capacities[rank]]
-        counts[max(growable, key=lambda rank: (shares[rank] - counts[rank], -rank))] += 1
-    while sum(counts) > n_layers:
-        shrinkable = [rank for rank in range(n) if counts[rank] > 1]
-        counts[max(shrinkable, key=lambda rank: (counts[rank] - shares[rank], -rank))] -= 1
-    ends = [sum(counts[: rank + 1]) for rank in range(n)]
-    return [range(end - count, end) for end, count in zip(ends, counts, strict=True)]
+    """Partition the layers in proportion to `weights`, with 1 to `capacities[i]` on rank i. None if infeasible."""
+    return apportion(n_layers, weights, capacities)

@@ -1,8 +1,4 @@
-"""Tensor parallelism: each rank holds an equal slice of every layer.
-
-Attention is split by heads and the MLP by its intermediate dimension. Quantized weights are split only at group
-boundaries.
-"""
+"""Tensor parallelism: each rank holds a slice of every layer, by the rules of `models.tensor_split`."""
 
 from collections.abc import Iterable, Sequence
 
@@ -13,13 +9,16 @@ architectures = frozenset(name for name, architecture in ARCHITECTURES.items() i
 
 
 def validate(card: ModelCard, n_nodes: int) -> str | None:
-    """Return an error message if the model's layers cannot be split evenly across `n_nodes`, otherwise None."""
+    """Return an error message if the model's layers cannot be split across `n_nodes`, otherwise None."""
     if n_nodes < 2:
         return "tensor parallelism requires at least two nodes"
     if card.tensor_sizes is None:
         return _find_uneven_dimension(card, n_nodes)
     if n_nodes in card.tensor_sizes:
         return None
+    if card.tensor_units:
+        limit = max(card.tensor_sizes, default=1)
+        return f"{card.model_id} has too few heads or quantization groups for {n_nodes} nodes (at most {limit})"
     reason = _find_uneven_dimension(card, n_nodes) or f"{card.model_id} cannot be split evenly across {n_nodes} nodes"
     return f"{reason} (possible node counts: {', '.join(map(str, card.tensor_sizes))})" if card.tensor_sizes else reason
 

@@ -15,6 +15,7 @@ from exo_cli.engine.core.models.weight_files import (
     parse_layer_index,
 )
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.partial_reads import load_lazily
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.store.files import INDEX, weight_files
@@ -86,7 +87,7 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
     stored = Weights()
     for file in files:
         try:
-            stored.update(cast("Weights", mx.load(str(file))))
+            stored.update(load_lazily(file))
         except (RuntimeError, ValueError) as error:
             raise EngineError(f"{file} cannot be read: {error}", "bad_model") from error
     remote_layers = set(range(n_layers)).difference(layers)

@@ -68,24 +68,31 @@ class MlxEngine:
         if len(ring) != self._config.shard.world_size:
             raise EngineError(f"got {len(ring)} ring addresses for {self._config.shard.world_size} ranks", "no_ring")
         if len(ring) > 1:
+            from exo_cli.engine.inference.mlx.parallel.authentication import authenticate_group
             from exo_cli.engine.inference.mlx.parallel.channels import Channel, TlsChannel
             from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
             from exo_cli.engine.inference.mlx.parallel.ring import Ring
+            from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
 
             channel: Channel | None = None
-            if key := self._config.resources.ring_key:
-                channel = self._tls_channel = TlsChannel(ring, rank, key, self._config.resources.is_interrupted)
-            elif devices := self._config.resources.rdma_devices:
+            instance, resources = self._config.instance, self._config.resources
+            if (key := resources.ring_key) and instance.prefers_tls and instance.shares:
+                channel = TensorChannel(ring, rank, key, resources.is_interrupted)
+            elif key and instance.prefers_tls:
+                channel = self._tls_channel = TlsChannel(ring, rank, key, resources.is_interrupted)
+            elif devices := resources.rdma_devices:
                 channel = JacclChannel(ring[0], devices, rank)
             if self._ring is not None and channel is not None:
                 self._ring.replace_channel(channel)
             else:
                 self._ring = Ring(ring, rank, channel=channel)
+            if key and self._ring.group is not None:
+                authenticate_group(self._ring.group, key)
 
     def disconnect(self) -> None:
-        """Leave a TLS ring, keeping the weights. The KV caches are useless without those of the other ranks."""
+        """Leave a TLS pipeline, keeping the weights. The KV caches are useless without those of the other ranks."""
         if self._tls_channel is None:
-            raise EngineError("only a TLS ring can be joined again", "no_ring")
+            raise EngineError("only a TLS pipeline can be joined again", "no_ring")
         self._tls_channel.close()
         self._scheduler = None
         self._forget_tasks()

@@ -39,7 +39,7 @@ class KVCacheManager:
         self._disk = DiskCoordinator(model_runner) if uses_disk else None
         self._spare_bytes: Sequence[int] = ()
         self._is_eviction_due = self._has_eviction_plan = False
-        self.fits_workspace = budget.memory.fits_workspace
+        self.fits_workspace = budget.fits_workspace
         self._prefixes = PrefixIndex()
         self._running: dict[Request, Checkpoints] = {}
         self.checkpoint_positions = WeakKeyDictionary[Request, list[int]]()

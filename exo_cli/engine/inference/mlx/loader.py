@@ -22,6 +22,7 @@ from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu
 from exo_cli.engine.inference.mlx.foreign_weights import check_decoded, explain_foreign_failure, prepare_foreign_weights
 from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
 from exo_cli.engine.inference.mlx.model_runner import StageSpec, prune_to_stage
+from exo_cli.engine.inference.mlx.partial_reads import read_slices
 from exo_cli.engine.inference.mlx_lm_imports import (
     build_model,
     get_model_parts,
@@ -125,7 +126,6 @@ def _dequantize_module(module: Any) -> Any:
     dense_types: dict[type, Any] = {
         nn.QuantizedLinear: nn.Linear,
         nn.QuantizedEmbedding: nn.Embedding,
-        nn.QuantizedAllToShardedLinear: nn.AllToShardedLinear,
         nn.QuantizedShardedToAllLinear: nn.ShardedToAllLinear,
     }
     if type(module) not in dense_types:
@@ -218,7 +218,7 @@ def load_model(
         if cancelled():
             raise OperationCancelledError("load")
         # Read before converting or sharding: Metal aborts a command buffer that waits for the disk for a few seconds.
-        mx.eval(unread.pop(index, []))
+        mx.eval(read_slices(layer, unread.pop(index, [])))
         materialize(layer, precision)
         on_progress(min(loaded, total), total)
     mx.eval(model.parameters())  # The embedding, final norm and LM head remain.

@@ -222,7 +222,7 @@ class Scheduler:
         start, tokens = request.num_computed_tokens, request.tokens
         checkpoints = self._cache_manager.checkpoint_positions.get(request, ())
         end = min(position for position in (*checkpoints, len(tokens)) if position > start)
-        end = start + self._config.budget.memory.fit_chunk(min(chunk_tokens, end - start), start)
+        end = start + self._config.budget.fit_chunk(min(chunk_tokens, end - start), start)
         if request.images is None:
             return tokens[start:end]
         return [max(0, token) for token in tokens[start : request.images.align_chunk(start, end)]]

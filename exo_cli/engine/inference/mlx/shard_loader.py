@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
@@ -12,7 +13,7 @@ from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
+from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
 from exo_cli.engine.inference.mlx import device, loader
 from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
@@ -66,7 +67,7 @@ class ShardLoader:
     ) -> None:
         self._config, self._ring = config, ring
         instance, shard = config.instance, config.shard
-        is_tensor_parallel = _tensor_parallel_size(instance) > 1
+        is_tensor_parallel = bool(instance.shares)
 
         def report_conversion(done_bytes: int, total_bytes: int) -> None:
             # Converting takes far longer than loading, so it stands for all layers but the last.
@@ -110,7 +111,7 @@ class ShardLoader:
         self.model_bytes += adapter.size_bytes if adapter else 0
         self._all_reduce = None
         if ring and is_tensor_parallel and self.precision.float32_activations:
-            self._all_reduce = ring.open_all_reduce(self.precision.fast_kernels)
+            self._all_reduce = ring.open_all_reduce(self.precision.fast_kernels, config.resources.ring_key)
         if instance.kv_bits:
             card = instance.model_card
             if card.layout is None or card.layout.kv_group_size is None:
@@ -177,8 +178,10 @@ class ShardLoader:
         config, mode = self._config, f"{self._compute_mode}, in blocks"
         if config.prefixes_folder is None or not self._uses_disk:
             return None
-        if (tp_size := _tensor_parallel_size(config.instance)) > 1:
-            mode += f", slice {config.shard.rank} of {tp_size}"
+        if shares := config.instance.shares:
+            mode += f", slice {config.shard.rank} of {len(shares)}"
+        if len({*shares}) > 1:
+            mode += f" in the ratio {shares}"
         name = fingerprint_model(self._folder.path, mode, config.resources.adapter_path, self._identify_model)
         return CacheFiles(config.prefixes_folder / name, config.prefixes_bytes)
 
@@ -224,12 +227,11 @@ class ShardLoader:
 
     def _prepare_weights(self, model: object) -> None:
         if self._adapter is not None:
-            self._adapter.bind(model, self._shard_weights, _tensor_parallel_size(self._config.instance))
-        self._shard_weights(model)
-
-    def _shard_weights(self, model: object) -> None:
+            self._adapter.bind(model)
         if self._ring is not None:
-            self._strategy.shard_model(model, self._ring)
+            self._strategy.shard_model(model, self._ring, self._config.instance.shares)
+        if self._adapter is not None:
+            self._adapter.slice_updates(model)
 
     def _install_cpu_kernels(self, model: object, adapter: Adapter | None = None) -> tuple[bool, str]:
         """Install CPU kernels if available, and the adapter, which wraps them.
@@ -283,15 +285,9 @@ def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loa
 
 def reserved_cache_budget(instance: Instance, *, on_cpu: bool, fast_kernels: bool = False) -> CacheBudget:
     """Return the memory that placement reserved for caches and prefill. A CPU rank sets the limits for its group."""
-    card, tp_size = instance.model_card, _tensor_parallel_size(instance)
-    memory = RuntimeMemory(
-        card, instance.context_tokens, on_cpu=on_cpu, tp_size=tp_size, options=instance, fast_kernels=fast_kernels
-    )
-    return CacheBudget(memory, [shard.layers for shard in instance.shards])
-
-
-def _tensor_parallel_size(instance: Instance) -> int:
-    return load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards))
+    create = partial(RuntimeMemory, instance.model_card, instance.context_tokens, on_cpu=on_cpu, options=instance)
+    memory, *followers = (create(tensor_slice=each, fast_kernels=fast_kernels) for each in instance.tensor_slices)
+    return CacheBudget(memory, [shard.layers for shard in instance.shards], followers)
 
 
 def _check_layer_count(folder: loader.ModelDirectory, n_layers: int) -> None:

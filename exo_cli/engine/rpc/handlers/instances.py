@@ -25,7 +25,7 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.ids import validate_model_name
-from exo_cli.engine.core.instance import Draft, Instance
+from exo_cli.engine.core.instance import Draft, Instance, split_counts
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
@@ -67,7 +67,6 @@ from exo_cli.engine.core.scheduler.instances import (
 )
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command, unmeasured_nodes
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
@@ -220,7 +219,6 @@ def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bo
 
 def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> JsonObject:
     """Return the `place` params that reproduce a planned instance exactly."""
-    splits_by_layer = load_strategy(instance.strategy).tensor_parallel_size(len(instance.shards)) == 1
     return {
         "model": name,
         "new": False,
@@ -236,7 +234,7 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Jso
         "strategy": instance.strategy,
         "nodes": list(instance.node_ids),
         "min_nodes": len(instance.shards),
-        "layers": [len(shard.layers) for shard in instance.shards] if splits_by_layer else None,
+        "layers": list(split_counts(instance.strategy, instance.shards)),
         "context_tokens": instance.context_tokens,
         "keep_alive_seconds": command.keep_alive_seconds or 0,
     }

@@ -90,7 +90,7 @@ def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> rpc.ModelFit:
         return {**item, "why_not": plan.reason}
     plan = default_context_plan(plan)
     problem, layers = plan.problem, [shard.layers for shard in plan.shards]
-    predicted = DecodeModel(problem.state, problem.command).tokens_per_second(problem.strategy, plan.node_ids, layers)
+    predicted = DecodeModel(problem.state, problem.command).tokens_per_second(plan.node_ids, layers, plan.shares)
     shortfall, speed = plan.missing_bytes, predicted or estimate_tokens_per_second(plan, entry.active_fraction)
     return {
         **item,

@@ -34,7 +34,7 @@ def test_shared_indexers_allow_only_tensor_parallelism():
     [
         ("gemma4_shared_kv", "pipeline", 2, "its layers share KV caches"),
         ("nemotron_h", "tensor", 2, "does not support tensor sharding"),
-        ("step3p5", "tensor", 4, "across 4 nodes (possible node counts: 2)"),
+        ("step3p5", "tensor", 5, "too few heads or quantization groups for 5 nodes (at most 4)"),
     ],
 )
 def test_unsupported_split_is_refused_but_one_node_is_not(name, strategy, n_nodes, reason):
@@ -58,15 +58,15 @@ def test_released_cards_keep_their_decision(name, is_accepted):
 @pytest.mark.parametrize(
     ("name", "overrides", "sizes"),
     [
-        ("deepseek_v3", {}, (2, 4)),
+        ("deepseek_v3", {}, (2, 3, 4)),
         ("deepseek_v3", {"quantization": {"group_size": 32}}, (2,)),
         ("deepseek_v3", {"quantization": {"group_size": 32}, "v_head_dim": 24}, ()),
         ("llama", {"quantization": {"group_size": 32, "model.layers.1.self_attn.o_proj": {"group_size": 128}}}, ()),
-        ("qwen3_5", {}, (2,)),
-        ("qwen3_5", {"linear_num_key_heads": 4}, (2, 4)),
-        ("step3p5", {"attention_other_setting": {"num_attention_heads": 3, "num_attention_groups": 1}}, ()),
+        ("qwen3_5", {}, (2, 3, 4)),
+        ("qwen3_5", {"linear_num_value_heads": 2}, (2,)),
+        ("step3p5", {"attention_other_setting": {"num_attention_heads": 3, "num_attention_groups": 1}}, (2, 3)),
     ],
 )
-def test_tensor_sizes_divide_heads_and_quantization_groups(name, overrides, sizes):
+def test_tensor_sizes_are_limited_by_heads_and_quantization_groups(name, overrides, sizes):
     fields = CONFIGS[name].get("text_config", CONFIGS[name])
     assert tensor_parallel_sizes({**fields, **overrides, "model_type": name}) == sizes

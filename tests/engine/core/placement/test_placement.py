@@ -236,11 +236,6 @@ def test_explicit_layer_counts_are_validated_and_applied(layers, expected):
     assert expected in result.reason if isinstance(expected, str) else result == expected
 
 
-def test_explicit_layers_are_rejected_with_tensor_strategy():
-    request = make_place_command(CARD, nodes=("a", "b"), layers=(5, 5), strategy="tensor", engine="scripted:x")
-    assert plan_layers(make_state(), request).exit_code == ExitCode.USAGE
-
-
 def test_context_shrinks_to_fit_unless_explicit():
     card = make_card(context_length=100_000)
     short = estimate_memory(card, "mlx", 3 * 512).total_bytes(12, is_first=True)

@@ -36,11 +36,17 @@ def test_deepseek_v3_fits_two_macs_at_128k(strategy):
     assert choose_plan(state, make_place_command(old_card, **options)).missing_bytes > 100 * GIB
 
 
-@pytest.mark.parametrize(("name", "tp_size", "gigabytes"), [(DEEPSEEK, 1, 9.2), (DEEPSEEK, 2, 9.2), (QWEN, 2, 4.4)])
-def test_tensor_parallelism_divides_all_but_latent_caches(name, tp_size, gigabytes):
+@pytest.mark.parametrize(
+    ("name", "shares", "gigabytes"),
+    [(DEEPSEEK, [1], [9.2]), (DEEPSEEK, [3, 1], [9.2, 9.2]), (QWEN, [3, 1], [6.56, 2.19])],
+)
+def test_tensor_parallelism_divides_all_but_latent_caches(name, shares, gigabytes):
     card = make_4bit_card(name)
-    budget = CacheBudget(RuntimeMemory(card, CONTEXT, on_cpu=False, tp_size=tp_size), [range(card.n_layers)])
-    assert budget.sequence_bytes(CONTEXT) == [pytest.approx(gigabytes * 1e9, rel=0.01)]
+    first, *others = (
+        RuntimeMemory(card, CONTEXT, on_cpu=False, tensor_slice=each) for each in card.tensor_slices(shares)
+    )
+    budget = CacheBudget(first, [range(card.n_layers)] * len(shares), others)
+    assert [size / 1e9 for size in budget.sequence_bytes(CONTEXT)] == pytest.approx(gigabytes, rel=0.01)
 
 
 @pytest.mark.parametrize("name", PUBLISHED_CONFIGS)

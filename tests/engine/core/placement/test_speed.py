@@ -48,7 +48,7 @@ def layout(result):
 
 def seconds(result):
     model = DecodeModel(result.problem.state, result.problem.command)
-    return model.token_seconds(result.problem.strategy, result.node_ids, [shard.layers for shard in result.shards])
+    return model.token_seconds(result.node_ids, [shard.layers for shard in result.shards], result.shares)
 
 
 @pytest.mark.parametrize(("bits", "rate"), [(3, 200), (4, 200), (5, 160), (8, 100), (16, 60)])
@@ -128,7 +128,6 @@ def test_auto_picks_the_fastest_plan(state, expected):
 def test_auto_respects_other_options():
     state = make_cluster(5, 5, 50)
     assert layout(plan(state, strategy="auto", nodes=("a", "b")))[0] == "tensor"
-    assert layout(plan(state, strategy="auto", nodes=("a", "b"), transport="tls"))[0] == "pipeline"
     assert layout(plan(state, strategy="auto", nodes=("a", "c"), layers=(9, 3))) == ("pipeline", {"a": 9, "c": 3})
     assert len(plan(state, strategy="auto", min_nodes=3).shards) == 3
 

@@ -9,9 +9,9 @@ from tests.support.builders import make_node_facts, make_place_command, make_sta
 
 
 @pytest.mark.parametrize(
-    ("is_auto", "transport", "is_reused"), [(False, None, True), (True, None, False), (True, "tls", True)]
+    ("is_auto", "transport", "is_reused"), [(False, None, True), (True, None, True), (True, "tcp", False)]
 )
-def test_tls_reuses_only_a_placement_that_stays_encrypted(is_auto, transport, is_reused):
+def test_tls_reuses_only_an_encrypted_placement(is_auto, transport, is_reused):
     state = make_state(nodes={name: make_node_facts(name) for name in "ab"})
     instance = plan_placement(state, make_place_command(min_nodes=2, transport=transport)).to_instance("x")
     placement = Placement(placement_id="x", is_auto=is_auto)

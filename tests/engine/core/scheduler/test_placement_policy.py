@@ -19,7 +19,7 @@ def resolve(*, has_secret=True, **options):
     [
         ({}, "llamacpp", None),
         ({"transport": "tcp"}, "llamacpp", None),
-        ({"transport": "tls"}, "mlx", "pipeline"),
+        ({"transport": "tls"}, "mlx", None),
         ({"transport": "tls", "strategy": "auto"}, "mlx", "auto"),
         ({"transport": "rdma"}, "mlx", "tensor"),
         ({"draft": make_card("small")}, "mlx", None),
@@ -34,7 +34,7 @@ def test_options_select_the_engine_and_strategy(options, engine, strategy):
     ("options", "reason", "hint"),
     [
         ({"transport": "tls", "has_secret": False}, "requires a cluster secret", "exo cluster init"),
-        ({"transport": "tls", "strategy": "tensor"}, "the pipeline strategy", "--strategy pipeline --transport tls"),
+        ({"transport": "tls", "engine": "llamacpp"}, "requires the mlx engine", "--transport tls"),
         ({"transport": "rdma", "engine": "llamacpp"}, "the tensor strategy", "--strategy tensor --transport rdma"),
         ({"kv_bits": 8, "engine": "llamacpp"}, "requires the mlx engine", "--engine llamacpp"),
         ({"draft": "mtp", "engine": "llamacpp"}, "mtp needs the mlx engine", "--engine llamacpp"),

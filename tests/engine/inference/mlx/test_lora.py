@@ -145,7 +145,7 @@ def test_no_tensor_is_ignored(tmp_path, tensors, message):
     folder = loader.open_model_directory(base, tmp_path)
 
     def bind(model):
-        Adapter(adapter, folder).bind(model, None, 1)
+        Adapter(adapter, folder).bind(model)
 
     with pytest.raises(EngineError, match=message):
         loader.load_model(folder, StageSpec(range(4)), loader.Precision(False, ""), lambda *_: None, bool, bind)

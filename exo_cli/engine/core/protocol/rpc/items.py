@@ -314,6 +314,7 @@ class Instance(Outcome, Warned, total=False):
     context_tokens: int
     shortened_from_tokens: int
     encrypted: bool
+    shares: list[int]
     keep_alive_seconds: int | None
     placement_id: str
     reschedule: bool
@@ -352,6 +353,7 @@ class PlanOption(TypedDict):
     n_nodes: int | None
     nodes: list[str]
     layers: list[list[int]]
+    shares: list[int]
     context_tokens: int | None
     needed_bytes: int | None
     missing_bytes: int | None

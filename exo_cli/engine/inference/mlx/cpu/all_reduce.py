@@ -1,4 +1,4 @@
-"""An all-reduce over TCP that runs inside a thread pool program, for tensor-parallel decode on CPUs.
+"""An unencrypted all-reduce that runs inside a thread pool program, for tensor-parallel decode on CPUs.
 
 MLX's ring passes each all-reduce through several threads and needs 2 (N - 1) hops. This one stays on the calling thread
 and needs N - 1, because it gathers every rank's whole buffer.
@@ -16,19 +16,15 @@ from typing import Any, Self
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference import patches
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference.mlx.cpu.graph.elementwise import plan_function
 from exo_cli.engine.inference.mlx.cpu.jit import Array, TaskFunction, aligned_zeros, buffer_address, compile_task
 from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, apply
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
-from exo_cli.engine.inference.mlx.parallel.channels import split_ring_address
+from exo_cli.engine.inference.mlx.parallel import tensor_channel
+from exo_cli.engine.inference.mlx.parallel.channels import derive_hop_keys, split_ring_address
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
-
-_mlx_all_sum: Callable[..., mx.array] = patches.get_original(mx.distributed, "all_sum")
-_MAX_GATHER_BYTES = 1 << 16
-_CONNECT_SECONDS = 60.0
-_SPIN_NANOSECONDS = 5_000_000
-"""How long to poll before sleeping. Waking up costs more than a typical wait."""
+from exo_cli.engine.net import ring_sockets
 
 _EXCHANGE_IR = f"""
 declare i64 @send(i32, ptr, i64, i32)
@@ -85,8 +81,9 @@ define internal void @watch(ptr %pollfd, i64 %socket, i64 %events, i64 %left) {{
 }}
 
 ; Send and receive together, since the ranks would deadlock on a buffer that is larger than the socket's.
-; Arguments: status, outgoing and incoming socket, end of the source and of the target, size in bytes.
-%Args = type {{ptr, i64, i64, ptr, ptr, i64}}
+; Arguments: status, outgoing and incoming socket, end of the source and of the target, size in bytes, and the
+; nanoseconds to poll before sleeping.
+%Args = type {{ptr, i64, i64, ptr, ptr, i64, i64}}
 define void @task(ptr %args_ptr, ptr %scratch) {{
 entry:
   %pollfds = alloca [2 x i64]
@@ -97,6 +94,7 @@ entry:
   %source = extractvalue %Args %args, 3
   %target = extractvalue %Args %args, 4
   %size = extractvalue %Args %args, 5
+  %spin_time = extractvalue %Args %args, 6
   %start = call i64 @now()
   br label %loop
 loop:
@@ -114,7 +112,7 @@ loop:
   %stops = or i1 %is_done, %has_failed
   br i1 %stops, label %end, label %wait
 wait:
-  %is_short = icmp ult i64 %elapsed, {_SPIN_NANOSECONDS}
+  %is_short = icmp ult i64 %elapsed, %spin_time
   br i1 %is_short, label %spin, label %sleep
 spin:
   call i32 @sched_yield()
@@ -142,37 +140,34 @@ class SocketAllReduce:
     """Sums float32 buffers in rank order, so that all ranks get the same bits."""
 
     def __init__(self, rank: int, size: int, incoming: socket.socket, outgoing: socket.socket) -> None:
-        """Take ownership of the connections from the previous rank and to the next."""
+        """Take ownership of the non-blocking connections from the previous rank and to the next."""
         self._rank, self._size, self._incoming, self._outgoing = rank, size, incoming, outgoing
         self._status = np.zeros(2, np.int64)  # errno, and nanoseconds waited
         self._scratch = cache(aligned_zeros)
-        for connection in (incoming, outgoing):
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection.setblocking(False)
+        self._spin_nanoseconds = round(1e9 * tensor_channel.select_spin_seconds())
 
     @classmethod
-    def connect(cls, addresses: Sequence[str], rank: int, all_agree: Callable[[bool], bool]) -> Self | None:
+    def connect(
+        cls, addresses: Sequence[str], rank: int, key: Secret | None, all_agree: Callable[[bool], bool]
+    ) -> Self | None:
         """Connect on the ring's ports, which MLX no longer listens on. Return None if a rank cannot bind its port."""
         size = len(addresses)
         own, following = (split_ring_address(addresses[index % size]) for index in (rank, rank + 1))
         try:
-            listener = socket.create_server(own, family=socket.AF_INET6 if ":" in own[0] else socket.AF_INET)
+            listener = ring_sockets.listen(own)
         except OSError:
             all_agree(False)
             return None
         with listener:
             if not all_agree(True):
                 return None
-            listener.settimeout(_CONNECT_SECONDS)
-            if size == 2:  # On a shared connection, the data carries the TCP acknowledgments.
-                shared = listener.accept()[0] if rank else socket.create_connection(following, _CONNECT_SECONDS)
-                return cls(rank, size, shared, shared)
-            outgoing = socket.create_connection(following, _CONNECT_SECONDS)
-            return cls(rank, size, listener.accept()[0], outgoing)
+            keys = derive_hop_keys(key, addresses, rank) if key else None
+            incoming, outgoing = ring_sockets.connect_neighbors(listener, following, rank, size, keys)
+            return cls(rank, size, incoming.socket, outgoing.socket)
 
     def is_efficient(self, size_bytes: int) -> bool:
         """Return whether to prefer this to MLX's ring, which sends fewer bytes among three or more ranks."""
-        return self._size == 2 or size_bytes <= _MAX_GATHER_BYTES
+        return self._size == 2 or size_bytes <= tensor_channel.MAX_GATHER_BYTES
 
     def plan(self, buffer: Array) -> list[Array]:
         """Return the rounds of tasks that replace a contiguous vector with its sum."""
@@ -183,7 +178,7 @@ class SocketAllReduce:
         state = buffer_address(self._status), self._outgoing.fileno(), self._incoming.fileno()
         ends = [buffer_address(part) + size_bytes for part in parts]
         gather = [
-            build_tasks(_compile_exchange(), *state, ends[source], ends[source - 1], size_bytes)
+            build_tasks(_compile_exchange(), *state, ends[source], ends[source - 1], size_bytes, self._spin_nanoseconds)
             for source in range(rank, rank - self._size + 1, -1)
         ]
         # The running sum starts in part 0 and moves to this rank's part, which is exact because addition commutes.
@@ -204,7 +199,7 @@ class SocketAllReduce:
 
 
 class _AllSum(Operation):
-    """Sums a float32 array across a group, directly if that is possible and otherwise through MLX."""
+    """Sums a float32 array across a group: encrypted, directly if that is possible, or through MLX."""
 
     is_collective = True
 
@@ -213,12 +208,14 @@ class _AllSum(Operation):
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         [x], [out] = inputs, outputs
+        if isinstance(self._group, tensor_channel.TensorChannel):
+            return [self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
         if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):
             return [plan_function("AsType", [x], out), *self._all_reduce.plan(out.reshape(-1))]
 
         def sum_with_mlx() -> None:
             with rank_timer.waiting():
-                total = _mlx_all_sum(mx.array(x), group=self._group)
+                total = tensor_channel.all_sum(mx.array(x), group=self._group)
                 mx.eval(total)
             out[...] = np.asarray(total)
 
@@ -232,5 +229,5 @@ class _AllSum(Operation):
 def all_sum(x: mx.array, *, group: Any, all_reduce: SocketAllReduce | None) -> mx.array:
     """Compute `mx.distributed.all_sum` as a native operation, so that ranks with and without a program match."""
     if x.dtype != mx.float32:
-        return _mlx_all_sum(x, group=group)
+        return tensor_channel.all_sum(x, group=group)
     return apply(_AllSum(all_reduce, group), [x], [(x.shape, x.dtype)])[0]

@@ -138,11 +138,10 @@ def _method_overrides() -> dict[type, dict[str, Any]]:
         "__call__": lambda self, indices: self.cpu_matmul.gather_rows(indices),
         "as_linear": lambda self, x: self.cpu_matmul(x),
     }
-    linear = (nn.Linear, nn.QuantizedLinear, nn.AllToShardedLinear, nn.QuantizedAllToShardedLinear)
     return {
         module_type: methods
         for module_types, methods in (
-            (linear, {"__call__": _linear_forward}),
+            ((nn.Linear, nn.QuantizedLinear), {"__call__": _linear_forward}),
             ((nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear), {"__call__": _row_parallel_forward}),
             ((switch_layers.SwitchLinear, switch_layers.QuantizedSwitchLinear), {"__call__": _experts_forward}),
             ((mla.MultiLinear, mla.QuantizedMultiLinear), {"__call__": _heads_forward}),

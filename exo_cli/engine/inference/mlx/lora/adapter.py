@@ -1,9 +1,7 @@
 """Apply an adapter to one rank's part of a model."""
 
-import copy
-import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, cast
 
@@ -17,10 +15,12 @@ from exo_cli.engine.core.models.adapter_config import (
     select_adapter_weights,
 )
 from exo_cli.engine.core.models.weight_files import LAYER_PATTERN, is_unused_weight
-from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.loader import ModelDirectory
 from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_update, attach_update, is_adaptable
 from exo_cli.engine.inference.mlx.lora.weights import StoredUpdate, convert_layer, pad_rank, pair_factors, weight_shape
+from exo_cli.engine.inference.mlx.parallel.tensor_slicing import Cut
+from exo_cli.engine.inference.mlx.partial_reads import take_ranges
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.model_files import load_model_json, load_optional_model_json
 from exo_cli.engine.inference.text.tokenizer import read_chat_templates
@@ -57,8 +57,8 @@ class Adapter:
         self._updates: dict[str, LowRankUpdate] = {}
         self._tied_head_updates: list[LowRankUpdate] = []
 
-    def bind(self, model: Any, shard_weights: Callable[[Any], None], tp_size: int) -> None:
-        """Match the adapter's tensors with the local modules, and slice them as `shard_weights` will slice `model`.
+    def bind(self, model: Any) -> None:
+        """Match the adapter's tensors with the local modules, which must not be sliced yet.
 
         Raises:
             EngineError: A file is unreadable, or a setting or tensor cannot be honored.
@@ -67,8 +67,12 @@ class Adapter:
             self._match_tensors(model)
         except (OSError, RuntimeError, ValueError) as error:
             raise EngineError(f"cannot apply the adapter {self._folder.name}: {error!s:.400}", "bad_model") from error
-        if tp_size > 1:
-            self._updates = _shard_updates(model, self._updates, shard_weights, tp_size)
+
+    def slice_updates(self, model: Any) -> None:
+        """Slice each update as tensor parallelism has sliced the weight that it belongs to."""
+        for path, module in model.named_modules():
+            if path in self._updates and hasattr(module, "cut"):
+                self._updates[path] = _slice_update(self._updates[path], module.cut)
 
     def attach(self, model: Any) -> None:
         """Add the updates to the loaded model, and count them in `size_bytes`."""
@@ -186,46 +190,15 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
             new.bias = old.bias
 
 
-def _shard_updates(
-    model: Any, updates: Mapping[str, LowRankUpdate], shard_weights: Callable[[Any], None], size: int
-) -> dict[str, LowRankUpdate]:
-    """Slice each update like the weight that it belongs to.
-
-    Architectures split by segment, by head, or with repeated KV heads. So shard a lazy copy of the model whose adapted
-    weights hold their own indices, with one column for each of the `size` ranks, and see which remain.
-    """
-    probe_model = _copy_modules(model)
-    modules, shapes = dict(probe_model.named_modules()), dict[str, tuple[int, ...]]()
-    for path in updates:
-        module = modules[path]
-        *outer, _ = shapes[path] = weight_shape(module)
-        for name in ("scales", "biases"):
-            module.pop(name, None)
-        module.weight = mx.arange(math.prod(outer) * size).reshape(*outer, -1)
-        if isinstance(module, nn.QuantizedLinear):
-            patches.replace_class(module, nn.Linear)
-    shard_weights(probe_model)
-    modules, sharded = dict(probe_model.named_modules()), dict[str, LowRankUpdate]()
-    for path, update in updates.items():
-        (*_, n_rows, n_columns), probe = shapes[path], modules[path].weight
-        probe = probe.reshape(-1, *probe.shape[-2:])
-        matrices, rows = probe[:, 0, 0] // (n_rows * size), probe[0, :, 0] // size % n_rows
-        columns = mx.arange(n_columns)
-        if probe.shape[-1] < size:
-            columns = columns.reshape(size, -1)[probe[0, 0] % size].flatten()
-        a, b = (factor[matrices] if factor.ndim == 3 else factor for factor in (update.a, update.b))
-        sharded[path] = LowRankUpdate(mx.take(a, columns, axis=-1), mx.take(b, rows, axis=-2))
-    return sharded
-
-
-def _copy_modules(tree: Any) -> Any:
-    """Copy a tree of modules, sharing the memory of its arrays. Some `shard` methods assign to an array in place."""
-    if not isinstance(tree, dict | list):
-        return copy.copy(tree)
-    clone = copy.copy(tree)
-    for key in tree.keys() if isinstance(tree, dict) else range(len(tree)):
-        clone[key] = _copy_modules(tree[key])
-    return clone
+def _slice_update(update: LowRankUpdate, cut: Cut) -> LowRankUpdate:
+    """Cut A's inputs, B's outputs, or the heads of each factor that has them."""
+    a, b = (
+        take_ranges(factor, cut.axis, cut.ranges)
+        if cut.axis == axis or (cut.axis == 0 and factor.ndim == 3)
+        else factor
+        for factor, axis in ((update.a, -1), (update.b, -2))
+    )
+    return LowRankUpdate(a, b)
 
 
 def _materialize(update: LowRankUpdate) -> LowRankUpdate:

@@ -83,7 +83,7 @@ def _embedding_forward(self: Any, tokens: mx.array) -> mx.array:
 def _select_forward(module_type: type) -> Any:
     switches, mla = import_model_module("switch_layers"), import_model_module("mla")
     forwards = {
-        (nn.Linear, nn.QuantizedLinear, nn.AllToShardedLinear, nn.QuantizedAllToShardedLinear): _linear_forward,
+        (nn.Linear, nn.QuantizedLinear): _linear_forward,
         (nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear): _row_parallel_forward,
         (switches.SwitchLinear, switches.QuantizedSwitchLinear): _experts_forward,
         (mla.MultiLinear, mla.QuantizedMultiLinear): _heads_forward,

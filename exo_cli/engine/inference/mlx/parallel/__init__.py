@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from exo_cli.engine.inference.mlx.model_runner import Stage
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, LeaderRank, Ring
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 class StrategyModule(Protocol):
     """The interface that each parallelism strategy module implements."""
 
-    def shard_model(self, model: Any, ring: "Ring") -> None:
+    def shard_model(self, model: Any, ring: "Ring", shares: "Sequence[int]" = (), /) -> None:
         """Reduce the model's layers to this rank's shard. Weights are assigned but not yet read from disk."""
 
     Leader: "Callable[[Stage, Ring], LeaderRank]"

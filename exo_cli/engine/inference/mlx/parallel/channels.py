@@ -40,7 +40,7 @@ class Channel(Protocol):
 
 
 class MlxChannel(Channel):
-    """A channel over an MLX distributed group, which neither authenticates nor encrypts."""
+    """A channel over an MLX distributed group, which does not encrypt."""
 
     def __init__(self, group: mx.distributed.Group) -> None:
         self.group, self._size = group, group.size()
@@ -80,15 +80,14 @@ class TlsChannel(Channel):
         # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
         buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
         own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
-        ports = [split_ring_address(address)[1] for address in addresses]  # The ranks' views of the hosts differ.
-        keys = key.derive_hop_key(ports, rank), key.derive_hop_key(ports, (rank + 1) % self._size)
+        keys = derive_hop_keys(key, addresses, rank)
         try:
             self._link = RingLink(own, following, keys, buffer, is_interrupted)
             self._link.wait_connected(_TLS_CONNECT_SECONDS)
             # The planner starts the last rank only while all others are still connecting.
             self.all_agree(True)
         except (ExoError, OSError) as error:
-            raise _join_error(addresses, rank, error) from error
+            raise join_error(addresses, rank, error) from error
 
     def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
         self._link.send(b"".join(memoryview(cast("bytes", array)).tobytes() for array in arrays))
@@ -114,7 +113,14 @@ def split_ring_address(address: str) -> tuple[str, int]:
     return address_host(address), int(address.rpartition(":")[2])
 
 
-def _join_error(addresses: Sequence[str], rank: int, error: Exception) -> EngineError:
+def derive_hop_keys(key: Secret, addresses: Sequence[str], rank: int) -> tuple[Secret, Secret]:
+    """Return the keys of a rank's incoming and outgoing connection."""
+    ports = [split_ring_address(address)[1] for address in addresses]  # The ranks' views of the hosts differ.
+    return key.derive_hop_key(ports, rank), key.derive_hop_key(ports, (rank + 1) % len(ports))
+
+
+def join_error(addresses: Sequence[str], rank: int, error: Exception) -> EngineError:
+    """Describe why a rank could not connect to its neighbors."""
     return EngineError(f"rank {rank} cannot join the ring {', '.join(addresses)}: {error}", "no_ring")
 
 
@@ -128,7 +134,7 @@ def init_tcp_group(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
             os.environ["MLX_HOSTFILE"], os.environ["MLX_RANK"] = f"/dev/fd/{file.fileno()}", str(rank)
             group = mx.distributed.init(backend="ring", strict=True)
     except (RuntimeError, ValueError) as error:
-        raise _join_error(addresses, rank, error) from error
+        raise join_error(addresses, rank, error) from error
     finally:
         for variable in ("MLX_HOSTFILE", "MLX_RANK"):
             os.environ.pop(variable, None)

@@ -7,6 +7,7 @@ protocol until CLEAR, so that no rank blocks forever.
 
 import time
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -20,7 +21,7 @@ from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader
 _MAX_INT32 = (1 << 31) - 1
 
 
-def shard_model(_model: Any, _ring: Ring) -> None:
+def shard_model(_model: Any, _ring: Ring, _shares: Sequence[int] = ()) -> None:
     """Do nothing: pipeline parallelism does not split individual layers."""
 
 

@@ -26,6 +26,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
@@ -127,8 +128,8 @@ class Ring:
         """
         self.rank, self.size = rank, len(addresses)
         self._tcp_addresses = None if channel else addresses
-        self._channel = channel or MlxChannel(init_tcp_group(addresses, rank))
-        self.group = self._channel.group
+        self.channel = channel or MlxChannel(init_tcp_group(addresses, rank))
+        self.group = self.channel.group
         self._next, self._previous = (rank + 1) % self.size, (rank - 1) % self.size
         hosts = [address.rpartition(":")[0] for address in addresses]
         self.local_ranks = hosts.count(hosts[rank])
@@ -141,7 +142,7 @@ class Ring:
 
     def replace_channel(self, channel: Channel) -> None:
         """Continue with a new group of the same shape. Sharded layers hold on to an MLX group, so it cannot be one."""
-        self._channel = channel
+        self.channel = channel
 
     def send(self, header: FrameHeader, hidden: mx.array | None = None, *, blocking: bool = True) -> None:
         """Send a frame to the next rank, asynchronously unless `blocking`. COMPUTE carries `hidden` [B, L, D]."""
@@ -152,7 +153,7 @@ class Ring:
             # Evaluate before sending the header, so that a rank that fails here can still send FAILED.
             mx.eval(parts)
         with self.guard_communication(self._next):
-            self._channel.send([mx.array(header.to_ints(), mx.int32), *parts], blocking=blocking)
+            self.channel.send([mx.array(header.to_ints(), mx.int32), *parts], blocking=blocking)
 
     def receive(self) -> FrameHeader:
         """Block until the previous rank sends a header, and return it."""
@@ -161,7 +162,7 @@ class Ring:
             with rank_timer.waiting():
                 time.sleep(_SLEEP_FRACTION * min(self._recent_waits))
         with self.guard_communication(self._previous):
-            fields = self._channel.receive((len(FrameHeader.__slots__),), mx.int32)
+            fields = self.channel.receive((len(FrameHeader.__slots__),), mx.int32)
             op, target, source, positions, rows, batch, needs_logits, *others = cast("list[int]", fields.tolist())
         self._recent_waits.append(time.perf_counter() - start)
         return FrameHeader(Op(op), target, source, positions, rows, batch, bool(needs_logits), *others)
@@ -169,7 +170,7 @@ class Ring:
     def receive_hidden(self, header: FrameHeader, hidden_size: int) -> mx.array:
         """Receive the hidden states [B, L, D] that follow a COMPUTE header."""
         with self.guard_communication(self._previous):
-            return self._channel.receive((header.rows, header.positions, hidden_size), _DTYPES[header.dtype_index])
+            return self.channel.receive((header.rows, header.positions, hidden_size), _DTYPES[header.dtype_index])
 
     def send_json(self, op: Op, value: object) -> None:
         text = json.dumps(value, separators=(",", ":")).encode()
@@ -182,14 +183,14 @@ class Ring:
     def all_agree(self, vote: bool) -> bool:
         """Block until every rank has voted, and return whether all voted True."""
         with self.guard_communication():
-            result = self._channel.all_agree(vote)
+            result = self.channel.all_agree(vote)
         self._votes.append((vote, result))
         return result
 
     def barrier(self) -> None:
         """Block, without involving a GPU, until every rank has called this."""
         with self.guard_communication(self._previous):
-            self._channel.all_agree(True)
+            self.channel.all_agree(True)
 
     def repeat_votes(self) -> None:
         """Cast the votes of loading again, for the ranks of a new group. Raises GroupLostError if a result changed."""
@@ -197,14 +198,14 @@ class Ring:
         if any(self.all_agree(vote) != result for vote, result in votes):
             raise GroupLostError(f"rank {self.rank} must load again, because the options of another node changed")
 
-    def open_all_reduce(self, is_usable: bool) -> "SocketAllReduce | None":
+    def open_all_reduce(self, is_usable: bool, key: Secret | None) -> "SocketAllReduce | None":
         """Connect a direct all-reduce, if the ring uses TCP and every rank can use one. All ranks must call this."""
         if self._tcp_addresses is None or not self.all_agree(is_usable):
             return None
         from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
 
         with self.guard_communication():
-            return SocketAllReduce.connect(self._tcp_addresses, self.rank, self._channel.all_agree)
+            return SocketAllReduce.connect(self._tcp_addresses, self.rank, key, self.channel.all_agree)
 
     @contextmanager
     def guard_communication(self, peer_rank: int | None = None) -> Iterator[None]:

@@ -1,54 +1,40 @@
 """Tensor parallelism: each rank holds a slice of every layer.
 
-Rank 0 embeds the tokens and sends the embeddings around the ring. All ranks then run the step together, and mlx-lm's
-sharded layers all-reduce their outputs. An all-reduce cannot be aborted, so a failure on one rank restarts the whole
+Rank 0 embeds the tokens and sends the embeddings around the ring. All ranks then run the step together, and the
+sliced layers all-reduce their outputs. An all-reduce cannot be aborted, so a failure on one rank restarts the whole
 group.
 """
 
-import copy
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import mlx.core as mx
 
 from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS
-from exo_cli.engine.inference import EngineError, GroupLostError
+from exo_cli.engine.inference import GroupLostError, patches
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Ring
+from exo_cli.engine.inference.mlx.parallel.tensor_channel import all_sum
+from exo_cli.engine.inference.mlx.parallel.tensor_slicing import slice_layer
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 
 _MAX_LAYER_SECONDS, _FIRST_CHUNK_TOKENS = 1.0, 256
 """Metal aborts a command buffer that waits about 5 s, so on a GPU each prefill pass sizes the next for the link."""
-_HEAD_COUNTS = ("n_heads", "num_heads", "num_attention_heads", "num_k_heads", "num_v_heads")
-_KV_HEAD_COUNTS = ("n_kv_heads", "num_kv_heads", "num_key_value_heads")
 
 
-def shard_model(model: Any, ring: Ring) -> None:
-    """Reduce every layer to this rank's slice.
+def shard_model(model: Any, ring: Ring, shares: Sequence[int] = ()) -> None:
+    """Reduce every layer to this rank's slice. Without `shares`, all are equal.
 
     Raises:
-        EngineError: the layers cannot be split evenly across the ranks.
+        EngineError: the layers cannot be divided among the ranks.
     """
-    parts = get_model_parts(model)
-    for module in (child for layer in parts.backbone.layers for child in layer.values()):
-        # mlx-lm would round the head counts down and silently produce wrong output.
-        if any(getattr(module, name, 0) % ring.size for name in _HEAD_COUNTS) or not all(
-            parts.architecture.can_split_kv_heads(getattr(module, name, 0), ring.size) for name in _KV_HEAD_COUNTS
-        ):
-            raise EngineError(f"cannot split the attention heads evenly across {ring.size} ranks", "unsupported_model")
-    # Only rank 0 computes logits, so the LM head must stay whole. `shard()` leaves a tied head alone.
-    args = parts.language_model.args
-    parts.language_model.args = copy.copy(args)
-    parts.language_model.args.tie_word_embeddings = True
-    try:
-        (model if hasattr(model, "shard") else parts.language_model).shard(ring.group)
-    except ValueError as error:
-        raise EngineError(f"cannot shard the layers across {ring.size} ranks: {error}", "unsupported_model") from error
-    finally:
-        parts.language_model.args = args
+    if ring.group is None:
+        patches.replace_function(mx.distributed, "all_sum", all_sum)
+    for layer in get_model_parts(model).backbone.layers:
+        slice_layer(layer, ring.rank, shares or [1] * ring.size, ring.group or ring.channel)
 
 
 class Leader(LeaderRank):

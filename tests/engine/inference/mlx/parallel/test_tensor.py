@@ -5,52 +5,33 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import mlx.core as mx
-import numpy as np
 import pytest
 
-from exo_cli.engine.core.strategies.tensor import architectures
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.mlx.parallel import tensor
 from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op
+from exo_cli.engine.inference.mlx.parallel.tensor_slicing import slice_layer
 from exo_cli.engine.inference.mlx_lm_imports import build_model
-from exo_cli.engine.runner.protocol import Memory
+from exo_cli.engine.runner.protocol import Assign, Connect, Memory
 from tests.engine.inference.fake_ring import FakeRing, FakeStage
-from tests.engine.inference.rank_groups import RunnerGroup, compute_sharded_logits, generate_single_rank
-from tests.engine.inference.rank_worker import compute_single_rank_logits
-from tests.engine.inference.tiny_models import CONFIGS, write_model
+from tests.engine.inference.rank_groups import (
+    RunnerGroup,
+    find_free_addresses,
+    generate_single_rank,
+)
+from tests.engine.inference.reference_logits import find_mismatches
+from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
+from tests.engine.inference.tiny_models import CONFIGS, LAYERS, write_model
+from tests.engine.runner.child_harness import RunnerProcess, make_instance
 
-QUANTIZED = ("llama", "qwen3_moe")
-MODEL_NAMES = [*sorted(architectures & CONFIGS.keys()), *(f"{name}-quantized" for name in QUANTIZED)]
-DIMENSIONS = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 128, "moe_intermediate_size": 64}
-"""Large enough to give each of two ranks whole quantization groups."""
-
-
-@pytest.fixture(scope="module")
-def folders(tmp_path_factory):
-    root = tmp_path_factory.mktemp("models")
-    return [
-        write_model(root / name, name.removesuffix("-quantized"), quantized=name.endswith("-quantized"), **DIMENSIONS)
-        for name in MODEL_NAMES
-    ]
-
-
-@pytest.fixture(scope="module")
-def two_rank_logits(folders):
-    return compute_sharded_logits(2, folders, "tensor")
+DIMENSIONS = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 128}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", MODEL_NAMES)
-def test_two_rank_logits_match_single_rank(folders, two_rank_logits, name):
-    expected = compute_single_rank_logits(folders[MODEL_NAMES.index(name)])
-    assert np.ptp(expected) > 0.1
-    assert np.allclose(two_rank_logits[name], expected, rtol=0, atol=1e-4)
-
-
-@pytest.mark.long
-def test_tensor_parallel_runners_match_single_runner(folders):
+def test_tensor_parallel_runners_match_single_runner(tmp_path):
     """Covers concurrent greedy and sampled requests, and a cancellation."""
-    folder = folders[MODEL_NAMES.index("llama")]
+    folder = write_model(tmp_path / "m", "llama", **DIMENSIONS)
     prompts = {"t-1": "many words " * 20, "t-2": "short", "t-3": "neither"}
     sampling = {"t-1": {"temperature": 0}, "t-2": {"temperature": 1, "seed": 5}, "t-3": {"temperature": 0}}
     expected = [generate_single_rank(folder, prompts[name], max_tokens=12, **sampling[name]) for name in prompts]
@@ -82,9 +63,43 @@ def test_ranks_negotiate_common_precision(tmp_path):
         group.stop()
 
 
-def test_sharding_rejects_indivisible_head_count():
-    with pytest.raises(EngineError, match="cannot split the attention heads evenly across 4 ranks"):
-        tensor.shard_model(build_model(CONFIGS["llama"]), SimpleNamespace(size=4))
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("split", "names"), [("three-ranks", ["minimax_m2", "qwen3_5_moe"]), ("3-to-1", ["deepseek_v3", "gpt_oss"])]
+)
+def test_uneven_split_matches_single_rank(tmp_path, split, names):
+    """tests/accept/tensor.py runs every architecture."""
+    assert find_mismatches(measure_split_errors(tmp_path, names, SPLITS[split], quantized=True)) == {}
+
+
+@pytest.mark.long
+def test_unencrypted_group_refuses_a_rank_with_another_key():
+    instance = make_instance("mlx", layers=LAYERS, ranks=2, strategy="tensor", transport="tcp")
+    ring = tuple(find_free_addresses(2))
+    with RunnerProcess() as first, RunnerProcess() as second:
+        for rank, child in enumerate((first, second)):
+            child.send(Assign(instance=instance, runner_id=f"i-1-{rank}", threads=1, precision="auto"))
+            child.send(Connect(ring=ring, key=Secret(bytes([rank]) * 32).text))
+        first.read_to_eof()
+        assert "rank 1 did not prove that it holds the cluster secret" in str(first.reports[-1])
+
+
+def test_rank_holds_only_its_share():
+    layer = build_model(CONFIGS["llama"] | DIMENSIONS | {"num_attention_heads": 8, "num_key_value_heads": 4}).layers[0]
+    slice_layer(layer, 1, (3, 1), None)
+    assert (layer.self_attn.k_proj.weight.shape, layer.mlp.down_proj.weight.shape) == ((16, 64), (64, 32))
+
+
+def test_slicing_rejects_more_ranks_than_heads():
+    with pytest.raises(EngineError, match="Attention has too few heads or quantization groups for 5 ranks"):
+        slice_layer(build_model(CONFIGS["llama"]).layers[0], 0, [1] * 5, None)
+
+
+def test_slicing_rejects_a_member_with_an_unknown_role():
+    layer = build_model(CONFIGS["llama"]).layers[0]
+    layer.self_attn.head_scales = mx.ones(4)
+    with pytest.raises(EngineError, match=r"cannot divide Attention\.head_scales"):
+        slice_layer(layer, 0, (1, 1), None)
 
 
 @pytest.mark.gpu_path

@@ -1,6 +1,8 @@
-"""The TLS channel and the direct all-reduce, with one thread per rank on loopback."""
+"""The TLS channels and the direct all-reduce, with one thread per rank on loopback."""
 
+import select
 import socket
+import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -13,6 +15,8 @@ import pytest
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel, split_ring_address
+from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
+from exo_cli.engine.net import ring_sockets
 from exo_cli.engine.net.nng import count_rejections
 from exo_cli.engine.net.ring_link import RingLink
 from tests.e2e.cluster import free_port, wait_until
@@ -60,7 +64,7 @@ def connect_all_reduce(addresses):
         barrier.wait(60)
         return all(votes)
 
-    return on_all_ranks(len(addresses), lambda rank: SocketAllReduce.connect(addresses, rank, all_agree))
+    return on_all_ranks(len(addresses), lambda rank: SocketAllReduce.connect(addresses, rank, KEY, all_agree))
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.float16, mx.bfloat16], ids=str)
@@ -163,6 +167,65 @@ def test_all_reduce_gives_every_rank_the_bits_of_numpy(size, floats, own):
     sums = list(map(prepare_sum, ranks, buffers))
     on_all_ranks(size, lambda rank: sums[rank]())
     assert (buffers == expected).all()
+
+
+def connect_tensor_channels(size, own):
+    addresses = make_addresses(size)
+    return list(map(own, on_all_ranks(size, lambda rank: TensorChannel(addresses, rank, KEY))))
+
+
+@pytest.mark.parametrize(("size", "floats"), [(2, 2 << 20), (3, 8), (3, 100_001)])
+def test_encrypted_all_reduce_gives_every_rank_the_same_sum(size, floats, own):
+    channels, vectors = connect_tensor_channels(size, own), np.random.default_rng(0).random((size, floats), np.float32)
+    sums = np.zeros_like(vectors)
+    on_all_ranks(size, lambda rank: channels[rank].plan_all_reduce(vectors[rank], sums[rank])())
+    assert (sums == sums[0]).all()
+    assert np.allclose(sums[0], vectors.sum(axis=0), rtol=1e-6)
+    assert on_all_ranks(size, lambda rank: channels[rank].all_agree(rank > 0)) == [False] * size
+
+
+def test_tensor_channel_hides_arrays_and_rejects_a_repeated_message(own):
+    first, last = connect_tensor_channels(2, own)
+    array = mx.zeros(64, mx.int32)
+    first.send([array], blocking=True)
+    select.select([last._incoming], [], [], 30)
+    on_the_wire = last._incoming.recv(1024, socket.MSG_PEEK)
+    assert (len(on_the_wire), bytes(8) in on_the_wire) == (256 + 16, False)
+    assert last.receive((64,), mx.int32).tolist() == array.tolist()
+    first._outgoing.send(on_the_wire)
+    with pytest.raises(ConnectionError, match="altered, repeated or out of order"):
+        last.receive((64,), mx.int32)
+
+
+def test_encrypted_all_reduce_fails_when_a_rank_exits(own):
+    first, last = connect_tensor_channels(2, own)
+    last.close()
+    with pytest.raises(OSError, match=r"closed|reset|pipe"):
+        first.all_agree(True)
+
+
+def test_tensor_rank_with_another_key_is_refused_and_the_right_one_still_joins(own):
+    addresses = make_addresses(2)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(TensorChannel, addresses, 1, KEY)
+        attempts = iter(range(5))
+        with pytest.raises(EngineError, match="no authenticated connection to the next rank"):
+            TensorChannel(addresses, 0, SECRET.derive_ring_key("i-2"), lambda: next(attempts, None) is None)
+        assert not waiting.done()
+        own(TensorChannel(addresses, 0, KEY))
+        own(waiting.result())
+
+
+def test_tensor_rank_refuses_a_peer_without_a_certificate(own):
+    listener, context = own(ring_sockets.listen(("127.0.0.1", 0))), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode, done = False, ssl.CERT_NONE, threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(ring_sockets.connect_neighbors, listener, ("", 0), 1, 2, (KEY, KEY), done.is_set)
+        peer = own(context.wrap_socket(socket.create_connection(listener.getsockname(), 30)))
+        with pytest.raises(ssl.SSLError, match="certificate required"):
+            peer.recv(1)
+        done.set()
+        assert isinstance(waiting.exception(), TimeoutError)
 
 
 def test_all_reduce_fails_when_a_rank_exits(own):

@@ -1,0 +1,23 @@
+"""Divide a number of indivisible items in proportion to weights."""
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+
+
+def apportion(n_items: int, weights: Sequence[float], capacities: Sequence[int]) -> list[range] | None:
+    """Give part i between 1 and `capacities[i]` consecutive items, or return None if that is infeasible.
+
+    This is the largest remainder (Hamilton) method. Unless a capacity binds, no part exceeds its quota rounded up.
+    """
+    n, total = len(weights), sum(weights)
+    if n == 0 or n > n_items or total <= 0 or min(capacities) < 1 or sum(capacities) < n_items:
+        return None
+    quotas = [n_items * weight / total for weight in weights]
+    counts = [min(limit, max(1, int(quota))) for quota, limit in zip(quotas, capacities, strict=True)]
+    while sum(counts) < n_items:
+        growable = [part for part in range(n) if counts[part] < capacities[part]]
+        counts[max(growable, key=lambda part: (quotas[part] - counts[part], -part))] += 1
+    while sum(counts) > n_items:
+        shrinkable = [part for part in range(n) if counts[part] > 1]
+        counts[max(shrinkable, key=lambda part: (counts[part] - quotas[part], -part))] -= 1
+    return [range(start, end) for start, end in pairwise(accumulate(counts, initial=0))]

@@ -1,0 +1,127 @@
+"""How tensor parallelism divides a layer among ranks with unequal shares. Placement and runners both use these rules.
+
+Each block of a layer ends in an output projection, whose partial results add up for any division of its inputs
+(Shoeybi et al., "Megatron-LM", 2019).
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from itertools import pairwise
+from typing import NamedTuple, Self
+
+from pydantic import Field
+
+from exo_cli.engine.core.lib.apportionment import apportion
+from exo_cli.engine.core.lib.frozen import FrozenModel
+
+MAX_SHARE = 10_000
+_KERNEL_ALIGNMENT = 32
+"""The fastest CPU kernels need matrix dimensions that are multiples of this."""
+
+
+class HeadRange(NamedTuple):
+    """A rank's heads, and the groups that they belong to."""
+
+    heads: range
+    groups: range
+
+
+@dataclass(frozen=True, slots=True)
+class SplitDimension:
+    """The inputs of an output projection: groups of heads, whose heads share keys and values.
+
+    In an MLP, each input is a group of its own. `alignment` is the projection's quantization group size.
+    """
+
+    n_groups: int
+    heads_per_group: int = 1
+    head_size: int = 1
+    alignment: int = 1
+
+    @property
+    def n_units(self) -> int:
+        """The number of parts that consist of whole groups and whole quantization groups."""
+        return self.n_groups // self._count_aligned(self.n_groups, self.heads_per_group * self.head_size)
+
+    @property
+    def max_ranks(self) -> int:
+        if self.n_units < self.n_groups:
+            return self.n_units
+        return self.n_groups * self.heads_per_group // self._count_aligned(self.heads_per_group, self.head_size)
+
+    def align_to_kernels(self) -> Self:
+        """Return an MLP's dimension with the alignment that keeps its slices on the fastest kernels."""
+        return replace(self, alignment=math.lcm(self.alignment, _KERNEL_ALIGNMENT))
+
+    def split(self, shares: Sequence[int]) -> list[HeadRange]:
+        """Give whole groups to at most `max_ranks` ranks. If there are too few, ranks share a group's heads."""
+        size = self.heads_per_group
+        if len(shares) <= self.n_units:
+            parts = _split_range(range(self.n_groups), self.n_units, shares)
+            return [HeadRange(range(groups.start * size, groups.stop * size), groups) for groups in parts]
+        bounds = pairwise(group * len(shares) // self.n_groups for group in range(self.n_groups + 1))
+        return [
+            HeadRange(heads, range(group, group + 1))
+            for group, (first, last) in enumerate(bounds)
+            for heads in _split_range(
+                range(group * size, (group + 1) * size), self.max_ranks // self.n_groups, shares[first:last]
+            )
+        ]
+
+    def _count_aligned(self, n_items: int, item_size: int) -> int:
+        """Return the fewest items that fill whole quantization groups, as a divisor of `n_items`."""
+        return math.gcd(n_items, self.alignment // math.gcd(self.alignment, item_size))
+
+
+def _split_range(items: range, n_units: int, shares: Sequence[int]) -> list[range]:
+    parts, step = apportion(n_units, shares, [n_units] * len(shares)), len(items) // n_units
+    assert parts is not None, "each rank needs a unit"
+    return [items[part.start * step : part.stop * step] for part in parts]
+
+
+class TensorSlice(NamedTuple):
+    """The fraction of each kind of block that a rank holds."""
+
+    attention: Fraction | int = 1
+    recurrent: Fraction | int = 1
+    mlp: Fraction | int = 1
+
+    @classmethod
+    def even(cls, n_ranks: int) -> Self:
+        return cls(*[Fraction(1, n_ranks)] * 3)
+
+
+WHOLE = TensorSlice()
+
+
+class TensorUnits(FrozenModel):
+    """The `n_units` of each kind of block in a model, or 0 if it has none. With experts, `mlp` is theirs."""
+
+    attention: int = Field(ge=0, le=1_000_000)
+    recurrent: int = Field(ge=0, le=1_000_000)
+    mlp: int = Field(ge=0, le=1_000_000)
+
+    @property
+    def total_share(self) -> int:
+        """A sum of shares in which each unit is a whole number, so that no usable memory is lost to rounding."""
+        return min(MAX_SHARE, math.lcm(2, *self._counts))
+
+    def largest_slice(self, share: int) -> TensorSlice:
+        """Return the most that a rank with `share` of `total_share` holds, whatever the other ranks' shares are."""
+        return TensorSlice(*(Fraction(-(-n * share // self.total_share), n) for n in self._counts))
+
+    def split(self, shares: Sequence[int]) -> list[TensorSlice]:
+        """Return each rank's slice. A rank that shares a unit is charged for all of it."""
+        by_kind = [
+            [Fraction(len(part), n) for part in _split_range(range(n), n, shares)]
+            if len(shares) <= n
+            else [Fraction(1, n)] * len(shares)
+            for n in self._counts
+        ]
+        return [TensorSlice(*fractions) for fractions in zip(*by_kind, strict=True)]
+
+    @property
+    def _counts(self) -> tuple[int, ...]:
+        return self.attention or 1, self.recurrent or 1, self.mlp or 1

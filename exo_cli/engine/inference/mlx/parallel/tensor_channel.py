@@ -1,0 +1,178 @@
+"""The encrypted channel of a tensor-parallel group, which carries both frames and all-reduces.
+
+Each array is sealed with AES-256-GCM, under its connection's session key and with a counter as the nonce. TLS does the
+same in records of 16 KiB, which takes three times as long for the megabytes of a prefill chunk.
+"""
+
+import itertools
+import math
+import os
+import select
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, cast
+
+import mlx.core as mx
+import numpy as np
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from numpy.typing import NDArray
+
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.parallel.channels import Channel, derive_hop_keys, join_error, split_ring_address
+from exo_cli.engine.inference.mlx.rank_timer import rank_timer
+from exo_cli.engine.net import ring_sockets
+from exo_cli.engine.system.resources import is_cpu_throttled
+
+_mlx_all_sum: Callable[..., mx.array] = patches.get_original(mx.distributed, "all_sum")
+MAX_GATHER_BYTES = 1 << 16
+"""Up to this size, the number of hops matters more than the bytes sent."""
+_TAG_BYTES = 16
+_NOTHING = memoryview(bytearray())
+
+
+def select_spin_seconds() -> float:
+    """Return how long to poll before sleeping. Waking up takes longer than most waits, but polling uses a quota."""
+    return 0.0 if is_cpu_throttled() else 0.005
+
+
+class _Cipher:
+    """One direction of a connection. Nonces include the sender, because two ranks use one connection both ways."""
+
+    def __init__(self, connection: ring_sockets.Connection, sender: int) -> None:
+        assert connection.session_key is not None
+        self._aead = AESGCM(connection.session_key.key)
+        self._nonces: Iterator[bytes] = (count.to_bytes(12) for count in itertools.count(sender << 64))
+
+    def seal(self, data: memoryview) -> memoryview:
+        return memoryview(self._aead.encrypt(next(self._nonces), data, None))
+
+    def open(self, sealed: memoryview) -> bytes:
+        try:
+            return self._aead.decrypt(next(self._nonces), sealed, None)
+        except InvalidTag:
+            raise ConnectionError("a message was altered, repeated or out of order") from None
+
+
+class TensorChannel(Channel):
+    """Neighbors send and receive arrays of the same sizes in the same order, so the stream needs no framing."""
+
+    group = None
+
+    def __init__(
+        self, addresses: Sequence[str], rank: int, key: Secret, is_interrupted: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Block until all ranks have proved that they hold `key`. Raises EngineError."""
+        self._rank, self._size, self._spin_seconds = rank, len(addresses), select_spin_seconds()
+        own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
+        keys = derive_hop_keys(key, addresses, rank)
+        try:
+            with ring_sockets.listen(own) as listener:
+                incoming, outgoing = ring_sockets.connect_neighbors(
+                    listener, following, rank, self._size, keys, is_interrupted
+                )
+            self._incoming, self._outgoing = incoming.socket, outgoing.socket
+            self._opener, self._sealer = _Cipher(incoming, (rank - 1) % self._size), _Cipher(outgoing, rank)
+            self.all_agree(True)  # The planner starts the last rank only while all others are still connecting.
+        except OSError as error:
+            raise join_error(addresses, rank, error) from error
+
+    def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
+        for array in arrays:
+            self._exchange(memoryview(memoryview(cast("bytes", array)).tobytes()), _NOTHING)
+
+    def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
+        data = np.empty(math.prod(shape), f"i{dtype.size}")
+        self._exchange(_NOTHING, _as_bytes(data))
+        array = mx.array(data.reshape(shape))
+        return array if array.dtype == dtype else array.view(dtype)
+
+    def all_agree(self, vote: bool) -> bool:
+        n_votes = np.empty(1, np.float32)
+        self.plan_all_reduce(np.array([vote], np.float32), n_votes)()
+        return bool(n_votes[0] == self._size)
+
+    def plan_all_reduce(self, x: NDArray[Any], out: NDArray[Any]) -> Callable[[], None]:
+        """Return a function that sums every rank's contiguous float32 `x` into `out`, with equal bits on all."""
+        rank, size = self._rank, self._size
+        if size > 2 and x.nbytes > MAX_GATHER_BYTES:
+            return lambda: self._reduce_in_chunks(x, out)
+        if size == 2:  # `out` can hold the other rank's vector.
+            parts = [x, out] if rank == 0 else [out, x]
+        else:
+            parts = [x if each == rank else np.empty_like(x) for each in range(size)]
+        hops = [(_as_bytes(parts[each]), _as_bytes(parts[each - 1])) for each in range(rank, rank - size + 1, -1)]
+        first, second, *others = parts
+
+        def gather_and_sum() -> None:
+            with rank_timer.waiting():
+                for source, target in hops:
+                    self._exchange(source, target)
+            np.add(first, second, out)
+            for part in others:
+                np.add(out, part, out)
+
+        return gather_and_sum
+
+    def close(self) -> None:
+        self._incoming.close()
+        self._outgoing.close()
+
+    def _reduce_in_chunks(self, x: NDArray[Any], out: NDArray[Any]) -> None:
+        """Reduce-scatter, then all-gather (Patarasuk and Yuan, 2009)."""
+        out[:] = x
+        rank, size, chunks = self._rank, self._size, np.array_split(out, self._size)
+        with rank_timer.waiting():
+            for step in range(2 * (size - 1)):
+                source, target = chunks[(rank - step) % size], chunks[(rank - step - 1) % size]
+                received = np.empty_like(target) if step < size - 1 else target
+                self._exchange(_as_bytes(source), _as_bytes(received))
+                if received is not target:
+                    target += received
+
+    def _exchange(self, source: memoryview, target: memoryview) -> None:
+        """Send `source` to the next rank and fill `target` from the previous one. Either may be empty."""
+        sealed = _as_bytes(np.empty(len(target) + _TAG_BYTES, np.uint8)) if target else _NOTHING
+        self._transfer(self._sealer.seal(source) if source else _NOTHING, sealed)
+        if target:
+            target[:] = self._opener.open(sealed)
+
+    def _transfer(self, source: memoryview, target: memoryview) -> None:
+        """Send and receive together, since the ranks would deadlock on a buffer that is larger than the socket's."""
+        while source or target:
+            remaining = len(source) + len(target)
+            if source:
+                try:  # noqa: SIM105  # `suppress` would add to every all-reduce.
+                    source = source[self._outgoing.send(source) :]
+                except BlockingIOError:
+                    pass
+            if target:
+                try:
+                    if not (count := self._incoming.recv_into(target)):
+                        raise ConnectionResetError("the previous rank closed the connection")
+                    target = target[count:]
+                except BlockingIOError:
+                    pass
+            if remaining == len(source) + len(target):
+                self._wait([self._incoming] if target else [], [self._outgoing] if source else [])
+
+    def _wait(self, readers: list[Any], writers: list[Any]) -> None:
+        deadline = time.monotonic() + self._spin_seconds
+        while not any(select.select(readers, writers, [], 0 if time.monotonic() < deadline else None)):
+            os.sched_yield()
+
+
+def _as_bytes(vector: NDArray[Any]) -> memoryview:
+    return vector.data.cast("B")
+
+
+def all_sum(x: mx.array, *, group: Any) -> mx.array:
+    """Compute `mx.distributed.all_sum`, also for a `TensorChannel` as the group. That evaluates `x` at once."""
+    if not isinstance(group, TensorChannel):
+        return _mlx_all_sum(x, group=group)
+    widened = x.astype(mx.float32).reshape(-1)
+    mx.eval(widened)  # An error during NumPy's implicit evaluation would abort the process.
+    out = np.empty(x.size, np.float32)
+    group.plan_all_reduce(np.ascontiguousarray(widened), out)()
+    return mx.array(out.reshape(x.shape)).astype(x.dtype)

@@ -1,0 +1,169 @@
+"""Reduce mlx-lm's decoder layers to one rank's share, by the rules of `core.models.tensor_split`.
+
+A block is any module with an output projection. Its other members are divided by head or by group, according to the
+names that mlx-lm's architectures have in common, and an all-reduce sums the partial results.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn
+
+from exo_cli.engine.core.models.tensor_split import HeadRange, SplitDimension
+from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.inference.mlx.partial_reads import slice_parameter
+
+nn: Any = mlx.nn  # mlx.nn is untyped.
+
+_OUTPUTS = ("o_proj", "out_proj", "down_proj")
+_BY_HEAD = {
+    *("gate_proj", "up_proj"),
+    *("q_proj", "q_norm", "g_proj", "sinks"),
+    *("q_b_proj", "kv_b_proj", "embed_q", "unembed_out"),
+    *("in_proj_z", "in_proj_a", "in_proj_b", "dt_bias", "A_log"),
+}
+_BY_GROUP = {"k_proj", "k_norm", "v_proj"}
+_FUSED_QKV = {"in_proj_qkv", "conv1d"}
+_REPLICATED = {"q_a_proj", "q_a_layernorm", "kv_a_proj_with_mqa", "kv_a_layernorm", "indexer", "rope", "norm"}
+_HEAD_COUNTS = ("n_heads", "num_heads", "num_attention_heads", "num_v_heads")
+_GROUP_COUNTS = ("n_kv_heads", "num_kv_heads", "num_key_value_heads", "num_k_heads")
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """The `ranges` of an axis of a module's weight that a rank keeps, out of `size` before any quantization."""
+
+    axis: int
+    ranges: Sequence[range]
+    size: int
+
+
+def slice_layer(layer: Any, rank: int, shares: Sequence[int], group: Any) -> None:
+    """Keep this rank's part of a layer's lazy weights, and sum its results over `group`.
+
+    Each sliced module gets the attribute `cut`.
+
+    Raises:
+        EngineError: A block is too small for the ranks, or has a member with an unknown role.
+    """
+    for child in (each for each in layer.values() if isinstance(each, nn.Module)):
+        blocks = [module for module in child.modules() if any(name in module for name in _OUTPUTS)]
+        for block in blocks:
+            _BlockSlicer(block, rank, shares, group).apply()
+        if output := next((child[name] for name in _OUTPUTS if name in child), None):
+            # This class, unlike the block's, stays in effect when the block gets another implementation.
+            row_parallel = nn.QuantizedShardedToAllLinear if "scales" in output else nn.ShardedToAllLinear
+            patches.replace_class(output, row_parallel)
+            output.group = group
+        elif blocks:  # Routed and shared experts need only one all-reduce between them.
+            patches.replace_class(child, _create_reducing_subclass(child.__class__))
+            child.all_reduce_group = group
+            for block in blocks:
+                if rank and "bias" in block.down_proj:
+                    block.down_proj.bias = mx.zeros_like(block.down_proj.bias)
+
+
+class _BlockSlicer:
+    def __init__(self, block: Any, rank: int, shares: Sequence[int], group: Any) -> None:
+        self._block, self._group = block, group
+        self._output = output = next(block[name] for name in _OUTPUTS if name in block)
+        self._width = output.weight.shape[-1] * 32 // getattr(output, "bits", 32)
+        self._n_heads = n_heads = _read_count(block, _HEAD_COUNTS) or self._width
+        has_groups = "k_proj" in block or "in_proj_qkv" in block
+        self._n_groups = n_groups = _read_count(block, _GROUP_COUNTS) if has_groups else n_heads
+        dimension = SplitDimension(
+            n_groups, n_heads // n_groups, self._width // n_heads, getattr(output, "group_size", 1)
+        )
+        if "down_proj" in block and dimension.align_to_kernels().max_ranks >= len(shares):
+            dimension = dimension.align_to_kernels()
+        if dimension.max_ranks < len(shares):
+            message = f"{type(block).__name__} has too few heads or quantization groups for {len(shares)} ranks"
+            raise EngineError(message, "unsupported_model")
+        self._parts: list[HeadRange] = dimension.split(shares)
+        self._heads, self._groups = self._parts[rank]
+
+    def apply(self) -> None:
+        block = self._block
+        for name, member in list(block.items()):
+            if member is self._output:
+                _cut_module(member, Cut(-1, [_scale(self._heads, self._n_heads, self._width)], self._width))
+            elif name in _FUSED_QKV:
+                self._cut_fused_qkv(member)
+            elif name in _BY_HEAD:
+                self._cut_member(name, self._heads, self._n_heads, 1)
+            elif name in _BY_GROUP:
+                n_copies = sum(part.groups == self._groups for part in self._parts)
+                self._cut_member(name, self._groups, self._n_groups, n_copies)
+            elif name not in _REPLICATED and (not isinstance(member, nn.Module) or member.parameters()):
+                raise EngineError(f"cannot divide {type(block).__name__}.{name} among ranks", "unsupported_model")
+        self._update_counts()
+
+    def _cut_member(self, name: str, items: range, n_items: int, n_copies: int) -> None:
+        block, member = self._block, self._block[name]
+        if isinstance(member, mx.array):
+            slice_parameter(block, name, 0, [_scale(items, n_items, len(member))])
+        elif name.endswith("_norm"):
+            if (size := len(member.weight)) > self._width // self._n_heads:  # It spans the heads.
+                slice_parameter(member, "weight", 0, [_scale(items, n_items, size)])
+                patches.replace_class(member, _SlicedRMSNorm)
+                member.group, member.divisor = self._group, size * n_copies
+        else:
+            axis = 0 if name in {"embed_q", "unembed_out"} else -2  # Those have one matrix per head.
+            size = member.weight.shape[axis]
+            _cut_module(member, Cut(axis, [_scale(items, n_items, size)], size))
+
+    def _cut_fused_qkv(self, member: Any) -> None:
+        key_dim, value_dim = self._block.key_dim, self._block.value_dim
+        keys, values = _scale(self._groups, self._n_groups, key_dim), _scale(self._heads, self._n_heads, value_dim)
+        segments = zip((0, key_dim, 2 * key_dim), (keys, keys, values), strict=True)
+        ranges = [range(offset + part.start, offset + part.stop) for offset, part in segments]
+        _cut_module(member, Cut(0 if isinstance(member, nn.Conv1d) else -2, ranges, 2 * key_dim + value_dim))
+
+    def _update_counts(self) -> None:
+        block, n_heads, n_groups = self._block, len(self._heads), len(self._groups)
+        counts = dict.fromkeys(_HEAD_COUNTS, n_heads) | dict.fromkeys(_GROUP_COUNTS, n_groups)
+        counts["num_key_value_groups"] = n_heads // n_groups
+        if "conv1d" in block:
+            counts["key_dim"], counts["value_dim"] = n_groups * block.head_k_dim, n_heads * block.head_v_dim
+            counts["conv_dim"] = block.conv1d.groups = 2 * counts["key_dim"] + counts["value_dim"]
+        vars(block).update((name, count) for name, count in counts.items() if name in vars(block))
+
+
+def _read_count(block: Any, names: Sequence[str]) -> int:
+    return next((vars(block)[name] for name in names if name in vars(block)), 0)
+
+
+def _scale(items: range, n_items: int, size: int) -> range:
+    """Return the part of an axis of `size` that belongs to `items` out of `n_items`."""
+    return range(items.start * size // n_items, items.stop * size // n_items)
+
+
+def _cut_module(module: Any, cut: Cut) -> None:
+    """Slice a weight with its quantization parameters, and the bias unless the cut is through the inputs."""
+    module.cut = cut
+    axes = dict.fromkeys(("weight", "scales", "biases"), cut.axis) | ({} if cut.axis == -1 else {"bias": -1})
+    for name, axis in axes.items():
+        if name in module:
+            size = module[name].shape[axis]
+            slice_parameter(module, name, axis, [_scale(part, cut.size, size) for part in cut.ranges])
+
+
+@cache
+def _create_reducing_subclass(module_type: Any) -> type:
+    def forward(self: Any, *args: Any, **kwargs: Any) -> mx.array:
+        return mx.distributed.all_sum(module_type.__call__(self, *args, **kwargs), group=self.all_reduce_group)
+
+    return type(module_type.__name__, (module_type,), {"__call__": forward})
+
+
+class _SlicedRMSNorm(nn.Module):  # type: ignore[misc]  # mlx.nn is untyped
+    """A norm over the heads of all ranks. `divisor` is their size, times the number of ranks that have these heads."""
+
+    def __call__(self, x: mx.array) -> mx.array:
+        wide = x.astype(mx.float32)
+        mean_square = mx.distributed.all_sum((wide * wide).sum(-1, keepdims=True) / self.divisor, group=self.group)
+        out: mx.array = wide * mx.rsqrt(mean_square + self.eps) * self.weight
+        return out.astype(x.dtype)

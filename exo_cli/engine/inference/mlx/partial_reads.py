@@ -1,0 +1,98 @@
+"""Read only a part of a stored tensor. MLX would read all of it before slicing."""
+
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, BinaryIO, cast
+
+import mlx.core as mx
+import numpy as np
+from numpy.typing import NDArray
+
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.store.files import read_safetensors_header
+
+_BLOCK_BYTES = 1 << 20
+"""Rows that are shorter than this are read together."""
+_HEADER_LENGTH_BYTES = 8
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredTensor:
+    file: Path
+    name: str
+    read_header: Callable[[], tuple[int, dict[str, Any]]]
+
+
+_stored: dict[int, _StoredTensor] = {}
+"""The origin of each array from `load_lazily` that is still alive, by its ID."""
+
+
+def load_lazily(file: Path) -> dict[str, mx.array]:
+    """Open a safetensors file with `mx.load`, and remember where its arrays are stored."""
+    arrays, read_header = cast("dict[str, mx.array]", mx.load(str(file))), cache(partial(read_safetensors_header, file))
+    for name, array in arrays.items():
+        _stored[id(array)] = _StoredTensor(file, name, read_header)
+        weakref.finalize(array, _stored.pop, id(array), None)
+    return arrays
+
+
+def slice_parameter(module: Any, name: str, axis: int, ranges: Sequence[range]) -> None:
+    """Lazily reduce a module's array to `ranges` of an axis. Call `read_slices` before evaluating it."""
+    array = module[name]
+    module[name] = take_ranges(array, axis, ranges)
+    if id(array) in _stored:
+        vars(module).setdefault("unread_slices", {})[name] = array, axis % array.ndim, ranges
+
+
+def take_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array:
+    """Return a copy of `ranges` of an axis, which does not keep the whole array alive."""
+    parts = [mx.split(array, [part.start, part.stop], axis)[1] for part in ranges]
+    return mx.concatenate(parts, axis) if len(parts) > 1 else mx.contiguous(parts[0])
+
+
+def read_slices(layer: Any, stored: Sequence[mx.array]) -> list[mx.array]:
+    """Read the layer's slices of unconverted tensors. Return those of its `stored` tensors that are needed whole.
+
+    Raises:
+        EngineError: A file is unreadable or truncated.
+    """
+    needed = {id(array): array for array in stored}
+    for module in layer.modules():
+        for name, (array, axis, ranges) in vars(module).pop("unread_slices", {}).items():
+            module[name] = _read_ranges(array, axis, ranges)
+            needed.pop(id(array), None)
+    return list(needed.values())
+
+
+def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array:
+    tensor, (*outer, length), inner = _stored[id(array)], array.shape[: axis + 1], array.shape[axis + 1 :]
+    out = np.empty((*outer, sum(map(len, ranges)), *inner), f"u{array.itemsize}")
+    rows, item_bytes = out.view(np.uint8).reshape(math.prod(outer), -1), math.prod(inner) * array.itemsize
+    try:
+        header_bytes, header = tensor.read_header()
+        offset, column = _HEADER_LENGTH_BYTES + header_bytes + header[tensor.name]["data_offsets"][0], 0
+        with tensor.file.open("rb") as file:
+            for part in ranges:
+                target = rows[:, column : column + len(part) * item_bytes]
+                _read_strided(file, offset + part.start * item_bytes, length * item_bytes, target)
+                column += target.shape[1]
+    except (OSError, ValueError) as error:
+        raise EngineError(f"{tensor.file} cannot be read: {error}", "bad_model") from error
+    result = mx.array(out)
+    return result if result.dtype == array.dtype else result.view(array.dtype)
+
+
+def _read_strided(file: BinaryIO, offset: int, stride_bytes: int, target: NDArray[np.uint8]) -> None:
+    """Fill each row of `target` from the file, starting `stride_bytes` after the start of the previous one."""
+    n_rows = max(1, _BLOCK_BYTES // stride_bytes)
+    for first in range(0, len(target), n_rows):
+        block = target[first : first + n_rows]
+        size_bytes = (len(block) - 1) * stride_bytes + block.shape[1]
+        file.seek(offset + first * stride_bytes)
+        if len(data := file.read(size_bytes)) < size_bytes:
+            raise ValueError("the file is truncated")
+        block[:] = np.ndarray(block.shape, np.uint8, data, strides=(stride_bytes, 1))

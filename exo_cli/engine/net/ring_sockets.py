@@ -1,0 +1,115 @@
+"""Mutually authenticated TCP connections between the neighboring ranks of a tensor-parallel group.
+
+An all-reduce cannot afford the thread handoffs of nng, so these are plain sockets. A TLS 1.3 handshake authenticates
+both ends and delivers a session key. Python has no pre-shared keys before 3.13, so both ends derive one certificate
+from the hop's key, and trust only that one.
+"""
+
+import secrets
+import socket
+import ssl
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
+
+from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
+from exo_cli.engine.net.addresses import join_address
+
+CONNECT_SECONDS = 60.0
+_HANDSHAKE_SECONDS, _RETRY_SECONDS = 10.0, 0.05
+
+
+class Connection(NamedTuple):
+    """A non-blocking socket, and a fresh key that only its two ends know, if they were authenticated."""
+
+    socket: socket.socket
+    session_key: Secret | None
+
+
+def listen(address: tuple[str, int]) -> socket.socket:
+    """Open a listener on an IPv4 or IPv6 address. Raises OSError."""
+    return socket.create_server(address, family=socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
+
+
+def connect_neighbors(
+    listener: socket.socket,
+    following: tuple[str, int],
+    rank: int,
+    size: int,
+    keys: tuple[Secret, Secret] | None,
+    is_interrupted: Callable[[], bool] = lambda: False,
+) -> tuple[Connection, Connection]:
+    """Return the connections from the previous rank and to the next. Raises OSError.
+
+    `keys` are those of the two hops. A peer that lacks one is dropped, and the wait goes on.
+    """
+    deadline = time.monotonic() + CONNECT_SECONDS
+    listener.settimeout(_RETRY_SECONDS)
+
+    def establish(*, is_server: bool) -> Connection:
+        context = _create_context(keys[not is_server], is_server=is_server) if keys else None
+        while time.monotonic() < deadline and not is_interrupted():
+            try:
+                raw = listener.accept()[0] if is_server else socket.create_connection(following, _HANDSHAKE_SECONDS)
+                return _shake_hands(raw, context, is_server=is_server)
+            except OSError:
+                time.sleep(0 if is_server else _RETRY_SECONDS)
+        neighbor, address = ("previous", listener.getsockname()[:2]) if is_server else ("next", following)
+        raise TimeoutError(
+            f"no authenticated connection to the {neighbor} rank within {CONNECT_SECONDS:g} s;"
+            f" a firewall may block TCP {join_address(*address)}"
+        )
+
+    if size == 2:  # On a shared connection, the data carries the TCP acknowledgments.
+        shared = establish(is_server=rank == 1)
+        return shared, shared
+    with ThreadPoolExecutor(1) as pool:
+        outgoing = pool.submit(establish, is_server=False)
+        return establish(is_server=True), outgoing.result()
+
+
+def _shake_hands(connection: socket.socket, context: ssl.SSLContext | None, *, is_server: bool) -> Connection:
+    session_key = None
+    try:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.settimeout(_HANDSHAKE_SECONDS)
+        if context is not None:
+            connection = secured = context.wrap_socket(connection, server_side=is_server)
+            if is_server:
+                secured.sendall(key := secrets.token_bytes(SECRET_BYTES))
+            elif len(key := secured.recv(SECRET_BYTES)) != SECRET_BYTES:
+                raise ConnectionError("the peer left after the handshake")
+            connection, session_key = socket.socket(fileno=secured.unwrap().detach()), Secret(key)
+    except OSError:
+        connection.close()
+        raise
+    connection.setblocking(False)
+    return Connection(connection, session_key)
+
+
+def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
+    """Return a context that presents and requires the certificate of `key`, whatever the machine's clock says."""
+    private_key, name = Ed25519PrivateKey.from_private_bytes(key.key), x509.Name.from_rfc4514_string("CN=exo")
+    validity = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
+    builder = x509.CertificateBuilder(name, name, private_key.public_key(), 1, *validity)
+    certificate = builder.sign(private_key, None).public_bytes(Encoding.PEM)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version, context.check_hostname = ssl.TLSVersion.TLSv1_3, False
+    context.verify_mode = ssl.CERT_REQUIRED
+    if is_server:
+        context.num_tickets = 0
+    context.load_verify_locations(cadata=certificate.decode())
+    password = key.text.encode()
+    with tempfile.NamedTemporaryFile() as file:  # Python loads keys only from files, so this one is encrypted.
+        file.write(certificate)
+        file.write(private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)))
+        file.flush()
+        context.load_cert_chain(file.name, password=password)
+    return context

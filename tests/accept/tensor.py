@@ -1,0 +1,46 @@
+"""Uneven tensor parallelism: every architecture on tiny models, and a real model on three nodes."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.strategies import tensor
+from exo_cli.engine.system.cluster_files import write_secret
+from tests.e2e.cluster import wait_until
+from tests.engine.inference.reference_logits import TOLERANCE, find_mismatches
+from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
+from tests.models.model_cache import ModelCache
+
+
+@pytest.mark.parametrize("quantized", [False, True], ids=["float", "4bit"])
+@pytest.mark.parametrize("split", SPLITS)
+def test_every_architecture_matches_its_unsplit_logits(tmp_path, split, quantized, record_metric, request):
+    errors = measure_split_errors(tmp_path, sorted(tensor.architectures), SPLITS[split], quantized=quantized)
+    label = f"logit error, {request.node.callspec.id}, {len(errors)} models"
+    record_metric(label, f"{max(errors.values()):.1e}", f"< {TOLERANCE:.0e}")
+    assert find_mismatches(errors) == {}
+
+
+def test_smollm2_answers_on_three_nodes(new_home):
+    """Its 32 heads do not divide by three."""
+    model = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve()).checkpoint(
+        "1.7b"
+    )
+    first, *others = homes = [new_home() for _ in range(3)]
+    secret = Secret(os.urandom(32))
+    for home in homes:
+        write_secret(home.path / "data" / "secret", secret)
+    first.start()
+    for home in others:
+        home.start(peer=first)
+    wait_until(lambda: len(first.nodes()) == 3, "three nodes")
+    options = "--strategy", "tensor", "--min-nodes", 3, "--context", 512, "-o", "json"
+    item = first.exo("place", model, *options, seconds=600).ok().item
+    assert (len(item["shares"]), item["encrypted"]) == (3, True)
+    question = "What is the capital of France? Answer in one sentence."
+    assert (
+        "Paris"
+        in first.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 16, question, seconds=300).ok().out
+    )

@@ -1,0 +1,134 @@
+"""Uneven tensor splits: shares by speed and memory, mixed devices, and the default transport."""
+
+from itertools import product
+
+import pytest
+
+from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.core.models.tensor_split import SplitDimension, TensorUnits
+from exo_cli.engine.core.placement import choose_plan, plan_placement
+from exo_cli.engine.core.placement.throughput import DecodeModel
+from exo_cli.engine.core.scheduler.instances import find_existing_instance
+from exo_cli.engine.core.scheduler.rescheduler import _build_replacement, plan_rescheduling
+from exo_cli.engine.core.topology import NodeSpeed
+from exo_cli.engine.store.catalogue import load_catalog
+from tests.support.builders import make_node_facts, make_place_command, make_state
+
+GIB = 1 << 30
+DENSE, MOE = (load_catalog()[name].card for name in ("llama3.1-8b", "qwen3-235b-a22b-2507"))
+MAC = {"backends": ("mlx_metal",)}
+
+
+def make_node(gib=64, speed=None, **facts):
+    rates = speed and NodeSpeed(**dict.fromkeys(("float16", "int8", "int4"), speed * 10**9))
+    return {"memory_bytes": gib * GIB, "speed": rates, "protocol": 4, **facts}
+
+
+def make_cluster(*nodes):
+    return make_state(nodes={name: make_node_facts(name, **facts) for name, facts in zip("abcd", nodes, strict=False)})
+
+
+def plan(state, card=DENSE, **options):
+    return plan_placement(state, make_place_command(card, **{"strategy": "tensor", "context_tokens": 8192} | options))
+
+
+@pytest.mark.parametrize(
+    ("dimension", "shares", "heads", "groups"),
+    [
+        (SplitDimension(8, 4, 128, 64), (3, 1), [(0, 24), (24, 32)], [(0, 6), (6, 8)]),
+        (SplitDimension(8, 4, 128, 64), (99, 1), [(0, 28), (28, 32)], [(0, 7), (7, 8)]),
+        (SplitDimension(2, 8, 128, 64), (1, 3, 1), [(0, 8), (8, 14), (14, 16)], [(0, 1), (1, 2), (1, 2)]),
+        (SplitDimension(6, 1, 32, 64), (2, 1), [(0, 4), (4, 6)], [(0, 4), (4, 6)]),
+        (SplitDimension(768, alignment=64), (5, 2), [(0, 576), (576, 768)], [(0, 576), (576, 768)]),
+    ],
+)
+def test_ranks_get_whole_head_groups_and_quantization_groups(dimension, shares, heads, groups):
+    assert dimension.split(shares) == [(range(*a), range(*b)) for a, b in zip(heads, groups, strict=True)]
+
+
+def test_no_rank_holds_more_than_its_capacity_was_computed_for():
+    units = TensorUnits(attention=4, recurrent=2, mlp=6)
+    for first, second in product(range(1, 11), repeat=2):
+        if (third := units.total_share - first - second) > 0:
+            for share, actual in zip(shares := (first, second, third), units.split(shares), strict=True):
+                assert all(a <= b for a, b in zip(actual, units.largest_slice(share), strict=True))
+
+
+def test_every_catalog_model_with_tensor_parallelism_runs_on_three_nodes():
+    sizes = [entry.card.tensor_sizes for entry in load_catalog().values() if entry.card.tensor_sizes is not None]
+    assert len(sizes) > 70
+    assert all(3 in each for each in sizes)
+
+
+@pytest.mark.parametrize(
+    ("speeds", "shares"), [((30, 10), (3, 1)), ((11, 10), (1, 1)), ((30, None), (1, 1)), ((10, 10, 20), (1, 1, 2))]
+)
+def test_shares_follow_measured_speed(speeds, shares):
+    state = make_cluster(*(make_node(speed=speed) for speed in speeds))
+    assert plan(state, min_nodes=len(speeds)).shares == shares
+
+
+def test_a_fast_node_gets_no_more_than_it_can_hold():
+    result = plan(make_cluster(make_node(3, 90), make_node(64, 10)), nodes=("a", "b"))
+    assert 0 < result.shares[0] < result.shares[1]
+    assert 2.5 * GIB < result.shards[0].memory_bytes < 3 * GIB
+
+
+def test_unequal_machines_pool_their_memory():
+    state = make_cluster(make_node(128, **MAC), make_node(48, **MAC))
+    large, small = plan(state, MOE).shards
+    assert MOE.storage_bytes > 120 * GIB
+    assert large.memory_bytes < 127 * GIB
+    assert 40 * GIB < small.memory_bytes < 47 * GIB
+    stored_card = MOE.model_copy(update={"tensor_units": None})
+    assert choose_plan(state, make_place_command(stored_card, strategy="tensor")).missing_bytes > 10 * GIB
+
+
+def test_prediction_and_auto_use_the_shares():
+    state = make_cluster(make_node(speed=3, addresses=("h:1",)), make_node(speed=1, addresses=("h:2",)))
+    auto, even = plan(state, strategy="auto"), plan(state, nodes=("a", "b"), layers=(1, 1))
+    assert (auto.node_ids, auto.shares) == (("a", "b"), (3, 1))
+    model = DecodeModel(state, auto.problem.command)
+    head, layers = 0.525 / 3, 6.98  # Seconds on node a, and billions of weights.
+    for result, seconds in ((auto, head + layers / 4), (even, head + layers / 2)):
+        assert model.token_seconds(("a", "b"), [range(32)] * 2, result.shares) == pytest.approx(seconds, rel=0.02)
+
+
+def test_explicit_shares_are_reused_and_rescheduled():
+    state, options = make_cluster(make_node(), make_node()), {"strategy": "tensor", "nodes": ("a", "b")}
+    instance = plan(state, **options, layers=(6, 2)).to_instance("x")
+    assert plan_rescheduling(state, instance, allow_download=True).shares == (6, 2)
+    state.instances[instance.instance_id] = instance
+    assert find_existing_instance(state, make_place_command(DENSE, **options, layers=(6, 2))) is instance
+    assert find_existing_instance(state, make_place_command(DENSE, **options, layers=(1, 1))) is None
+
+
+def test_stored_card_splits_only_evenly():
+    state, card = make_cluster(make_node(speed=3), make_node(speed=1)), DENSE.model_copy(update={"tensor_units": None})
+    instance = plan(state, card).to_instance("x")
+    assert instance.shares == (1, 1)
+    assert "share" not in instance.shards[0].model_dump()
+    assert plan(state, card, nodes=("a", "b"), layers=(3, 1)).exit_code == ExitCode.USAGE
+
+
+def test_gpu_and_cpu_nodes_never_share_a_layer():
+    state = make_cluster(make_node(speed=10, **MAC), make_node(speed=10), make_node(speed=1))
+    assert plan(state).node_ids == ("b", "c")
+    assert "cannot mix GPU and CPU nodes" in plan(state, nodes=("a", "b")).reason
+    assert plan(state, strategy="auto", nodes=("a", "b"), min_nodes=2).problem.strategy == "pipeline"
+
+
+@pytest.mark.parametrize(
+    ("facts", "requested", "transport"),
+    [({}, None, "tls"), ({}, "tcp", "tcp"), (MAC, None, "tcp"), (MAC, "tls", "tls")],
+)
+def test_tensor_split_is_encrypted_by_default_on_cpus(facts, requested, transport):
+    state = make_cluster(make_node(**facts), make_node(**facts))
+    assert plan(state, transport=requested).to_instance("x").effective_transport == transport
+
+
+def test_replacement_of_an_encrypted_instance_is_encrypted_also_on_gpus():
+    state = make_cluster(*[make_node(speed=1, addresses=(f"h:{port}",), **MAC) for port in (1, 2)])
+    lost, faster = plan(state, strategy="pipeline").to_instance("x"), plan(state, strategy="auto")
+    assert (lost.prefers_tls, faster.problem.strategy, faster.to_instance("y").prefers_tls) == (True, "tensor", False)
+    assert _build_replacement(lost, faster, "y").prefers_tls
