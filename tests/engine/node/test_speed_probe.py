@@ -56,7 +56,7 @@ async def test_failed_measurement_is_not_repeated(paths, program):
         (100, {}, []),
         (10, {"min_nodes": 2}, []),
         (100, {"min_nodes": 2}, ["a", "b"]),
-        (100, {"strategy": "tensor"}, []),
+        (100, {"strategy": "tensor"}, ["a", "b"]),
         (100, {"nodes": ("a", "b"), "layers": (6, 6)}, []),
         (10, {"strategy": "auto", "nodes": ("b", "c")}, ["b", "c"]),
         (10, {"strategy": "auto", "engine": "scripted"}, []),

@@ -3,8 +3,13 @@
 import math
 from collections.abc import Sequence
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.lib.apportionment import apportion
 from exo_cli.engine.core.placement.feasibility import MIN_SPEED_RATIO, NodeCapacity, PlacementProblem, water_fill
+from exo_cli.engine.core.placement.memory import bits_per_weight
+
+_CPU_LAYER_OVERHEAD_WEIGHTS = 5_000_000
+"""The weights that a CPU could multiply in the time of a layer's norms and all-reduces."""
 
 
 def split_shares(problem: PlacementProblem, ranks: Sequence[NodeCapacity]) -> tuple[int, ...]:
@@ -27,7 +32,22 @@ def split_shares(problem: PlacementProblem, ranks: Sequence[NodeCapacity]) -> tu
         if min(limits) * len(ranks) >= total:
             return even
         weights = [1.0] * len(ranks)
+    else:
+        fixed = _estimate_fixed_work(problem.card, on_cpu=problem.on_cpu(ranks[0].node_id))
+        # All ranks finish together if share plus fixed work is proportional to speed.
+        weights = [max(1 / total, (1 + len(ranks) * fixed) * speed / sum(weights) - fixed) for speed in weights]
     if (parts := apportion(total, water_fill(total, weights, limits), limits)) is None:
         return even
     divisor = math.gcd(*map(len, parts))
     return tuple(len(part) // divisor for part in parts)
+
+
+def _estimate_fixed_work(card: ModelCard, *, on_cpu: bool) -> float:
+    """Return the work per token that every rank does whatever its share, relative to the work that is divided."""
+    if card.layout is None:
+        return 0.0
+    specs = card.layout.layers
+    replicated_bytes = sum(spec.replicated_bytes for spec in specs)
+    divided_bytes = sum(spec.weight_bytes - spec.inactive_bytes for spec in specs) - replicated_bytes
+    overhead_bytes = on_cpu * card.n_layers * _CPU_LAYER_OVERHEAD_WEIGHTS * bits_per_weight(card) / 8
+    return (replicated_bytes + overhead_bytes) / max(1, divided_bytes)

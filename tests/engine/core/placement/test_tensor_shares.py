@@ -64,8 +64,15 @@ def test_every_catalog_model_with_tensor_parallelism_runs_on_three_nodes():
     ("speeds", "shares"), [((30, 10), (3, 1)), ((11, 10), (1, 1)), ((30, None), (1, 1)), ((10, 10, 20), (1, 1, 2))]
 )
 def test_shares_follow_measured_speed(speeds, shares):
-    state = make_cluster(*(make_node(speed=speed) for speed in speeds))
+    state = make_cluster(*(make_node(speed=speed, **MAC) for speed in speeds))
     assert plan(state, min_nodes=len(speeds)).shares == shares
+
+
+def test_a_slow_cpu_gets_less_because_its_fixed_costs_are_slow_too():
+    """A layer has 67 million weights, and costs each rank as much as 5 million more."""
+    card = load_catalog()["smollm2-1.7b"].card
+    fast, slow = plan(make_cluster(make_node(speed=10), make_node(speed=4)), card).shares
+    assert (67 * fast / (fast + slow) + 5) / 10 == pytest.approx((67 * slow / (fast + slow) + 5) / 4, rel=0.02)
 
 
 def test_a_fast_node_gets_no_more_than_it_can_hold():
@@ -85,13 +92,14 @@ def test_unequal_machines_pool_their_memory():
 
 
 def test_prediction_and_auto_use_the_shares():
-    state = make_cluster(make_node(speed=3, addresses=("h:1",)), make_node(speed=1, addresses=("h:2",)))
+    state = make_cluster(make_node(speed=3, addresses=("h:1",), **MAC), make_node(speed=1, addresses=("h:2",), **MAC))
     auto, even = plan(state, strategy="auto"), plan(state, nodes=("a", "b"), layers=(1, 1))
     assert (auto.node_ids, auto.shares) == (("a", "b"), (3, 1))
     model = DecodeModel(state, auto.problem.command)
-    head, layers = 0.525 / 3, 6.98  # Seconds on node a, and billions of weights.
-    for result, seconds in ((auto, head + layers / 4), (even, head + layers / 2)):
-        assert model.token_seconds(("a", "b"), [range(32)] * 2, result.shares) == pytest.approx(seconds, rel=0.02)
+    fixed_seconds, billions = 0.525 / 3 + 0.045, 6.98  # The LM head and the messages; the weights of the layers.
+    for result, seconds in ((auto, billions / 4), (even, billions / 2)):
+        predicted = model.token_seconds(("a", "b"), [range(32)] * 2, result.shares)
+        assert predicted == pytest.approx(fixed_seconds + seconds, rel=0.02)
 
 
 def test_explicit_shares_are_reused_and_rescheduled():
