@@ -109,7 +109,6 @@ def test_survivor_keeps_its_weights_while_the_other_machine_restarts(pair, answe
 
 
 def test_dropout_under_tensor_parallelism(pair, tmp_path):
-    """SmolLM2-135M has three KV heads, so this splits a random mixture of experts."""
     desk, lap = pair
     delete_all(desk)
     model = write_tiny_model(tmp_path / "tiny", "qwen3_moe")

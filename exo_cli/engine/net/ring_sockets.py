@@ -15,10 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
-
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 from exo_cli.engine.net.addresses import join_address
 
@@ -96,6 +92,10 @@ def _shake_hands(connection: socket.socket, context: ssl.SSLContext | None, *, i
 
 def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
     """Return a context that presents and requires the certificate of `key`, whatever the machine's clock says."""
+    from cryptography import x509  # Slow to import, and every CPU runner loads this module.
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
+
     private_key, name = Ed25519PrivateKey.from_private_bytes(key.key), x509.Name.from_rfc4514_string("CN=exo")
     validity = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
     builder = x509.CertificateBuilder(name, name, private_key.public_key(), 1, *validity)

@@ -14,8 +14,6 @@ from typing import Any, cast
 
 import mlx.core as mx
 import numpy as np
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from numpy.typing import NDArray
 
 from exo_cli.engine.core.protocol.secret import Secret
@@ -41,8 +39,11 @@ class _Cipher:
     """One direction of a connection. Nonces include the sender, because two ranks use one connection both ways."""
 
     def __init__(self, connection: ring_sockets.Connection, sender: int) -> None:
+        from cryptography.exceptions import InvalidTag  # Slow to import, and every CPU runner loads this module.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
         assert connection.session_key is not None
-        self._aead = AESGCM(connection.session_key.key)
+        self._aead, self._invalid_tag = AESGCM(connection.session_key.key), InvalidTag
         self._nonces: Iterator[bytes] = (count.to_bytes(12) for count in itertools.count(sender << 64))
 
     def seal(self, data: memoryview) -> memoryview:
@@ -51,7 +52,7 @@ class _Cipher:
     def open(self, sealed: memoryview) -> bytes:
         try:
             return self._aead.decrypt(next(self._nonces), sealed, None)
-        except InvalidTag:
+        except self._invalid_tag:
             raise ConnectionError("a message was altered, repeated or out of order") from None
 
 
