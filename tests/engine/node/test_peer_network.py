@@ -34,7 +34,7 @@ def make_facts(name, *addresses):
 
 
 @pytest.fixture
-async def pair(nursery, autojump_clock):
+async def pair(nursery):
     wires, state = MemoryNetwork(), State()
     state.nodes["b"] = Node(facts=make_facts("b", LAN, CABLE, BRIDGE))
     for address, rate in ((LAN, 10**6), (CABLE, 10**9)):
@@ -43,7 +43,7 @@ async def pair(nursery, autojump_clock):
     replica.build_envelope = lambda body: Envelope(source="a", body=body)
     transport, ends = MemoryTransport(wires, OWN), [MemoryTransport(wires, address) for address in (LAN, CABLE)]
     network = PeerNetwork(replica, transport)
-    pair = SimpleNamespace(network=network, transport=transport, state=state, served=[], heard=[], answerers={})
+    pair = SimpleNamespace(network=network, transport=transport, state=state, served=[], received=[], answerers={})
     pair.cut = lambda address: wires.partition({OWN}, {address})
     network.subscribe(Subscribe(LAN, "gossip"))
 
@@ -56,7 +56,9 @@ async def pair(nursery, autojump_clock):
 
     async def listen():
         while True:
-            pair.heard += [envelope.sequence for envelope in map(network.accept, await transport.receive()) if envelope]
+            pair.received += [
+                envelope.sequence for envelope in map(network.accept, await transport.receive()) if envelope
+            ]
 
     for end in ends:
 
@@ -72,20 +74,20 @@ async def pair(nursery, autojump_clock):
 
 
 @pytest.mark.parametrize("cut", [LAN, CABLE])
-async def test_each_heartbeat_arrives_once_while_any_link_works(pair, cut):
+async def test_each_heartbeat_arrives_once_while_any_link_works(pair, autojump_clock, cut):
     pair.cut(cut)
     await trio.sleep(2)
-    assert pair.heard == list(range(7))
+    assert pair.received == list(range(7))
 
 
-async def test_own_address_is_never_dialed(pair):
+async def test_own_address_is_never_dialed(pair, autojump_clock):
     assert [pair.transport.is_subscribed(address, "gossip") for address in (CABLE, BRIDGE)] == [True, False]
     with pytest.raises(trio.BrokenResourceError, match="own address"):
         await pair.network.request(BRIDGE, POLL, 5)
 
 
 @pytest.mark.parametrize("message", [POLL, ADMIT], ids=["poll", "admit"])
-async def test_request_leaves_a_link_that_goes_silent(pair, message):
+async def test_request_leaves_a_link_that_goes_silent(pair, autojump_clock, message):
     await pair.network.request(LAN, POLL, 5)
     pair.cut(CABLE)
     with trio.fail_after(1.2):
@@ -93,7 +95,7 @@ async def test_request_leaves_a_link_that_goes_silent(pair, message):
     assert pair.served == [CABLE, LAN]
 
 
-async def test_control_request_is_sent_once_and_then_avoids_the_silent_link(pair):
+async def test_control_request_is_sent_once_and_then_avoids_the_silent_link(pair, autojump_clock):
     pair.cut(CABLE)
     with pytest.raises(trio.TooSlowError):
         await pair.network.request(LAN, ControlRequest(method="stop"), 5)
@@ -101,7 +103,7 @@ async def test_control_request_is_sent_once_and_then_avoids_the_silent_link(pair
     assert pair.served == [LAN]
 
 
-async def test_failure_of_the_only_live_link_is_not_delayed_by_a_dead_one(pair):
+async def test_failure_of_the_only_live_link_is_not_delayed_by_a_dead_one(pair, autojump_clock):
     pair.cut(LAN)
     await trio.sleep(2)
     pair.answerers[CABLE] = "c"
@@ -109,12 +111,12 @@ async def test_failure_of_the_only_live_link_is_not_delayed_by_a_dead_one(pair):
         await pair.network.request(LAN, POLL, 5)
 
 
-async def test_response_of_another_node_is_ignored(pair):
+async def test_response_of_another_node_is_ignored(pair, autojump_clock):
     pair.answerers[CABLE] = "c"
     assert (await pair.network.request(LAN, POLL, 5)).source == "b"
 
 
-async def test_welcome_gives_a_route_to_an_unreachable_advertised_address(pair):
+async def test_welcome_gives_a_route_to_an_unreachable_advertised_address(pair, autojump_clock):
     vpn = "10.8.0.2:7101"
     welcome = Welcome(cluster_id="c", master="b", master_address=vpn, term=0, head=0, endpoints={"b": (vpn, LAN)})
     pair.network.learn(Envelope(source="b", body=welcome))
@@ -122,7 +124,7 @@ async def test_welcome_gives_a_route_to_an_unreachable_advertised_address(pair):
 
 
 @pytest.mark.parametrize("version", [3, 5])
-async def test_peer_of_another_version_is_recorded_until_it_is_upgraded(pair, version):
+async def test_peer_of_another_version_is_recorded_until_it_is_upgraded(pair, autojump_clock, version):
     with pytest.raises(InvalidMessageError):
         pair.network.accept(
             TopicMessage("gossip", encode_envelope(Envelope(v=version, source="b", incarnation=1, body=Ack())))
