@@ -1,7 +1,7 @@
 """The search behind `--strategy auto`: the nodes, rank order and layer split with the highest predicted decode rate.
 
-Up to `_MAX_EXHAUSTIVE_NODES`, every ordered subset is tried. Larger clusters grow rings greedily from their fastest
-nodes.
+That rate includes speculation. Up to `_MAX_EXHAUSTIVE_NODES`, every ordered subset is tried. Larger clusters grow rings
+greedily from their fastest nodes.
 """
 
 from collections import Counter
@@ -52,7 +52,7 @@ def fastest_plan(defaults: Sequence[Plan]) -> Plan:
         if node_id in model.rates:
             model.rates[node_id] /= 1 + count
     candidates = [
-        _Candidate(model.token_seconds(node_ids, layers, shares), plan.problem, node_ids, layers, shares)
+        _Candidate(model.speculative_seconds(node_ids, layers, shares), plan.problem, node_ids, layers, shares)
         for plan in defaults
         for node_ids in dict.fromkeys(_rank_orders(plan, model))
         for layers, shares in _splits(plan, node_ids, model.rates)

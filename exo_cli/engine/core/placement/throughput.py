@@ -2,9 +2,10 @@
 
 A token reads every active weight once (Pope et al., "Efficiently Scaling Transformer Inference", 2022), and a message
 costs latency plus size over bandwidth. Pipeline stages and hops add up. Tensor-parallel ranks wait for the slowest rank
-and link. Attention over a long context, speculation and other load are ignored.
+and link. Attention over a long context and other load are ignored.
 """
 
+import copy
 from collections.abc import Sequence
 from itertools import accumulate
 from operator import truediv
@@ -21,6 +22,12 @@ _CPU_LAYER_SECONDS, _GPU_LAYER_SECONDS = 1e-4, 5e-5
 _STAGE_SECONDS = 1e-3
 _DIRECT_STEP_SECONDS, _MLX_RING_STEP_SECONDS = 5e-5, 3e-4
 
+# Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
+_COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_COPY = 1 / 3, 8, 4
+_MODEL_ACCEPTANCE = 0.75
+_DENSE_POSITION_COST, _MOE_POSITION_COST = 0.15, 0.55
+"""What each further position adds to the compute time of a step. Each one reads its own experts."""
+
 _SAME_HOST_LINK, _UNMEASURED_LINK = (4e-5, 2e9), (4e-3, 12.5e6)
 """Round-trip seconds and bytes per second. A link counts as Wi-Fi until it is measured."""
 
@@ -36,6 +43,7 @@ class DecodeModel:
     def __init__(self, state: State, command: PlaceInstance) -> None:
         self.links, self._command = best_links(state), command
         self._card = card = command.model_card
+        self._n_positions = 1
         facts = {node_id: node.facts for node_id, node in state.nodes.items()}
         self.rates = {node_id: rate for node_id, each in facts.items() if (rate := weights_per_second(each, card))}
         self._gpus = {node_id for node_id, each in facts.items() if has_gpu(each)}
@@ -73,6 +81,32 @@ class DecodeModel:
         seconds += self._sliced_seconds(node_ids, shares)
         return seconds + sum(hops[:-1]) + 2 * card.n_layers * self._all_reduce_seconds(node_ids)
 
+    def speculative_seconds(self, node_ids: Sequence[str], layers: Sequence[range], shares: Sequence[int]) -> float:
+        """Return the mean time per token with the placement's speculation, which pays each latency less often."""
+        plain, draft = self.token_seconds(node_ids, layers, shares), self._command.draft or "lookup"
+        if draft == "none" or self._command.engine != "mlx":
+            return plain
+        window = self._for_window(_WINDOW_POSITIONS)
+        latency = interval = window.token_seconds(node_ids, layers, shares)
+        if not shares:  # Windows follow one another through a pipeline. Rank 0 also runs the LM head.
+            first = window.token_seconds(node_ids[:1], layers[:1], ())
+            interval = max(first, *map(window.compute_seconds, node_ids, layers), latency / _WINDOWS_PER_COPY)
+        copied = (latency + (_WINDOWS_PER_COPY - 1) * interval) / ((_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS)
+        if draft != "lookup":  # A model drafts new text too.
+            plain = min(plain, self._for_window(2).token_seconds(node_ids, layers, shares) / (1 + _MODEL_ACCEPTANCE))
+        return (1 - _COPIED_FRACTION) * plain + _COPIED_FRACTION * min(plain, copied)
+
+    def _for_window(self, n_positions: int) -> "DecodeModel":
+        """Return a model whose steps verify `n_positions` at once."""
+        has_experts = self._card.layout is not None and any(spec.inactive_bytes for spec in self._card.layout.specs)
+        slowdown = 1 + (n_positions - 1) * (_MOE_POSITION_COST if has_experts else _DENSE_POSITION_COST)
+        model = copy.copy(self)
+        model._n_positions, model.rates = (
+            n_positions,
+            {node_id: rate / slowdown for node_id, rate in self.rates.items()},
+        )
+        return model
+
     def compute_seconds(self, node_id: str, layers: range) -> float:
         """Return the time that a node takes for the whole of `layers`."""
         n_weights = self._cumulative_weights[layers.stop] - self._cumulative_weights[layers.start]
@@ -101,7 +135,8 @@ class DecodeModel:
             rtt_seconds, bandwidth = edge.rtt_seconds, edge.bytes_per_second or _UNMEASURED_LINK[1]
         else:
             rtt_seconds, bandwidth = _SAME_HOST_LINK if self._hosts[source] == self._hosts[sink] else _UNMEASURED_LINK
-        return rtt_seconds / 2 + self._card.hidden_size * (2 if source in self._gpus else 4) / n_parts / bandwidth
+        size_bytes = self._n_positions * self._card.hidden_size * (2 if source in self._gpus else 4)
+        return rtt_seconds / 2 + size_bytes / n_parts / bandwidth
 
     def _all_reduce_seconds(self, node_ids: Sequence[str]) -> float:
         """CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of one in twice as many."""

@@ -51,6 +51,11 @@ def seconds(result):
     return model.token_seconds(result.node_ids, [shard.layers for shard in result.shards], result.shares)
 
 
+def speculative_seconds(result):
+    model = DecodeModel(result.problem.state, result.problem.command)
+    return model.speculative_seconds(result.node_ids, [shard.layers for shard in result.shards], result.shares)
+
+
 @pytest.mark.parametrize(("bits", "rate"), [(3, 200), (4, 200), (5, 160), (8, 100), (16, 60)])
 def test_speed_follows_the_bytes_read(bits, rate):
     facts = make_node_facts("a", speed=NodeSpeed(float16=60, int8=100, int4=200))
@@ -158,8 +163,8 @@ def test_no_explicit_plan_beats_auto(seed):
         for cuts in combinations(range(1, 12), len(order) - 1):
             layers = [end - start for start, end in pairwise((0, *cuts, 12))]
             plans.append(choose_plan(state, make_place_command(CARD, nodes=order, layers=layers)))
-    best = min(seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
-    assert best <= seconds(plan(state, strategy="auto")) <= TOLERANCE * best
+    best = min(speculative_seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
+    assert best <= speculative_seconds(plan(state, strategy="auto")) <= TOLERANCE * best
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -183,3 +188,20 @@ def test_link_is_broken_only_if_every_address_is():
     connect(state, "b", "a", "cable:1")
     [option] = [each for each in list_plan_options(state, make_place_command(CARD)) if each.is_auto]
     assert [link.address for link in option.links] == ["cable:1"]
+
+
+def test_auto_counts_speculation():
+    """A pipeline's stages overlap only on drafts, so only then does a second node pay where tensor cannot be used."""
+    state, card = make_cluster(1, 1, 1, 1), CARD.model_copy(update={"family": "gemma2"})
+    n_nodes = [len(plan(state, card, strategy="auto", draft=draft).shards) for draft in ("none", "lookup")]
+    assert n_nodes[0] == 1 < n_nodes[1]
+
+
+def test_speculation_pays_the_latency_of_a_link_less_often():
+    def link_seconds(draft):
+        plans = [plan(make_cluster(1, 1, rtt_seconds=rtt), strategy="tensor", draft=draft) for rtt in (1e-4, 0.2)]
+        fast, slow = map(speculative_seconds, plans)
+        return slow - fast
+
+    assert link_seconds("none") == pytest.approx(2.5, rel=0.01)
+    assert link_seconds("lookup") == pytest.approx(2.5 * (2 / 3 + 1 / 3 / 7), rel=0.01)
