@@ -6,6 +6,7 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.engine.inference.mlx.test_mtp import write_mtp_model
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
@@ -49,3 +50,16 @@ def test_llamacpp_prompt_lookup(new_home, homes_root):
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
     usage = home.exo("chat", "--temperature", 0, "--max-tokens", 40, "-o", "json", prompt).ok().item["usage"]
     assert 0 < usage["accepted_draft_tokens"] <= usage["draft_tokens"]
+
+
+@pytest.mark.accept
+def test_mtp_is_placed_and_measured_or_refused(new_home, tmp_path):
+    home = new_home()
+    home.start()
+    home.exo("place", write_tiny_model(tmp_path / "dense", "llama"), "--draft", "mtp").failed(9, "mtp supports")
+    refusal = home.exo("place", write_tiny_model(tmp_path / "plain", "qwen3_5"), "--draft", "mtp", seconds=200)
+    assert (refusal.code, "plain has no MTP weights" in refusal.err) == (7, True), refusal.err
+    model = write_mtp_model(tmp_path / "headed", "qwen3_5")
+    assert home.exo("place", model, "--draft", "mtp", "-o", "json", seconds=200).ok().item["draft"] == "mtp"
+    *_, plain, drafted = home.exo("bench", model, "--concurrency", 1, "--runs", 1, "-o", "json", seconds=200).ok().items
+    assert (plain["draft_tokens"], drafted["test"], drafted["draft"]) == (0, "prose", "mtp")
