@@ -13,6 +13,24 @@ from tests.support.tiers import sample
 from tests.support.tiny_architectures import ALL_CONFIGS, WINDOW, build_tiny_model
 
 CACHE_TYPES = ("qwen3_5", "gpt_oss", "nemotron_h", "gemma4_shared_kv", "llama")
+_SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 4}
+_ATTENTION = {"num_attention_heads": 4, "attention_bias": False, "rms_norm_eps": 1e-5, "rope_theta": 1e4}
+_OTHER_CACHES = {
+    "llama4": {"text_config": _SIZES | _ATTENTION | {
+        "model_type": "llama4_text", "attention_chunk_size": 8, "head_dim": 8, "interleave_moe_layer_step": 2,
+        "intermediate_size_mlp": 32, "max_position_embeddings": 999, "num_experts_per_tok": 1, "num_key_value_heads": 2,
+        "num_local_experts": 2, "rope_scaling": None, "use_qk_norm": True,
+    }},
+    "mamba": _SIZES | {
+        "state_size": 8, "conv_kernel": 4, "use_bias": False, "use_conv_bias": True, "time_step_rank": 4,
+    },
+    "recurrent_gemma": _SIZES | _ATTENTION | {
+        "conv1d_width": 4, "logits_soft_cap": 30.0, "num_key_value_heads": 1, "attention_window_size": WINDOW,
+        "block_types": ["recurrent", "recurrent", "attention"],
+    },
+}  # fmt: skip
+"""Chunked attention, recurrent layers only, and recurrent layers beside windows."""
+CONFIGS = ALL_CONFIGS | {name: fields | {"model_type": name} for name, fields in _OTHER_CACHES.items()}
 
 
 def run_random_rollbacks(runner, seed, n_rounds=8, lengths=range(1, 9)):
@@ -54,9 +72,10 @@ def run_random_rollbacks(runner, seed, n_rounds=8, lengths=range(1, 9)):
 
 
 def assert_rollbacks_are_exact(name, seed):
-    model = build_tiny_model(ALL_CONFIGS[name])
+    model = build_tiny_model(CONFIGS[name])
     runner = LocalModelRunner(GenericModel(model, import_model_module("cache").make_prompt_cache))
     tokens, logits = run_random_rollbacks(runner, seed)
+    assert logits.std(axis=0).mean() > 0.01
     np.testing.assert_allclose(logits, model(mx.array([tokens]))[0, -len(logits) :], atol=1e-4)
 
 
@@ -67,7 +86,7 @@ def test_random_rollbacks_match_one_pass_without_a_cache(name, seed):
 
 
 @pytest.mark.accept
-@pytest.mark.parametrize("name", ALL_CONFIGS)
+@pytest.mark.parametrize("name", CONFIGS)
 def test_every_architecture_rolls_back(name):
     assert_rollbacks_are_exact(name, 1)
 
