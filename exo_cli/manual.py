@@ -25,7 +25,7 @@ from exo_cli.commands.events import event_types
 from exo_cli.config.settings import iter_config_options as config_options
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.models import settings_support
-from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES
 from exo_cli.engine.core.models.model_config import FAMILY_ALIASES
 from exo_cli.engine.system.node_options import CPU_DTYPES
 from exo_cli.plugins.loader import load_bundled_plugins
@@ -340,6 +340,22 @@ def render_command_pages() -> dict[str, str]:
 # -- write and check --------------------------------------------------------------------------------------------------
 
 
+_UNLISTED_SUPPORT = "if a check passes | if a check passes | no"
+_SPLIT_CHECK_SECTION = """\
+## The split check
+
+Before any download, `exo place` builds a random model with every layer of the real one, but narrow and with short
+windows. It compares whole and split runs to find where a stage can start, so layers that share a cache stay on one
+node. It also measures each layer's weights and cache for placement. Rank 0 repeats the comparison for its own split
+and for batches, so a model that escaped the check is refused when it loads.
+
+A model that runs its layers in a loop (iquestloopcoder, nanbeige with `num_loops`), runs only on Metal, or has remote
+code cannot be split. Types in the last row download whole on every node, but load only their own layers. The mlx-vlm
+types need the `multimodal` extra and take only text. Of the types that need the check, only GPT-2 has run with real
+weights.
+"""
+
+
 def render_architecture_table() -> str:
     """Render the Markdown page that lists how each architecture can be batched and split."""
     lines = [
@@ -354,16 +370,13 @@ def render_architecture_table() -> str:
     ]
     names_by_support: dict[str, list[str]] = {}
     for name, architecture in sorted(ARCHITECTURES.items()):
-        options = " and ".join(f"`{key}`" for key in architecture.cross_layer_options)
-        conditions = [f"{options} are 0"] if options else []
-        conditions += [f"no `{key}` are `shared`" for key in architecture.shared_layer_lists]
         batching = "yes" if architecture.supports_batching else "no"
-        pipeline = f"if {' and '.join(conditions)}" if conditions else "yes"
+        pipeline = "if a check passes" if architecture.may_share_state else "yes"
         tensor = "yes" if architecture.supports_tensor_parallel else "no"
         names_by_support.setdefault(f"{batching} | {pipeline} | {tensor}", []).append(name)
     lines += [f"| {', '.join(names)} | {support} |" for support, names in names_by_support.items()]
-    lines.append("| Others that mlx-lm loads | if a check at warm-up passes | no | no |")
-    return "\n".join([*lines, "", *_render_verification(), ""])
+    lines.append(f"| Others that mlx-lm loads; from mlx-vlm, {', '.join(VLM_ARCHITECTURES)} | {_UNLISTED_SUPPORT} |")
+    return "\n".join([*lines, "", _SPLIT_CHECK_SECTION, *_render_verification(), ""])
 
 
 def _render_verification() -> list[str]:

@@ -74,6 +74,10 @@ class ModelCard(FrozenModel):
     origin: Identifier | None = Field(default=None, exclude_if=lambda value: value is None)
     splittable: bool | None = Field(default=None, exclude_if=lambda value: value is None)
     """Whether the MLX engine can split the model. GGUF cards and those of 0.1.0 lack this and `tensor_sizes`."""
+    split_refusal: str | None = Field(default=None, max_length=1000, exclude_if=lambda value: value is None)
+    """Why the split check found that it cannot."""
+    cuts: tuple[int, ...] | None = Field(default=None, max_length=10_000, exclude_if=lambda value: value is None)
+    """The layers with which a pipeline stage after the first can start, unless any layer can."""
     tensor_sizes: tuple[int, ...] | None = Field(
         default=None, max_length=MAX_TENSOR_RANKS, exclude_if=lambda value: value is None
     )
@@ -97,6 +101,8 @@ class ModelCard(FrozenModel):
     def _check_layout(self) -> Self:
         if self.layout is not None and len(self.layout.pattern) != self.n_layers:
             raise ValueError(f"the layout must have {self.n_layers} layers")
+        if not all(0 < cut < self.n_layers for cut in self.cuts or ()):
+            raise ValueError("a cut must lie between two layers")
         return self
 
     @property
@@ -204,8 +210,8 @@ def card_from_config(
 
 
 _CONFIG_ALIASES = {
-    **dict.fromkeys(("n_embd", "d_model", "hidden_dim"), "hidden_size"),
-    **dict.fromkeys(("n_layer", "n_layers", "num_layers"), "num_hidden_layers"),
+    **dict.fromkeys(("n_embd", "d_model", "hidden_dim", "model_dim"), "hidden_size"),
+    **dict.fromkeys(("n_layer", "n_layers", "num_layers", "num_transformer_layers"), "num_hidden_layers"),
     **dict.fromkeys(("n_head", "n_heads", "num_heads"), "num_attention_heads"),
     **dict.fromkeys(("n_ctx", "n_positions", "max_seq_len"), "max_position_embeddings"),
 }

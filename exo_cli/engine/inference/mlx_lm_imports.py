@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
-from exo_cli.engine.core.models.architectures import ARCHITECTURES, Architecture
+from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES, Architecture
 from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.settings_support import find_unsupported_setting
 from exo_cli.engine.core.models.weight_files import get_text_config
@@ -25,8 +25,8 @@ class ModelParts:
     architecture: Architecture
 
 
-def build_model(config: Mapping[str, Any]) -> Any:
-    """Build any model that mlx-lm implements, with lazy placeholder weights. Every load path starts here.
+def build_model(config: Mapping[str, Any], *, checks_settings: bool = True) -> Any:
+    """Build any model of mlx-lm or `VLM_ARCHITECTURES`, with lazy placeholder weights. Every load starts here.
 
     The model's `sanitize` converts stored tensors, which may be lazy stand-ins, to its parameters.
 
@@ -37,8 +37,12 @@ def build_model(config: Mapping[str, Any]) -> Any:
     from exo_cli.engine.inference.mlx_lm_fixes import apply_fixes
 
     fields = normalized = normalize_config(config)
-    if reason := find_unsupported_setting(normalized):
+    if checks_settings and (reason := find_unsupported_setting(normalized)):
         raise EngineError(reason, "unsupported_model")
+    if config.get("model_type") in VLM_ARCHITECTURES:
+        from exo_cli.engine.inference.vlm_language_model import VlmLanguageModel
+
+        return VlmLanguageModel(normalized)
     if architecture := ARCHITECTURES.get(str(config.get("model_type"))):
         module = import_model_module(architecture.module)
         model_class, args_class = module.Model, module.ModelArgs

@@ -17,7 +17,7 @@ from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.runner.protocol import PERMANENT_EXIT_CODES
-from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG
+from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, SPLIT_REPORT_FLAG
 
 
 def run_probe() -> int:
@@ -56,14 +56,20 @@ def run_check_tokenizer(model: str, *flags: str) -> int:
 
 
 def run_check_model(model: str, n_layers: str, *flags: str) -> int:
-    """Check all parts of a model that need no remote code, and return the exit code. Errors go to stderr."""
+    """Check all parts of a model that need no remote code, and return the exit code. Errors go to stderr.
+
+    With `SPLIT_REPORT_FLAG` and a file, also write the model's `SplitReport` there.
+    """
 
     def check() -> None:
-        from exo_cli.engine.inference.mlx.model_check import check_weights
+        from exo_cli.engine.inference.mlx.model_check import check_split, check_weights
 
-        check_weights(Path(model), int(n_layers), headers_only=HEADERS_ONLY_FLAG in flags)
+        lazy_model = check_weights(Path(model), int(n_layers), headers_only=HEADERS_ONLY_FLAG in flags)
         if "auto_map" not in load_optional_model_json(Path(model), "tokenizer_config.json"):
             _check_tokenizer(Path(model), trusts_code=False)
+        if SPLIT_REPORT_FLAG in flags:
+            report = check_split(Path(model), lazy_model)
+            Path(flags[flags.index(SPLIT_REPORT_FLAG) + 1]).write_text(report.model_dump_json(), "utf-8")
 
     return _run_check(check)
 

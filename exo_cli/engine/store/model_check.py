@@ -1,7 +1,8 @@
 """Decide whether the mlx engine can load a model, before its weights are downloaded, transferred or read.
 
 A runner process builds the model lazily, from local files or from a skeleton of the hub repository. Only a definite
-failure refuses a model: without MLX, the hub or enough time, loading decides. Passes are remembered on disk.
+failure refuses a model: without MLX, the hub or enough time, loading decides. Passes are remembered on disk, with
+the `SplitReport` of a model that needs one.
 """
 
 import hashlib
@@ -19,10 +20,12 @@ import trio
 from exo_cli import __version__
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import PERMANENT, BadDataError, ExoError, InfeasibleError, UnavailableError
+from exo_cli.engine.core.models.architectures import needs_split_check
+from exo_cli.engine.core.models.split_report import SplitReport
 from exo_cli.engine.store.diagnosis import diagnose_folder
 from exo_cli.engine.store.hub import client
-from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, run_check
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, SPLIT_REPORT_FLAG, run_check
+from exo_cli.engine.system.files import atomic_write, quote_path
 from exo_cli.engine.system.hardware import install_fingerprint
 
 WAIT_SECONDS = 8.0
@@ -46,16 +49,22 @@ class ModelChecker:
         self._cache, self._environment = cache, environment
         self._running = dict[Path, _Check]()
 
-    async def check(self, card: ModelCard, folder: Path | None) -> None:
-        """Check the model in `folder`, or on the hub if that is None.
+    async def check(self, card: ModelCard, folder: Path | None) -> ModelCard:
+        """Check the model in `folder`, or on the hub if that is None. Return the card with what the check found.
 
         Raises:
             BadDataError, InfeasibleError: the files are damaged, or the engine does not support the model.
             UnavailableError: with code `hashing` after `WAIT_SECONDS`. The check continues, so call again.
         """
         marker = await trio.to_thread.run_sync(self._marker, card, folder)
-        if await trio.Path(marker).exists():
-            return
+        if not await trio.Path(marker).exists():
+            await self._wait(card, folder, marker)
+        try:
+            return SplitReport.model_validate_json(await trio.Path(marker).read_bytes()).apply(card)
+        except (OSError, ValueError):  # The check was inconclusive, or the model needs no report.
+            return card
+
+    async def _wait(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
         if (check := self._running.get(marker)) is None:
             check = self._running[marker] = _Check()
             trio.lowlevel.spawn_system_task(self._run, card, folder, marker)
@@ -69,7 +78,7 @@ class ModelChecker:
 
     def _marker(self, card: ModelCard, folder: Path | None) -> Path:
         """Return the file that records a pass for this content and these library versions."""
-        content: list[object] = [card.model_id, card.revision]
+        content: list[object] = [card.model_id, card.revision, _needs_report(card)]
         for file in sorted(folder.glob("[!.]*")) if folder and not card.revision else ():
             with suppress(OSError):
                 status = file.stat()
@@ -78,9 +87,11 @@ class ModelChecker:
 
     async def _run(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
         try:
-            if await (self._build(card, folder) if folder else self._build_from_hub(card)):
-                await trio.Path(self._cache).mkdir(parents=True, exist_ok=True)
-                await trio.Path(marker).touch()
+            with tempfile.NamedTemporaryFile(prefix="exo-") as report:
+                flags = (SPLIT_REPORT_FLAG, report.name) if _needs_report(card) else ()
+                if await (self._build(card, folder, *flags) if folder else self._build_from_hub(card, *flags)):
+                    await trio.Path(self._cache).mkdir(parents=True, exist_ok=True)
+                    await trio.to_thread.run_sync(atomic_write, marker, report.read())
         except Exception as error:  # An exception in a system task would stop the node.
             if isinstance(error, ExoError) and error.code in {"bad_model", "unsupported_model"}:
                 cause = await trio.to_thread.run_sync(diagnose_folder, folder) if folder else None
@@ -90,20 +101,24 @@ class ModelChecker:
         finally:
             self._running.pop(marker).done.set()
 
-    async def _build_from_hub(self, card: ModelCard) -> bool:
+    async def _build_from_hub(self, card: ModelCard, *flags: str) -> bool:
         with tempfile.TemporaryDirectory(prefix="exo-") as parent:
             (folder := Path(parent, _short_name(card))).mkdir()
             with trio.fail_after(_MAX_SKELETON_SECONDS):
                 reference = f"{card.model_id.partition('@')[0]}@{card.commit}"
                 await client.call_hub("skeleton", reference, self._environment, folder)
             try:
-                return await self._build(card, folder, HEADERS_ONLY_FLAG)
+                return await self._build(card, folder, HEADERS_ONLY_FLAG, *flags)
             except BadDataError as error:
                 raise BadDataError(error.message.replace(f"{parent}/", ""), code=error.code) from None
 
     async def _build(self, card: ModelCard, folder: Path, *flags: str) -> bool:
         job = partial(run_check, "--check-model", folder, str(card.n_layers), *flags)
         return await trio.to_thread.run_sync(job, abandon_on_cancel=True)
+
+
+def _needs_report(card: ModelCard) -> bool:
+    return bool(card.splittable) and needs_split_check(card.family)
 
 
 def _short_name(card: ModelCard) -> str:

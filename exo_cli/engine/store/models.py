@@ -153,17 +153,16 @@ class ModelStore:
         self._hub_commits.add(self._last_hub_lookup[0].commit)
         return self._last_hub_lookup
 
-    async def check_model(self, card: ModelCard) -> None:
-        """Check that the mlx engine can load a safetensors language model. Raises as `ModelChecker.check`.
+    async def check_model(self, card: ModelCard) -> ModelCard:
+        """Check that the mlx engine can load a safetensors language model. Returns and raises as `ModelChecker.check`.
 
         A model that this node neither has nor found on the hub, such as one from a peer, is left to the loader.
         """
         is_skipped = _is_truthy(self._environment.get(SKIP_CHECK_VARIABLE))
         if is_skipped or card.source not in {"hub", "folder"} or not card.supports("completion"):
-            return
+            return card
         folder = await trio.to_thread.run_sync(self.find, card)
-        if folder or card.commit in self._hub_commits:
-            await self._checker.check(card, folder)
+        return await self._checker.check(card, folder) if folder or card.commit in self._hub_commits else card
 
     async def gguf_headers(self, card: ModelCard) -> list[Header]:
         """Return the headers of a GGUF model's parts, downloaded or not, or an empty list for any other model."""

@@ -21,7 +21,7 @@ from pathlib import Path
 import psutil
 
 from exo_cli import __version__
-from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.core.topology import NodeFacts, address_host
@@ -65,8 +65,8 @@ class Backends:
 
 
 def supports_architecture(architecture: str) -> bool:
-    """Return whether the installed mlx-lm implements an architecture, directly or by remapping it."""
-    if architecture in ARCHITECTURES:
+    """Return whether an architecture is listed, or the installed mlx-lm implements or remaps it."""
+    if architecture in ARCHITECTURES or architecture in VLM_ARCHITECTURES:
         return True
     spec = find_spec("mlx_lm")
     if spec is None or not spec.submodule_search_locations:

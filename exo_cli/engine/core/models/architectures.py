@@ -1,4 +1,7 @@
-"""Model architectures that can be sharded, keyed by `model_type` in config.json.
+"""The architectures that have more than the generic support, keyed by `model_type` in config.json.
+
+Any model that mlx-lm loads can be pipelined, once `mlx/stages/split_check.py` has verified that on a shrunken copy. One
+that is listed needs no such trial, downloads only its own layers, and can take adapters and serve as a draft.
 
 Each entry needs a tiny model in tests/support/tiny_architectures.py, which must produce the same output unsharded,
 sharded and under plain mlx_lm. `make docs` generates the support table from the entries.
@@ -18,10 +21,8 @@ class Architecture:
     module: str
     supports_tensor_parallel: bool = False
     supports_batching: bool = True
-    cross_layer_options: tuple[str, ...] = ()
-    """Config keys, enabled by default, that make a layer depend on more than the previous layer's output."""
-    shared_layer_lists: tuple[str, ...] = ()
-    """Config keys that list a kind per layer, in which a `shared` layer reuses an earlier layer's result."""
+    may_share_state: bool = False
+    """Whether a config can make layers share caches or indexers, so that its splits are checked as if unlisted."""
     inherited_options: tuple[str, ...] = ()
     """Keys that mlx-lm requires in `text_config`, but that some models have only at the top level."""
     text_prefixes: tuple[tuple[str, str], ...] = ()
@@ -81,7 +82,6 @@ BASELINE_ARCHITECTURES: Mapping[str, Architecture] = {
 }
 """The architectures that 0.1.0 could split. Old logs replay against this set, so add new entries below."""
 
-_GEMMA4_OPTIONS = ("num_kv_shared_layers", "hidden_size_per_layer_input")
 _IDEFICS3 = Architecture(
     "llama",
     supports_tensor_parallel=True,
@@ -105,10 +105,10 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "deepseek_v3": Architecture("deepseek_v3", supports_tensor_parallel=True),
     "deepseek_v32": Architecture("deepseek_v32", supports_tensor_parallel=True),
     "exaone_moe": Architecture("exaone_moe", supports_tensor_parallel=True),
-    "gemma4": Architecture("gemma4", cross_layer_options=_GEMMA4_OPTIONS),
-    "gemma4_text": Architecture("gemma4_text", cross_layer_options=_GEMMA4_OPTIONS),
+    "gemma4": Architecture("gemma4", may_share_state=True),
+    "gemma4_text": Architecture("gemma4_text", may_share_state=True),
     "glm4_moe_lite": Architecture("glm4_moe_lite", supports_tensor_parallel=True),
-    "glm_moe_dsa": Architecture("glm_moe_dsa", supports_tensor_parallel=True, shared_layer_lists=("indexer_types",)),
+    "glm_moe_dsa": Architecture("glm_moe_dsa", supports_tensor_parallel=True, may_share_state=True),
     "idefics3": _IDEFICS3,
     "kimi_k2": Architecture("deepseek_v3", supports_tensor_parallel=True),
     "kimi_k25": Architecture("kimi_k25", supports_tensor_parallel=True),
@@ -123,3 +123,10 @@ ARCHITECTURES: Mapping[str, Architecture] = {
     "smolvlm": _IDEFICS3,
     "step3p5": Architecture("step3p5", supports_tensor_parallel=True),
 }
+VLM_ARCHITECTURES = ("deepseek_v4", "glm5_next", "qwen4")
+"""Causal language models that only mlx-vlm implements. It also has encoders and diffusion models, so they are named."""
+
+
+def needs_split_check(model_type: str) -> bool:
+    """Return whether only a trial can tell where a model of this type can be cut into pipeline stages."""
+    return model_type not in ARCHITECTURES or ARCHITECTURES[model_type].may_share_state

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.tensor_split import SplitDimension, TensorUnits
-from exo_cli.engine.core.models.weight_files import get_text_config, is_known_architecture
+from exo_cli.engine.core.models.weight_files import get_text_config
 
 MAX_TENSOR_RANKS = 128
 _MLP_KEYS = ("moe_intermediate_size", "intermediate_size", "shared_expert_intermediate_size", "share_expert_dim")
@@ -13,13 +13,8 @@ _THIRD_PARTY_GROUP_SIZE = 32
 
 
 def is_splittable(config: Mapping[str, object]) -> bool:
-    """Return whether the architecture is known and its layers pass nothing but hidden states to each other."""
-    if not is_known_architecture(config):
-        return False
-    fields, architecture = get_text_config(config), ARCHITECTURES[str(config["model_type"])]
-    if any(isinstance(kinds := fields.get(key), list) and "shared" in kinds for key in architecture.shared_layer_lists):
-        return False
-    return not any(fields.get(key, True) for key in architecture.cross_layer_options)
+    """Return whether a model may be pipelined, subject to its split check. That check never runs remote code."""
+    return "model_file" not in config
 
 
 def tensor_parallel_sizes(config: Mapping[str, object]) -> tuple[int, ...] | None:

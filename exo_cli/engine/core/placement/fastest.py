@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise, permutations
 
 from exo_cli.engine.core.placement.capability_match import has_multimodal
+from exo_cli.engine.core.placement.cuts import align_to_cuts
 from exo_cli.engine.core.placement.eligibility import is_draining
 from exo_cli.engine.core.placement.feasibility import (
     NodeCapacity,
@@ -55,7 +56,8 @@ def fastest_plan(defaults: Sequence[Plan]) -> Plan:
         _Candidate(model.speculative_seconds(node_ids, layers, shares), plan.problem, node_ids, layers, shares)
         for plan in defaults
         for node_ids in dict.fromkeys(_rank_orders(plan, model))
-        for layers, shares in _splits(plan, node_ids, model.rates)
+        for wanted, shares in _splits(plan, node_ids, model.rates)
+        if (layers := align_to_cuts(wanted, plan.problem.cuts, layer_limits(_capacities(plan, node_ids))))
     ]
     if not candidates:
         return defaults[0]

@@ -382,6 +382,11 @@ class PlacementProblem:
     def rules(self) -> Strategy:
         return load_strategy(self.strategy)
 
+    @property
+    def cuts(self) -> tuple[int, ...] | None:
+        """The only layers with which a rank after the first can start, if there is such a limit."""
+        return self.card.cuts if self.strategy == "pipeline" else None
+
     def is_sliced(self, n_nodes: int) -> bool:
         """Return whether `n_nodes` ranks would each hold a slice of every layer."""
         return self.rules.tensor_parallel_size(n_nodes) > 1
@@ -539,8 +544,11 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
     if command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
         return f"RDMA requires the tensor strategy and at most {MAX_RDMA_RANKS} nodes"
     if n_nodes > 1 and profile.shards_known_architectures_only:
+        if card.split_refusal is not None and strategy == "pipeline":
+            return f"{card.model_id} cannot be split by layer: {card.split_refusal}"
         is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
-        if not is_known or card.family not in rules.architectures:
+        is_supported = card.family in rules.architectures or (strategy == "pipeline" and card.splittable)
+        if not is_known or not is_supported:
             return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
         if card.splittable is False and card.own_code:
             return f"{card.model_id} cannot be split, because it runs remote code"

@@ -12,6 +12,7 @@ from itertools import accumulate, pairwise
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.capability_match import has_multimodal
+from exo_cli.engine.core.placement.cuts import align_to_cuts, order_for_cuts
 from exo_cli.engine.core.placement.disk import downloaded_fraction
 from exo_cli.engine.core.placement.fastest import fastest_plan
 from exo_cli.engine.core.placement.feasibility import (
@@ -24,6 +25,7 @@ from exo_cli.engine.core.placement.feasibility import (
     candidate_context_lengths,
     count_stranded,
     find_meshes,
+    layer_limits,
     mutual_neighbors,
     reject_unreachable,
     select_preferred_nodes,
@@ -136,6 +138,8 @@ class _FeasibleGroup:
     size: int
     group: NodeGroup
     capacities: list[NodeCapacity]
+    largest: list[NodeCapacity]
+    """The largest nodes, in an order that suits the model's cuts."""
 
 
 def _feasible_groups(problem: PlacementProblem, context_tokens: int) -> Iterator[_FeasibleGroup]:
@@ -148,7 +152,9 @@ def _feasible_groups(problem: PlacementProblem, context_tokens: int) -> Iterator
             candidates = [(group, nodes, sort_by_capacity(nodes)) for group, nodes in members]
         for group, nodes, by_size in candidates:
             if group.allows_size(size) and can_hold_model(by_size[:size], problem.card.n_layers, problem.rules):
-                yield _FeasibleGroup(size, group, nodes)
+                largest = order_for_cuts(problem, nodes if group.is_ring else by_size[:size], is_ring=group.is_ring)
+                if largest is not None:
+                    yield _FeasibleGroup(size, group, nodes, largest)
 
 
 def _fits_context(problem: PlacementProblem, context_tokens: int) -> bool:
@@ -171,12 +177,14 @@ def _preferred_plan(problem: PlacementProblem, context_tokens: int) -> Plan:
         names = [capacity.node_id for capacity in capacities]
         downloaded = 0.0 if problem.command.nodes else _count_downloaded(problem, names)
         score = (-downloaded, count_stranded(neighbors, names), sorted(position[node_id] for node_id in names))
-        options.append((score, assign_ranks(capacities, n_layers, rules, is_ring=is_ring)))
+        ranks = assign_ranks(capacities, n_layers, rules, is_ring=is_ring)
+        options.append((score, order_for_cuts(problem, ranks, is_ring=is_ring) or candidate.largest))
     return _plan_from_ranks(problem, context_tokens, min(options, key=lambda option: option[0])[1])
 
 
 def _plan_from_ranks(problem: PlacementProblem, context_tokens: int, ranks: Sequence[NodeCapacity]) -> Plan:
-    layers = split_layers(ranks, problem.card.n_layers, problem.rules)
+    balanced = split_layers(ranks, problem.card.n_layers, problem.rules)
+    layers = balanced and align_to_cuts(balanced, problem.cuts, layer_limits(ranks))
     assert layers is not None, "the selected nodes must be able to hold the model"
     return build_plan(
         problem, context_tokens, [capacity.node_id for capacity in ranks], layers, split_shares(problem, ranks)
@@ -215,6 +223,12 @@ def _plan_explicit_layers(problem: PlacementProblem, counts: Sequence[int]) -> P
     if not shares and sum(counts) != card.n_layers:
         breakdown = f" ({' + '.join(map(str, counts))})" if len(counts) > 1 else ""
         return _reject_usage(f"--layers: {sum(counts)} layers{breakdown}, but {card.model_id} has {card.n_layers}")
+    if problem.cuts is not None and (invalid := {*accumulate(counts[:-1])} - {*problem.cuts}):
+        nearest = min(problem.cuts, key=lambda cut: abs(cut - min(invalid)))
+        return _reject_usage(
+            f"--layers: {card.model_id} cannot be cut after {min(invalid)} layers, where layers share state; "
+            f"the nearest cut is after {nearest}"
+        )
     if not any(group.connects(names) for group in problem.groups):
         reason = f"--layers: {', '.join(names)} cannot reach each other in this order"
         return reject_unreachable(problem.state, names, reason)

@@ -10,9 +10,11 @@ architectures = frozenset(ARCHITECTURES)
 
 
 def validate(card: ModelCard, n_nodes: int) -> str | None:
-    """Return an error message if the model has fewer layers than `n_nodes`, otherwise None."""
+    """Return an error message if the model cannot be cut into `n_nodes` stages, otherwise None."""
     if n_nodes > card.n_layers:
         return f"{card.model_id} has {card.n_layers} layers, too few for {n_nodes} nodes"
+    if card.cuts is not None and n_nodes > len(card.cuts) + 1:
+        return f"{card.model_id} can be split over at most {len(card.cuts) + 1} nodes, because its layers share state"
     return None
 
 

@@ -1,11 +1,14 @@
-"""Run the loader on a whole model without reading its weights, to find the errors that loading would raise."""
+"""Run the loader on a whole model without reading its weights, to find what loading or splitting it would raise."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import mlx.core as mx
 
-from exo_cli.engine.inference import patches
+from exo_cli.engine.core.models.model_config import get_text_fields
+from exo_cli.engine.core.models.split_report import SplitReport
+from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx.loader import open_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.store.files import read_safetensors_header
@@ -30,13 +33,28 @@ STORED_DTYPES = {
 """How `mx.load` reads each safetensors type."""
 
 
-def check_weights(path: Path, n_layers: int, *, headers_only: bool) -> None:
-    """Raise EngineError if the model cannot be built from its config, or its weights do not fit it.
+def check_weights(path: Path, n_layers: int, *, headers_only: bool) -> Any:
+    """Return the lazy model. Raise EngineError if it cannot be built from its config, or its weights do not fit it.
 
     With `headers_only`, the weight files end after their headers. Remote code never runs.
     """
     with patches.replace_temporarily(mx, "load", _load_stand_ins if headers_only else mx.load):
-        open_model(open_model_directory(path, path), StageSpec(range(n_layers), is_first_rank=True))
+        return open_model(open_model_directory(path, path), StageSpec(range(n_layers), is_first_rank=True))[0]
+
+
+def check_split(path: Path, model: Any) -> SplitReport:
+    """Measure the result of `check_weights`, and find its cuts. A model that fails either can still run on one node."""
+    from exo_cli.engine.inference.mlx.stages.measurement import measure_layers
+    from exo_cli.engine.inference.mlx.stages.split_check import find_cuts
+
+    config, report = open_model_directory(path, path).config, SplitReport()
+    with suppress(Exception):  # The estimates remain. `find_cuts` explains a model that does not run.
+        layers, outer_bytes = measure_layers(model, get_text_fields(config))
+        report = SplitReport(layers=tuple(layers), outer_bytes=outer_bytes)
+    try:
+        return report.model_copy(update={"cuts": tuple(find_cuts(config))})
+    except EngineError as error:
+        return report.model_copy(update={"refusal": " ".join(str(error).split())[:300]})
 
 
 def _load_stand_ins(file: str) -> dict[str, mx.array]:

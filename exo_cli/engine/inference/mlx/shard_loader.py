@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
@@ -86,12 +87,15 @@ class ShardLoader:
             raise EngineError(
                 f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )
+        self._supports_batching = folder.supports_batching
+        if ring and not is_tensor_parallel and shard.rank == 0 and needs_split_check(folder.config["model_type"]):
+            self._supports_batching = _verify_split(folder, instance)
         self._adapter = adapter = Adapter(files, folder) if (files := config.resources.adapter_path) else None
         if shard.rank == 0:  # Before the weights, so that a broken tokenizer fails quickly.
             tokenizer_path = adapter.tokenizer_path if adapter else folder.path
             self._tokenizer = load_tokenizer(tokenizer_path, folder.config, trusts_code=config.trusts_code)
             self._mtp_head = open_mtp_head(folder) if instance.draft == "mtp" else None
-        self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0)
+        self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0, is_split=ring is not None)
         self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
         self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
         self._uses_disk = wants_disk = config.prefixes_folder is not None
@@ -137,7 +141,7 @@ class ShardLoader:
 
             vision = VisionEncoder(folder, self._kernel_thread_count())
         runner: ModelRunner
-        if not folder.is_native:
+        if not folder.is_native and self._ring is None:
             generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
             runner = LocalModelRunner(self._capture(generic, self._model), eager=self._is_eager)
         else:
@@ -171,7 +175,7 @@ class ShardLoader:
             forward_overhead_tokens=estimate_forward_overhead(budget.memory.layout, on_gpu=self._all_on_gpu),
         )
         return LeaderShard(
-            runner, self._tokenizer, limits, folder.sampling, folder.supports_batching, profiler, legacy_prefixes
+            runner, self._tokenizer, limits, folder.sampling, self._supports_batching, profiler, legacy_prefixes
         )
 
     def _open_cache_files(self) -> CacheFiles | None:
@@ -288,6 +292,17 @@ def reserved_cache_budget(instance: Instance, *, on_cpu: bool, fast_kernels: boo
     create = partial(RuntimeMemory, instance.model_card, instance.context_tokens, on_cpu=on_cpu, options=instance)
     memory, *followers = (create(tensor_slice=each, fast_kernels=fast_kernels) for each in instance.tensor_slices)
     return CacheBudget(memory, [shard.layers for shard in instance.shards], followers)
+
+
+def _verify_split(folder: loader.ModelDirectory, instance: Instance) -> bool:
+    """Check this very split, since placement may have had no check or another mlx-lm. Return whether it can batch."""
+    from exo_cli.engine.inference.mlx.stages.split_check import verify_split
+
+    try:
+        return verify_split(folder.config, [shard.layers for shard in instance.shards])
+    except EngineError as error:
+        starts = ", ".join(str(shard.start_layer) for shard in instance.shards[1:])
+        raise EngineError(f"{folder.path.name} cannot be split at layer {starts}: {error}", error.code) from error
 
 
 def _check_layer_count(folder: loader.ModelDirectory, n_layers: int) -> None:

@@ -27,6 +27,7 @@ from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance, split_counts
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.engines import engine_profile
@@ -331,7 +332,7 @@ class InstanceHandlers:
             has_secret=has_secret,
             capability=params.get("capability"),
         )
-        await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
+        requested = await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
         unmeasured = await self._measure_nodes(requested, params)
         command = select_context(state := self._node.state, requested)
         if name.startswith("/") and (existing := find_existing_instance(state, command)):
@@ -374,20 +375,28 @@ class InstanceHandlers:
             item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
         return respond(item)
 
-    async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> None:
-        """Refuse models that the mlx engine cannot load, unless the command would not create an instance anyway."""
+    async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
+        """Refuse models that the mlx engine cannot load, unless the command would not create an instance anyway.
+
+        Return the command with the cuts and sizes that the check found.
+        """
         if command.engine != "mlx":
-            return
+            return command
         sized = select_context(state := self._node.state, command)
-        if find_existing_instance(state, sized) or isinstance(plan_with_evictions(state, sized)[1], Rejection):
-            return
+        if find_existing_instance(state, sized):
+            return command
+        rejection = plan_with_evictions(state, sized)[1]
+        # The measured sizes may fit where the estimates do not.
+        if isinstance(rejection, Rejection) and not needs_split_check(command.model_card.family):
+            return command
         try:
-            for card in (command.model_card, command.draft):
-                if isinstance(card, ModelCard):
-                    await self._node.store.check_model(card)
+            command = command.model_copy(update={"model_card": await self._node.store.check_model(command.model_card)})
+            if isinstance(command.draft, ModelCard):
+                await self._node.store.check_model(command.draft)
         except UnavailableError:
             if client_retries:
                 raise
+        return command
 
     async def _measure_nodes(self, command: PlaceInstance, params: rpc.PlaceParams) -> list[str]:
         """Measure the nodes whose speed matters, and return the names of those that remain unmeasured."""

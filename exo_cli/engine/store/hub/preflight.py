@@ -15,6 +15,7 @@ from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_adapter_folder, is_
 from exo_cli.engine.system.files import read_json
 
 HEADERS_ONLY_FLAG = "--headers-only"
+SPLIT_REPORT_FLAG = "--split-report"
 _RUNNER_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _REFUSALS: dict[int, str] = {ExitCode.BAD_DATA: "bad_model", ExitCode.INFEASIBLE: "unsupported_model"}
 _CHECK_TIMEOUT_SECONDS = 120.0

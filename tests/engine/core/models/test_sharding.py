@@ -4,6 +4,7 @@ import pytest
 
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.sharding import tensor_parallel_sizes
+from exo_cli.engine.core.models.split_report import SplitReport
 from exo_cli.engine.core.placement.feasibility import validate_sharding
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.tiny_architectures import ALL_CONFIGS, CONFIGS
@@ -23,16 +24,29 @@ def test_supported_splits_are_accepted(name):
     assert (validate(make_card(name), "tensor", 2) is None) == (name not in {"gemma4", "nemotron_h", "qwen3_next"})
 
 
-def test_shared_indexers_allow_only_tensor_parallelism():
-    card = card_from_config("a/b", ALL_CONFIGS["glm_moe_dsa"] | {"index_topk_freq": 2}, 1 << 20)
-    assert "attention indexers" in validate(card, "pipeline", 2)
-    assert validate(card, "tensor", 2) is None
+def test_split_report_limits_only_pipelines():
+    refused, limited = (
+        report.apply(make_card("glm_moe_dsa")) for report in (SplitReport(refusal="no"), SplitReport(cuts=(2,)))
+    )
+    assert validate(refused, "pipeline", 2).endswith("cannot be split by layer: no")
+    assert "at most 2 nodes" in validate(limited, "pipeline", 3)
+    assert (
+        validate(refused, "pipeline", 1) is validate(refused, "tensor", 2) is validate(limited, "pipeline", 2) is None
+    )
+
+
+@pytest.mark.parametrize(
+    ("family", "reason"), [("gemma4", "its layers share KV caches"), ("gpt2", "does not support pipeline sharding")]
+)
+def test_logged_refusals_keep_their_reason(family, reason):
+    card = make_card("gemma4").model_copy(update={"family": family})
+    assert validate(card, "pipeline", 2) is None
+    assert reason in validate(card.model_copy(update={"splittable": False}), "pipeline", 2)
 
 
 @pytest.mark.parametrize(
     ("name", "strategy", "n_nodes", "reason"),
     [
-        ("gemma4_shared_kv", "pipeline", 2, "its layers share KV caches"),
         ("nemotron_h", "tensor", 2, "does not support tensor sharding"),
         ("step3p5", "tensor", 5, "too few heads or quantization groups for 5 nodes (at most 4)"),
     ],

@@ -42,3 +42,13 @@ def test_chunked_cache_that_dropped_positions_rewinds_by_checkpoint():
     store.fork(3, 1, 2)
     store.restore_checkpoint(3, 2)
     assert append(3, 20) == [0, 1, 20]
+
+
+def test_checkpoint_restores_a_cache_whose_state_is_read_only():
+    store = KVCacheStore(lambda: [import_model_module("deepseek_v41").LayerCache(4)])
+    store.fork(1, 0, 0)
+    store.get(1)[0].update_window(mx.ones((1, 3, 2)))
+    store.save_checkpoint(2, 1)
+    store.get(1)[0].update_window(mx.zeros((1, 5, 2)))
+    store.restore_checkpoint(1, 2)
+    assert (store.get(1)[0].offset, store.get(1)[0].window.tolist()) == (3, [[[1, 1]] * 3])

@@ -42,6 +42,9 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     async def resolve(_name):
         return card.model_copy(update={"commit": "c" * 40})
 
+    async def pass_check(checked):
+        return checked
+
     async def no_warning(_card):
         return None
 
@@ -51,7 +54,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         resolve=resolve,
         corruption_warning=no_warning,
         gguf_headers=no_warning,
-        check_model=no_warning,
+        check_model=pass_check,
     )
     options = SimpleNamespace(keep_alive_seconds=None)
     handlers = instances.InstanceHandlers(

@@ -92,6 +92,10 @@ def test_affinity_table_is_bounded_and_stores_only_hashes(state, choose, monkeyp
 # On-demand placement
 
 
+async def pass_check(card):
+    return card
+
+
 async def return_none(_card):
     return None
 
@@ -113,7 +117,7 @@ class FakeNode:
             resolve=self.resolve,
             corruption_warning=return_none,
             gguf_headers=return_none,
-            check_model=return_none,
+            check_model=pass_check,
         )
         self.events, self.clients = events, []
 

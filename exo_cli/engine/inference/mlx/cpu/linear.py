@@ -91,6 +91,8 @@ class ModuleMatmul:
 
     def gather_matmul(self, x: mx.array, indices: mx.array) -> mx.array:
         """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [..., 1, O]."""
+        if indices.shape[:-1] != x.shape[:-3]:  # DeepSeek V4.1 has one row of indices for all positions.
+            indices = mx.broadcast_to(indices, np.broadcast_shapes(indices.shape, x.shape[:-2]))
         top_k = indices.shape[-1] if x.shape[-3] == 1 else 1  # The experts of a position share its input.
         inputs = mx.broadcast_to(x.astype(mx.float32), (*indices.shape[:-1], *x.shape[-3:]))
         out = gather_matmul(

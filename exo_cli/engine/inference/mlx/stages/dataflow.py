@@ -87,7 +87,7 @@ def probing(model: Any) -> Iterator[PromptCache]:
             if isinstance(value, mx.array) and not name.startswith("_"):
                 module[name] = create_zeros_like(value, PROBE_DTYPE)
     try:
-        with patches.using_originals():
+        with patches.using_originals(), patches.replace_temporarily(mx, "async_eval", lambda *_arrays: None):
             yield list(import_model_module("cache").make_prompt_cache(model))
     finally:
         for module, children, attributes in saved:

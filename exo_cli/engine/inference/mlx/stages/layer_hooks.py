@@ -41,3 +41,6 @@ class _HookedLayer:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._layer, name)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._layer

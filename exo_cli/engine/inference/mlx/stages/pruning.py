@@ -25,6 +25,9 @@ class RemoteModule:
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_module"), name)
 
+    def __contains__(self, name: str) -> bool:
+        return name in self._module
+
 
 def prune_layers(model: Any, kept: range) -> None:
     """Replace the decoder layers outside `kept`."""

@@ -39,7 +39,8 @@ class Model(nn.Module):
         expanded = mx.expand_dims(x, (-2, -3))
         unaligned = self.unaligned(x[..., :90])
         experts = self.experts(expanded, ids % 5)
-        return [self.large(x), unaligned, self.embed.as_linear(x), self.embed(ids), experts, self.tied(x)]
+        shared = self.experts(expanded.reshape(-1, 1, 1, 192), mx.array([[3, 1]]))  # Indices for all positions
+        return [self.large(x), unaligned, self.embed.as_linear(x), self.embed(ids), experts, shared, self.tied(x)]
 
 def evaluate(model, inputs):
     return [[[out.shape, out.reshape(-1).tolist()] for out in model(*args)] for args in inputs]

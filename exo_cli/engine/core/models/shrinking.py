@@ -1,0 +1,53 @@
+"""Shrink a config to a model that runs in moments, yet has every layer and every connection between layers.
+
+Widths and head counts are divided by one factor, which keeps the ratios between them. Windows and sparse selections
+become shorter than a test prompt, because state that layers share only at long contexts would otherwise stay hidden.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from exo_cli.engine.core.models.model_config import Config
+
+N_TOKENS = 64
+"""Test prompts may use this many tokens. The vocabulary stays whole, because some models index it by constants."""
+_MIN_HIDDEN_SIZE, _HIDDEN_SIZE_STEP = 64, 16
+_DIVIDED = re.compile(
+    r"(hidden|intermediate|latent)_(size|dim)$|_(lora_rank|lowrank|expert_dim|ff_dim|embed_dim)$"
+    r"|^(d_model|model_dim|block_dim|conv_dim|n_embd|n_inner|lru_width|mamba_d_ssm)$"
+    r"|(^|_)(n|num)_(\w+_)?heads?(_in_group)?$|^(num_attention|mamba_n|n)_groups$"
+)
+_LIMITS = {
+    r"vocab_size_(per_layer_input|base)$": N_TOKENS,
+    r"^ngram_vocab_size_ratio$|^topk_group$": 1,
+    r"experts_per_tok|^moe_(top_?)?k$|^top_k_experts$|^n_group$|^num_expert_group$": 2,
+    r"(^|_)(n|num)_(routed_|local_)?experts$|^zero_expert_num$": 8,
+    r"(candidate|sparse)_block_size$|_blocks$|^index_(kpool|block|keep)$": 2,
+    r"window(_size)?$|^attention_chunk_size$|^index_topk$|^indexer_budget$|^compress_ratios$": 8,
+}
+"""Upper limits, by pattern of key. The first match applies."""
+_KEPT = {"deepseek_v4": "compress_ratios"}
+"""By `model_type`: a size that selects the kind of a layer."""
+
+
+def iter_shrunken_configs(config: Config, hidden_size: int) -> Iterator[Config]:
+    """Yield smaller versions of a config, the smallest first. A model may reject some, for sizes that must match."""
+    kept = {key: value for key, value in config.items() if key == _KEPT.get(config["model_type"])}
+    for size in (*range(_MIN_HIDDEN_SIZE, hidden_size, _HIDDEN_SIZE_STEP), hidden_size):
+        if hidden_size % size == 0:
+            yield _shrink("", config, hidden_size // size) | kept
+
+
+def _shrink(key: str, value: Any, factor: int) -> Any:
+    if isinstance(value, Mapping):
+        fields: Mapping[str, Any] = value
+        return {name: _shrink(name, item, factor) for name, item in fields.items()}
+    if isinstance(value, list):
+        items: list[Any] = value
+        return [_shrink(key, item, factor) for item in items]
+    if type(value) is not int or value <= 0:
+        return value
+    if _DIVIDED.search(key):
+        return max(1, value // factor)
+    return next((min(value, limit) for pattern, limit in _LIMITS.items() if re.search(pattern, key)), value)

@@ -1,0 +1,61 @@
+"""What building a model reveals beyond its config: where a pipeline can cut it, and the memory of each layer."""
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.layout import AttentionSpec, LayerSpec, ModelLayout, Size
+
+
+class MeasuredLayer(FrozenModel):
+    """A layer's loaded weights and cache. `kv_size` counts the elements per position of all heads together."""
+
+    weight_bytes: Size
+    kv_size: Size = 0
+    window: Size | None = None
+    expanded_size: Size = 0
+    conv_size: Size = 0
+    state_size: Size = 0
+
+
+class SplitReport(FrozenModel):
+    """The result of checking a model. `outer_bytes` are its weights outside the layers."""
+
+    cuts: tuple[int, ...] = ()
+    refusal: str | None = None
+    layers: tuple[MeasuredLayer, ...] = ()
+    outer_bytes: Size = 0
+
+    def apply(self, card: ModelCard) -> ModelCard:
+        """Return the card with the cuts or the refusal, and with measured sizes in the place of estimates."""
+        update: dict[str, object] = {"splittable": self.refusal is None, "split_refusal": self.refusal}
+        if self.refusal is None and len(self.cuts) < card.n_layers - 1:
+            update["cuts"] = self.cuts
+        if card.layout is not None and len(self.layers) == card.n_layers:
+            layer_bytes = sum(layer.weight_bytes for layer in self.layers)
+            if layer_bytes + self.outer_bytes > card.weight_bytes:
+                update["loaded_bytes"] = layer_bytes + self.outer_bytes
+            pairs = zip(card.layout.layers, self.layers, strict=True)
+            update["layout"] = ModelLayout.from_layers([_correct_layer(card, *pair) for pair in pairs])
+        return card.model_copy(update=update)
+
+
+def _correct_layer(card: ModelCard, estimate: LayerSpec, measured: MeasuredLayer) -> LayerSpec:
+    update: dict[str, object] = {
+        name: size * measured.weight_bytes // max(1, estimate.weight_bytes)
+        for name, size in estimate
+        if name.endswith("_bytes")
+    }
+    update["weight_bytes"] = measured.weight_bytes
+    if card.family not in ARCHITECTURES:  # The caches of the others are known in more detail.
+        attention = AttentionSpec(
+            n_heads=card.n_heads,
+            n_kv_heads=1,
+            kv_size=measured.kv_size,
+            window=measured.window,
+            expanded_size=measured.expanded_size,
+        )
+        # A layer without any cache may attend to that of another.
+        is_recurrent = not measured.kv_size and measured.conv_size + measured.state_size > 0
+        update["attention"] = None if is_recurrent else attention
+        update |= {"conv_size": measured.conv_size, "state_size": measured.state_size}
+    return estimate.model_copy(update=update)

@@ -1,0 +1,183 @@
+"""Find and verify the splits of a model, by comparing whole and split runs of a shrunken copy on the CPU.
+
+Each stage runs all steps before the next stage runs any. State that layers share outside the frames and their own
+caches, even in a global variable, is therefore stale and spoils the result.
+"""
+
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import pairwise
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.core.cards import card_from_config
+from exo_cli.engine.core.models.model_config import Config
+from exo_cli.engine.core.models.shrinking import N_TOKENS
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.batching_check import decodes_batches_correctly
+from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state
+from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage, StageSpec, prune_to_stage
+from exo_cli.engine.inference.mlx.stages.dataflow import get_dataflow
+from exo_cli.engine.inference.mlx.stages.partial_pass import Arrays, PartialPass
+from exo_cli.engine.inference.mlx.stages.shrunken_model import ShrunkenModel
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+_SINGLE_STEPS = ((1, 13), (1, 6), (1, 1), (1, 1))
+"""The token shapes of two prefill chunks and two decode steps."""
+_BATCH_STEPS = ((1, 11), (1, 4), (2, 1), (2, 1), (1, 1))
+"""Two prompts, which decode together until the first leaves."""
+_TOLERANCE = 1e-4
+"""The largest error, relative to the largest value. A correct split repeats the same operations in float32."""
+_Forward = Callable[[Any, PromptCache], Any]
+
+
+def find_cuts(config: Config) -> list[int]:
+    """Return the layers, other than the first, with which a stage can start.
+
+    Raises:
+        EngineError: There is none. The message gives the reason.
+    """
+    with _checking():
+        shrunken = ShrunkenModel(config)
+        if not (cuts := _list_cuts(shrunken.build())):
+            raise EngineError("its layers share state that cannot be sent between nodes", "unsupported_model")
+        n_layers = card_from_config("model", config, 0).n_layers
+        sample = {min(cuts, key=lambda cut: abs(3 * cut - thirds * n_layers)) for thirds in (1, 2)}
+        _verify_logits(shrunken, [0, *sorted(sample), n_layers])
+        return cuts
+
+
+def verify_split(config: Config, layers: Sequence[range]) -> bool:
+    """Check the pipeline whose ranks have `layers`, and return whether it can also decode in batches.
+
+    Raises:
+        EngineError: It computes other logits than the whole model. The message gives the reason.
+    """
+    with _checking():
+        shrunken, boundaries = ShrunkenModel(config), [0, *(each.stop for each in layers)]
+        whole, stages = _verify_logits(shrunken, boundaries)
+        runner = LocalModelRunner(whole)
+        try:
+            return (
+                runner.kv_caches.supports_batching()
+                and decodes_batches_correctly(runner)
+                and _computes_same_logits(whole, stages, _run_batched, _BATCH_STEPS)
+            )
+        except Exception:  # Whatever the model raises, it still serves one request at a time.
+            return False
+
+
+@contextmanager
+def _checking() -> Iterator[None]:
+    """Compute on the CPU, because GPU kernels require real head sizes, and turn any failure into a reason."""
+    mx.disable_compile()  # On a CPU, it runs a C++ compiler.
+    try:
+        with mx.stream(mx.cpu):
+            yield
+    except EngineError as error:
+        raise EngineError(str(error), "unsupported_model") from error
+    except Exception as error:  # A model fails in any way on a stage that lacks something.
+        raise EngineError(f"a trial split fails with {type(error).__name__}: {error}", "unsupported_model") from error
+    finally:
+        if device.on_gpu():
+            mx.enable_compile()
+
+
+def _list_cuts(model: Any) -> list[int]:
+    """Work backward: a cut is valid if the layers up to the next valid one reproduce their outputs from its frames."""
+    dataflow, tokens = get_dataflow(model), _create_tokens(_SINGLE_STEPS)
+    n_layers, new_cache = len(dataflow.layers), _create_black_box(model).new_cache
+    live = [[], *(dataflow.list_live(cut) for cut in range(1, n_layers + 1))]
+    whole = PartialPass(model, range(n_layers), [], list({each for activations in live for each in activations}))
+    expected = _run_single(lambda x, cache: whole.run_layers(x, cache, {}), new_cache, tokens)
+
+    def reproduces_outputs(start: int, end: int) -> bool:
+        segment, cache = PartialPass(model, range(start, end), live[start], live[end]), new_cache()
+        for step_tokens, reference in zip(tokens, expected, strict=True):
+            incoming: Arrays = {each: copy.copy(reference[each]) for each in live[start]}
+            try:
+                actual = segment.run_layers(mx.zeros_like(step_tokens) if start else step_tokens, cache, incoming)
+                if not all(_is_close(actual[each], reference[each]) for each in live[end] if each not in incoming):
+                    return False
+            except Exception:  # A layer fails in any way without the state that it expects.
+                return False
+        return True
+
+    def overwrite_hidden_state(start: int, end: int) -> None:
+        """Leave the state of a single token, lazily. Stale indexes into a longer context would corrupt memory."""
+        incoming = {each: copy.copy(expected[-1][each]) for each in live[start]}
+        PartialPass(model, range(start, end), live[start], []).run_layers(tokens[-1], new_cache(), incoming)
+
+    boundaries = [n_layers]
+    overwrite_hidden_state(0, n_layers)
+    for cut in reversed(range(n_layers)):
+        end = boundaries[0]
+        if is_valid := reproduces_outputs(cut, end):
+            boundaries.insert(0, cut)
+        overwrite_hidden_state(cut if is_valid else 0, end)
+    return boundaries[1:-1] if boundaries[0] == 0 else []
+
+
+def _verify_logits(shrunken: ShrunkenModel, boundaries: Sequence[int]) -> tuple[GenericModel, list[Stage]]:
+    """Return the whole model and its stages, each pruned as on its own rank. Raises EngineError if they disagree."""
+    whole, stages = _create_black_box(model := shrunken.build()), []
+    if len(model.layers) != boundaries[-1]:
+        raise EngineError(f"it has {len(model.layers)} layers, not {boundaries[-1]}", "unsupported_model")
+    for start, end in pairwise(boundaries):
+        prune_to_stage(model := shrunken.build(), spec := StageSpec(range(start, end), is_first_rank=start == 0))
+        stages.append(Stage(model, spec))
+    if not _computes_same_logits(whole, stages, _run_single, _SINGLE_STEPS):
+        raise EngineError("a trial split changes its output", "unsupported_model")
+    return whole, stages
+
+
+def _computes_same_logits(
+    whole: GenericModel, stages: Sequence[Stage], run: Callable[..., list[Any]], steps: Sequence[tuple[int, int]]
+) -> bool:
+    frames = tokens = _create_tokens(steps)
+    expected = run(whole.forward_tokens, whole.new_cache, tokens)
+    for stage in stages:
+        frames = run(stage.forward_tokens if stage is stages[0] else stage.forward_hidden, stage.new_cache, frames)
+    pairs = zip(frames, expected, strict=True)
+    return all(_is_close(stages[0].compute_logits(frame), whole.compute_logits(logits)) for frame, logits in pairs)
+
+
+def _run_single(forward: _Forward, new_cache: Callable[[], PromptCache], inputs: Sequence[mx.array]) -> list[Any]:
+    cache = new_cache()
+    return [_run_step(forward, x, cache) for x in inputs]
+
+
+def _run_batched(forward: _Forward, new_cache: Callable[[], PromptCache], inputs: Sequence[mx.array]) -> list[Any]:
+    store, outputs = KVCacheStore(new_cache), []
+    for x in inputs:
+        if x.shape[1] > 1:
+            store.fork(1, 0, 0)
+            outputs.append(_run_step(forward, x, store.get(1)))
+            store.add_to_batch(1, 1, 0)
+            continue
+        if len(x) < store.batch_size(0):
+            store.remove_from_batch(0, 0, 0)
+        outputs.append(_run_step(forward, x, store.batch_cache(0)))
+    return outputs
+
+
+def _run_step(forward: _Forward, x: mx.array, cache: PromptCache) -> Any:
+    output = forward(x, cache)
+    mx.eval(output, cache_state(cache))
+    return output
+
+
+def _create_black_box(model: Any) -> GenericModel:
+    return GenericModel(model, import_model_module("cache").make_prompt_cache)
+
+
+def _create_tokens(steps: Sequence[tuple[int, int]]) -> list[mx.array]:
+    return [mx.random.randint(1, N_TOKENS, shape, key=mx.random.key(seed)) for seed, shape in enumerate(steps)]
+
+
+def _is_close(actual: mx.array, expected: mx.array) -> bool:
+    limit = _TOLERANCE * mx.where(mx.isinf(expected), 0, mx.abs(expected)).max()  # A model may mask some logits.
+    return actual.shape == expected.shape and bool(mx.all((actual == expected) | (mx.abs(actual - expected) <= limit)))

@@ -1,0 +1,82 @@
+"""Every model type in pipelines of two and three, and real GPT-2 weights on two nodes."""
+
+import mlx.core as mx
+import pytest
+from huggingface_hub import snapshot_download
+
+from exo_cli.engine.core.models.architectures import VLM_ARCHITECTURES
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx_lm_imports import build_model
+from tests.e2e.cluster import wait_until
+from tests.engine.inference.local_pipeline import assert_splits_match, check_card
+from tests.support.split_architectures import list_mlx_lm_types, write_model
+
+UNLOADABLE = {"olmo"}
+REFUSED = {"iquestloopcoder": "each of its layers once", "bitnet": "its forward pass fails", "muse_spark": "fails"}
+"""The last two have kernels only for Metal."""
+SPLITTABLE = sorted({*list_mlx_lm_types()} - UNLOADABLE - REFUSED.keys())
+
+
+@pytest.fixture(autouse=True)
+def _without_compiler():
+    mx.disable_compile()
+
+
+def test_coverage(record_metric):
+    record_metric("mlx-lm types in the sweep", f"{len(SPLITTABLE)} of {len(list_mlx_lm_types())}", ">= 120")
+    assert len(SPLITTABLE) >= 120
+
+
+@pytest.mark.parametrize("model_type", [*SPLITTABLE, *VLM_ARCHITECTURES])
+def test_pipelines_match_the_unsplit_model(tmp_path, model_type):
+    card = check_card(path := write_model(tmp_path / "model", model_type))
+    assert card.split_refusal is None
+    assert_splits_match(path, card, 2, 3)
+
+
+@pytest.mark.parametrize("model_type", REFUSED)
+def test_others_are_refused_without_their_weights(tmp_path, model_type):
+    card = check_card(write_model(tmp_path / "model", model_type))
+    assert card.splittable is False
+    assert REFUSED[model_type] in card.split_refusal
+
+
+@pytest.mark.parametrize("model_type", sorted(UNLOADABLE))
+def test_unloadable_types_are_refused_by_name(model_type):
+    with pytest.raises(EngineError, match=model_type):
+        build_model({"model_type": model_type})
+
+
+@pytest.fixture
+def pair(new_home):
+    first, second = new_home(), new_home()
+    first.start(name="first")
+    second.start(name="second", peer=first)
+    wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes", 120)
+    return first, second
+
+
+def answer_split_and_whole(pair, model, prompts):
+    """Return the greedy answers of a pipeline and of one node. Later prompts reuse the prefix cache."""
+    answers = []
+    for options in (("--min-nodes", 2), ("--nodes", "first")):
+        instance = pair[0].exo("place", model, *options, "-o", "json", seconds=600).ok().item
+        chat = ("chat", "--max-tokens", 12, "--temperature", 0)
+        answers.append([pair[1].exo(*chat, prompt, seconds=300).ok().out for prompt in prompts])
+        pair[0].delete(instance["instance_id"])
+    return answers
+
+
+@pytest.mark.parametrize("model_type", ["deepseek_v41", "kimi_k3", "minimax_m3_vl", "gemma4", *VLM_ARCHITECTURES])
+def test_two_nodes_answer_like_one(pair, tmp_path, model_type):
+    prompts = ["one two three four", "one two three five", "one two three four"]
+    split, whole = answer_split_and_whole(pair, write_model(tmp_path / "model", model_type), prompts)
+    assert split == whole
+    assert split[0] == split[2] != ""
+
+
+def test_real_gpt2_on_two_nodes(pair):
+    folder = snapshot_download("openai-community/gpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    split, whole = answer_split_and_whole(pair, folder, ["Monday, Tuesday, Wednesday,"])
+    print(split)
+    assert split == whole
