@@ -67,7 +67,11 @@ class DraftCosts:
         samples.append(WindowCost(seconds / step_seconds, min(seconds, stage_seconds) / step_seconds))
         self._expiry[length] = self._n_passes + _EXPIRY_PASSES
         self._count_pass()
-        return median_low(samples).latency if len(samples) >= _MIN_SAMPLES else min(samples[0].latency, length + 1)
+        return (
+            median_low(each.latency for each in samples)
+            if len(samples) >= _MIN_SAMPLES
+            else min(samples[0].latency, length + 1)
+        )
 
     def record_draft_token(self, seconds: float) -> None:
         """Record the time that the draft model took per token."""
@@ -84,14 +88,23 @@ class DraftCosts:
         """
         if len(self._step_seconds) < _MIN_SAMPLES:
             return {}
-        measured = {length: median_low(each) for length, each in self._windows.items() if len(each) >= _MIN_SAMPLES}
+        measured = {
+            length: WindowCost(*map(median_low, zip(*samples, strict=True)))
+            for length, samples in self._windows.items()
+            if len(samples) >= _MIN_SAMPLES
+        }
         latencies = {1: _UNMEASURED_COST}
-        for length in _DRAFT_LENGTHS if measured else ():
-            _, nearest = min((abs(other - length), other) for other in measured)
-            latencies[length] = 1 + max(0.0, measured[nearest].latency - 1) * length / nearest
-        if explore:
+        if measured:
+            per_token = max(0.0, min((cost.latency - 1) / length for length, cost in measured.items()))
+            latencies = {length: 1 + per_token * length for length in _DRAFT_LENGTHS}
+        if explore and MAX_DRAFT_TOKENS not in measured:
             latencies[MAX_DRAFT_TOKENS] = _UNMEASURED_COST
-        return {length: WindowCost(latency, latency) for length, latency in latencies.items()} | measured
+        costs = {length: WindowCost(latency, latency) for length, latency in latencies.items()}
+        for length, cost in measured.items():
+            # A length that looks expensive gets one more try, in case a compilation and a pause were its only samples.
+            latency = cost.latency if len(self._windows[length]) > _MIN_SAMPLES else latencies[length]
+            costs[length] = WindowCost(latency, latency * (cost.stage / cost.latency))
+        return costs
 
     def _count_pass(self) -> None:
         self._n_passes += 1

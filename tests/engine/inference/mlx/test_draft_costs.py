@@ -72,6 +72,11 @@ def test_first_pass_is_ignored_and_another_context_is_measured_again():
     for seconds in (30, 0.75):
         costs.record_window(1, seconds, 0.5)
     assert costs.estimate_windows(explore=False) == {1: (1.5, 1), 3: (2.5, 2.5), 7: (4.5, 4.5)}
+    for _ in range(2):
+        costs.record_window(7, 0.9375, 0.5)
+    assert costs.estimate_windows(explore=False)[1].latency == 1.125, "the longer draft suggests another try"
+    costs.record_window(1, 0.75, 0.5)
+    assert costs.estimate_windows(explore=False)[1].latency == 1.5
     costs.advance(30_000, 0)
     assert costs.estimate_windows(explore=True) == {}
 
