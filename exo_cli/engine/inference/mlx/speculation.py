@@ -28,6 +28,10 @@ _LEARNING_RATE = 0.08
 _LOOKUP_PRIORS = (0.0, 0.1, 0.2, 0.4, 0.55, 0.7, 0.8, 0.85, 0.93)
 """The initial acceptance rate by the length of the matched n-gram. Longer matches share the last entry."""
 _MAX_NGRAM_TOKENS = 32
+_EDIT_TOKENS = 8
+"""After a match of this length ends, the text may resume within as many tokens, as when a name is replaced."""
+_RESUMED_MATCH_TOKENS = 6
+"""The match length that such a resumption counts as."""
 _MODEL_PRIOR = 0.75
 _PROBE_INTERVAL_TOKENS = 48
 """How often a draft model that has backed off is tried again."""
@@ -59,7 +63,7 @@ class PromptLookup:
         # With one character per token, `str.rfind` does the search and no index is needed.
         self._text = "".join(chr(token % sys.maxunicode) for token in tokens)
         self._rates = list(_LOOKUP_PRIORS)
-        self.n_correct = 0
+        self.n_correct = self._match_length = self._match_end = self._resume_start = self._resume_deadline = 0
         self._find_match()
 
     def append(self, token: int) -> None:
@@ -69,7 +73,13 @@ class PromptLookup:
         self._rates[self._bucket(0)] += _LEARNING_RATE * (is_correct - self._rates[self._bucket(0)])
         self.tokens.append(token)
         self._text += chr(token % sys.maxunicode)
-        self._find_match()
+        if is_correct:
+            self._match_length, self._match_end = self._match_length + 1, self._match_end + 1
+        else:
+            if self._match_length >= _EDIT_TOKENS:
+                self._resume_start, self._resume_deadline = self._match_end, len(self.tokens) + _EDIT_TOKENS
+            self._find_match()
+        self._resume_match()
 
     def acceptance_rates(self, length: int = MAX_DRAFT_TOKENS) -> list[float]:
         """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
@@ -88,6 +98,13 @@ class PromptLookup:
             if (start := self._text.rfind(self._text[-length:], 0, self._match_end)) < 0:
                 break
             self._match_length, self._match_end = length, start + length
+
+    def _resume_match(self) -> None:
+        """Prefer the place where the last long match ended, if the latest token occurs there."""
+        if len(self.tokens) < self._resume_deadline and self._match_length < _RESUMED_MATCH_TOKENS:
+            end = min(self._resume_start + _EDIT_TOKENS, len(self._text) - 1)
+            if (index := self._text.find(self._text[-1], self._resume_start, end)) >= 0:
+                self._match_length, self._match_end, self._resume_deadline = _RESUMED_MATCH_TOKENS, index + 1, 0
 
 
 class Drafter:

@@ -157,6 +157,15 @@ def test_lookup_continues_the_longest_match():
     assert PromptLookup([1]).acceptance_rates()[0] == 0
 
 
+@pytest.mark.parametrize("edit", [[90], [90, 91, 10], [11]], ids=["replacement", "insertion", "deletion"])
+def test_lookup_resumes_after_an_edit(edit):
+    lookup = PromptLookup([*range(20), 11, 77, 10, 77])
+    for token in [*range(10), *edit, *([] if edit == [11] else [11])]:
+        lookup.append(token)
+    assert lookup.propose(3) == [12, 13, 14]
+    assert lookup.acceptance_rates()[0] > 0.75
+
+
 def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
     request = Server(llama).submit(chat(max_tokens=900))
     drafter, drafts = Drafter(request, SpeculationConfig(FixedCosts(COSTS))), []
