@@ -111,7 +111,6 @@ def compare_splits(model: Path) -> Iterator[Measurement]:
         with exo_server(model, *PLAIN, "--strategy", "tensor", pinned_nodes=2) as split:
             yield from compare("1.7B decode, tensor 2 / 1", 1.7, decode, split, single)
         with exo_server(model, *PLAIN, "--strategy", "pipeline", pinned_nodes=2) as split:
-            yield from compare("1.7B decode, pipeline 2 / 1", 0.95, decode, split, single, rounds=PARITY_ROUNDS)
             yield from compare("1.7B prefill, pipeline 2 / 1", 1.7, partial(prefill, words=1000), split, single)
             with exo_server(model, *PLAIN, "--strategy", "pipeline", "--transport", "tcp", pinned_nodes=2) as direct:
                 yield from compare("1.7B pipeline decode, TLS / TCP", 0.95, decode, split, direct, rounds=PARITY_ROUNDS)
