@@ -46,7 +46,7 @@ PATCHES = {
     ),
     "kv_buffers": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.kv_buffers",
+        ".inference.mlx.cpu.kv_buffers .inference.mlx.snapshots",
         "Wraps `make_cache` and `update_and_fetch` to store float16, and advances caches through their private fields.",
     ),
     "encoder_attention": Patch(

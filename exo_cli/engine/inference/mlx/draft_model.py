@@ -11,7 +11,7 @@ from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state, select_checkpointed, trim_cache
 from exo_cli.engine.inference.mlx.model_runner import ModelAdapter, release_prefill_buffers
 from exo_cli.engine.inference.mlx.prefix_cache import MAX_GENERATION_SUFFIX_TOKENS, common_prefix_length
-from exo_cli.engine.inference.mlx.rollback import restore_snapshot
+from exo_cli.engine.inference.mlx.snapshots import restore_snapshot
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 _CHUNK_TOKENS = 256

@@ -4,79 +4,22 @@ Attention caches are trimmed. A recurrent state cannot be, so every rank returns
 pass, and rank 0 feeds the accepted tokens of that pass again. This treats the model as a black box.
 """
 
-import copy
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import cast
 
 import mlx.core as mx
 
 from exo_cli.engine.inference.mlx.hidden_states import HiddenStateLog
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
-
-if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 
 _MAX_MERGED_POSITIONS = 8
 """Up to this length, one forward pass is faster than two."""
 
 
-def restore_snapshot(leaves: Sequence[Any], snapshot: Sequence[Any]) -> None:
-    """Return leaf caches to a `copy.deepcopy` of them, which must not be used again."""
-    for leaf, saved in zip(leaves, snapshot, strict=True):
-        if hasattr(getattr(leaf, "cache", None), "overwrite"):  # Captured programs are linked to these buffers.
-            saved.cache = leaf.cache.overwrite(saved.cache)
-        leaf.__dict__ = vars(saved)
-
-
-def are_windows(leaves: Sequence[Any]) -> bool:
-    """Return whether all leaf caches are windows, which hold a whole forward pass until the next one."""
-    return all(type(leaf).__name__ in ("RotatingKVCache", "ChunkedKVCache") for leaf in leaves)
-
-
-def _trim_window(leaf: Any, count: int) -> None:
-    """Discard some, but not all, positions of the last forward pass."""
-    is_full = not leaf.is_trimmable()
-    leaf.trim(count)
-    if is_full:  # Otherwise the discarded positions would count as the oldest.
-        leaf.keys, leaf.values = leaf.keys[..., : leaf._idx, :], leaf.values[..., : leaf._idx, :]
-
-
-class SnapshotLog:
-    """One rank's snapshots of a sequence's windows and recurrent states, taken before tentative forward passes."""
-
-    def __init__(self) -> None:
-        self.snapshots: dict[int, list[Any]] = {}
-        self._position = 0
-
-    def record(self, leaves: Sequence[Any], length: int, n_tentative: int) -> None:
-        """Prepare for a pass of `length` positions, after which the last `n_tentative` may be discarded."""
-        start, self._position = self._position, self._position + length
-        oldest = self._position - n_tentative
-        if not are_windows(leaves):
-            oldest = max((position for position in (*self.snapshots, start) if position <= oldest), default=oldest)
-        self.snapshots = {position: saved for position, saved in self.snapshots.items() if position >= oldest}
-        if leaves and n_tentative and start >= oldest:
-            self.snapshots[start] = copy.deepcopy(list(leaves))
-
-    def rewind(self, leaves: Sequence[Any], count: int) -> int:
-        """Discard at least `count` tentative positions and return their number. All others become final."""
-        snapshots, self.snapshots, target = self.snapshots, {}, self._position - count
-        if are_windows(leaves):
-            position = min((position for position in snapshots if position >= target), default=self._position)
-        else:
-            position = target = max(position for position in snapshots if position <= target)
-        if position in snapshots:
-            restore_snapshot(leaves, snapshots[position])
-        for leaf in leaves if position > target else ():
-            _trim_window(leaf, position - target)
-        count, self._position = self._position - target, target
-        return count
-
-
 class BatchRunner:
     """Runs one decode batch from rank 0, and recomputes the accepted positions that a rollback has lost."""
 
-    def __init__(self, model_runner: "ModelRunner", batch: int, hidden_states: HiddenStateLog | None = None) -> None:
+    def __init__(self, model_runner: ModelRunner, batch: int, hidden_states: HiddenStateLog | None = None) -> None:
         self._model_runner, self._batch, self._hidden_states = model_runner, batch, hidden_states
         self._recent_tokens: list[int] = []
         self._lost_tokens: list[int] = []
@@ -87,7 +30,7 @@ class BatchRunner:
         """The number of positions that the next `decode` computes in addition to its own."""
         return len(self._lost_tokens)
 
-    def decode(self, tokens: mx.array, n_tentative: int = 0, rope_positions: mx.array | None = None) -> "LogitsFuture":
+    def decode(self, tokens: mx.array, n_tentative: int = 0, rope_positions: mx.array | None = None) -> LogitsFuture:
         """Start a step with tokens [B, 1], or [1, L] for a batch of one row. Its logits are [B * L, V].
 
         Args:
@@ -140,7 +83,7 @@ class BatchRunner:
 
     def _forward(
         self, tokens: mx.array, rope_positions: mx.array | None, n_tentative: int, n_recomputed: int
-    ) -> "LogitsFuture":
+    ) -> LogitsFuture:
         if rope_positions is not None:
             self._model_runner.set_image_inputs(ImageInputs(positions=rope_positions))
         return self._model_runner.decode(tokens, self._batch, n_tentative, n_recomputed)

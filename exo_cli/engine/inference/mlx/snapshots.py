@@ -1,0 +1,58 @@
+"""Each rank's part of a rollback: snapshots of sliding windows and recurrent states."""
+
+import copy
+from collections.abc import Sequence
+from typing import Any
+
+
+def restore_snapshot(leaves: Sequence[Any], snapshot: Sequence[Any]) -> None:
+    """Return leaf caches to a `copy.deepcopy` of them, which must not be used again."""
+    for leaf, saved in zip(leaves, snapshot, strict=True):
+        if hasattr(getattr(leaf, "cache", None), "overwrite"):  # Captured programs are linked to these buffers.
+            saved.cache = leaf.cache.overwrite(saved.cache)
+        leaf.__dict__ = vars(saved)
+
+
+def are_windows(leaves: Sequence[Any]) -> bool:
+    """Return whether all leaf caches are windows, which hold a whole forward pass until the next one."""
+    return all(type(leaf).__name__ in ("RotatingKVCache", "ChunkedKVCache") for leaf in leaves)
+
+
+def _trim_window(leaf: Any, count: int) -> None:
+    """Discard some, but not all, positions of the last forward pass."""
+    is_full = not leaf.is_trimmable()
+    leaf.trim(count)
+    if is_full:  # Otherwise the discarded positions would count as the oldest.
+        leaf.keys, leaf.values = leaf.keys[..., : leaf._idx, :], leaf.values[..., : leaf._idx, :]
+
+
+class SnapshotLog:
+    """One rank's snapshots of a sequence's windows and recurrent states, taken before tentative forward passes."""
+
+    def __init__(self) -> None:
+        self.snapshots: dict[int, list[Any]] = {}
+        self._position = 0
+
+    def record(self, leaves: Sequence[Any], length: int, n_tentative: int) -> None:
+        """Prepare for a pass of `length` positions, after which the last `n_tentative` may be discarded."""
+        start, self._position = self._position, self._position + length
+        oldest = self._position - n_tentative
+        if not are_windows(leaves):
+            oldest = max((position for position in (*self.snapshots, start) if position <= oldest), default=oldest)
+        self.snapshots = {position: saved for position, saved in self.snapshots.items() if position >= oldest}
+        if leaves and n_tentative and start >= oldest:
+            self.snapshots[start] = copy.deepcopy(list(leaves))
+
+    def rewind(self, leaves: Sequence[Any], count: int) -> int:
+        """Discard at least `count` tentative positions and return their number. All others become final."""
+        snapshots, self.snapshots, target = self.snapshots, {}, self._position - count
+        if are_windows(leaves):
+            position = min((position for position in snapshots if position >= target), default=self._position)
+        else:
+            position = target = max(position for position in snapshots if position <= target)
+        if position in snapshots:
+            restore_snapshot(leaves, snapshots[position])
+        for leaf in leaves if position > target else ():
+            _trim_window(leaf, position - target)
+        count, self._position = self._position - target, target
+        return count
