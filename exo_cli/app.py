@@ -375,6 +375,10 @@ def main(argv: list[str]) -> int:
     except ExoError as error:
         return _report_error(host, error)
     except Exception as error:
+        # Wheels may link system libraries that minimal images lack: pynng needs libatomic on aarch64.
+        if isinstance(error, ImportError) and (match := re.match(r"(lib\S+)\.so\.(\d+): cannot open", str(error))):
+            hint = f"sudo apt install {match[1].lower()}{match[2]}  # or your system's package for it"
+            return _report_error(host, FailedError(f"the system library {match[1]}.so.{match[2]} is missing", hint))
         return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
 
 

@@ -225,6 +225,18 @@ def test_internal_error_is_reported_when_crash_report_is_unwritable(exo, monkeyp
     assert "cannot write crash report" in outcome.err
 
 
+def test_missing_system_library_is_not_reported_as_a_bug(exo, monkeypatch):
+    def import_wheel(*_):
+        raise ImportError("libatomic.so.1: cannot open shared object file: No such file or directory")
+
+    monkeypatch.setattr(app_module, "run_command", import_wheel)
+    outcome = exo("runners")
+    assert outcome.code == 1
+    assert outcome.err.startswith(
+        "error: the system library libatomic.so.1 is missing\nhint: sudo apt install libatomic1 "
+    )
+
+
 def test_deleted_working_directory_exits_1(exo, monkeypatch, tmp_path):
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
