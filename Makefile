@@ -6,6 +6,7 @@
 #   PROMPT="..."                 the prompt for "make chat"
 #   SUITE=replay                 which tests/accept/*.py "make accept" runs; "sweeps" runs the cases that CI only samples
 #   TYPES="llama qwen3"          which architectures "make oracle" regenerates (default: all that have cases)
+#   CPUS="dotprod i8mm neon"     which CPUs "make test-arm" emulates (default: the first two)
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
 #   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b, 3b or all (default)
@@ -31,7 +32,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp ready chat test test-models test-long check size lock bench accept oracle docs sim soak clean
+.PHONY: help env llamacpp ready chat test test-models test-long test-arm check size lock bench accept oracle docs sim soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -40,6 +41,7 @@ help:
 	@echo "make test     run the quick tests"
 	@echo "make test-long  run the long and system tests"
 	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
+	@echo "make test-arm  run the kernel tests and a real model on emulated aarch64 CPUs"
 	@echo "make check    run all CI checks without installing system packages"
 	@echo "make size     print the change in source lines per package: make size BASE=main"
 	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
@@ -78,6 +80,13 @@ test-long: llamacpp
 test-models: llamacpp
 	@.venv/bin/pytest tests/models -q -rfEs --tb=short $(if $(MODELS),--models="$(MODELS)") \
 		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)") $(if $(SAMPLE),-m "not accept")
+
+KERNEL_TESTS = $(patsubst %,tests/engine/inference/mlx/cpu/test_%.py,\
+	attention cached_attention graph_primitives kernels panel_matmul recurrence thread_pool)
+
+test-arm: ready
+	@sh tools/arm.sh -m "not accept or model" $(KERNEL_TESTS) tests/accept/arm.py \
+		tests/engine/inference/mlx/parallel/test_transports.py::test_all_reduce_gives_every_rank_the_bits_of_numpy
 
 check:
 	@.ci/run --without-packages
