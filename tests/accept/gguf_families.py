@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 import gguf
@@ -22,6 +23,7 @@ from tests.models.nodes import Node, track_peak_memory
 from tests.oracle import gguf_cases, llama_cpp_tokenizer
 
 CHAT = ("chat", "--no-start", "--no-place", "--temperature", 0)
+END_OF_TEXT = 0
 MIB = 1 << 20
 REAL_VOCABULARIES = ("deepseek-coder", "deepseek-llm", "gpt-2", "llama-bpe", "llama-spm", "qwen2", "qwen35")
 
@@ -61,6 +63,7 @@ def exo(tmp_path_factory):
 )
 def test_two_nodes_match_transformers(tmp_path, exo, name, strategy):
     file, expected = gguf_cases.write_gguf(tmp_path, name), gguf_cases.load_expected(name)["top_logprobs"]
+    expected = list(takewhile(lambda step: step[0][0] != END_OF_TEXT, expected))
     instance = exo("place", file, "--min-nodes", 2, "--strategy", strategy, "--context", 128, "--timeout", "10m")
     try:
         answer = exo(*CHAT, "--max-tokens", len(expected), "--top-logprobs", 5, gguf_cases.PROMPT)
