@@ -1,5 +1,7 @@
 """Every model type in pipelines of two and three, and real GPT-2 weights on two nodes."""
 
+from pathlib import Path
+
 import mlx.core as mx
 import pytest
 from huggingface_hub import snapshot_download
@@ -75,8 +77,12 @@ def test_two_nodes_answer_like_one(pair, tmp_path, model_type):
     assert split[0] == split[2] != ""
 
 
-def test_real_gpt2_on_two_nodes(pair):
-    folder = snapshot_download("openai-community/gpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"])
+def test_real_gpt2_on_two_nodes(pair, tmp_path):
+    snapshot = snapshot_download("openai-community/gpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    (folder := tmp_path / "gpt2").mkdir()
+    for file in Path(snapshot).iterdir():
+        (folder / file.name).symlink_to(file)
+    (folder / "chat_template.jinja").write_text("{{ messages[-1].content }}")
     split, whole = answer_split_and_whole(pair, folder, ["Monday, Tuesday, Wednesday,"])
-    print(split)
     assert split == whole
+    assert "Thursday" in split[0]
