@@ -1,9 +1,10 @@
-"""An unencrypted all-reduce that runs inside a thread pool program, for tensor-parallel decode on CPUs.
+"""An all-reduce over TCP that runs inside a thread pool program, for tensor-parallel decode on CPUs.
 
 MLX's ring passes each all-reduce through several threads and needs 2 (N - 1) hops. This one stays on the calling thread
 and needs N - 1, because it gathers every rank's whole buffer.
 """
 
+import ctypes
 import errno
 import os
 import select
@@ -17,6 +18,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.inference.mlx.cpu.cipher_tasks import NativeCipher, load_openssl
 from exo_cli.engine.inference.mlx.cpu.graph.elementwise import plan_function
 from exo_cli.engine.inference.mlx.cpu.jit import Array, TaskFunction, aligned_zeros, buffer_address, compile_task
 from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, apply
@@ -171,19 +173,21 @@ class SocketAllReduce:
 
     def plan(self, buffer: Array) -> list[Array]:
         """Return the rounds of tasks that replace a contiguous vector with its sum."""
-        rank, size_bytes = self._rank, buffer.nbytes
+        rank = self._rank
         scratch = self._scratch(self._size << (buffer.size - 1).bit_length())
         parts = list(scratch[: self._size * buffer.size].reshape(self._size, -1))
         parts[rank] = buffer
-        state = buffer_address(self._status), self._outgoing.fileno(), self._incoming.fileno()
-        ends = [buffer_address(part) + size_bytes for part in parts]
-        gather = [
-            build_tasks(_compile_exchange(), *state, ends[source], ends[source - 1], size_bytes, self._spin_nanoseconds)
-            for source in range(rank, rank - self._size + 1, -1)
-        ]
+        hops = range(rank, rank - self._size + 1, -1)
+        gather = [tasks for source in hops for tasks in self._plan_hop(parts[source], parts[source - 1])]
         # The running sum starts in part 0 and moves to this rank's part, which is exact because addition commutes.
         sums = [(0, other) if other < rank else (rank, 0 if other == rank else other) for other in range(1, self._size)]
         return gather + [plan_function("Add", [parts[x], parts[y]], parts[x]) for x, y in sums]
+
+    def _plan_hop(self, source: Array, target: Array) -> list[Array]:
+        sockets = self._outgoing.fileno(), self._incoming.fileno()
+        ends = (buffer_address(part) + source.nbytes for part in (source, target))
+        arguments = buffer_address(self._status), *sockets, *ends, source.nbytes, self._spin_nanoseconds
+        return [build_tasks(_compile_exchange(), *arguments)]
 
     def finish(self) -> float:
         """Return the seconds spent exchanging data since the last call. Raises OSError if a sum is invalid."""
@@ -198,8 +202,34 @@ class SocketAllReduce:
         self._outgoing.close()
 
 
+class SealedAllReduce(SocketAllReduce):
+    """Sends the same messages as a `TensorChannel` for small vectors, so ranks need not agree on using it."""
+
+    def __init__(self, channel: tensor_channel.TensorChannel, library: ctypes.CDLL) -> None:
+        super().__init__(channel.rank, channel.size, channel.incoming, channel.outgoing)
+        self._sealer = NativeCipher(library, channel.sealer, seals=True)
+        self._opener = NativeCipher(library, channel.opener, seals=False)
+        self._messages = np.zeros((2, tensor_channel.MAX_GATHER_BYTES + tensor_channel.TAG_BYTES), np.uint8)
+
+    def is_efficient(self, size_bytes: int) -> bool:
+        return size_bytes <= tensor_channel.MAX_GATHER_BYTES
+
+    def _plan_hop(self, source: Array, target: Array) -> list[Array]:
+        sent, received = self._messages[:, : source.nbytes + tensor_channel.TAG_BYTES]
+        return [
+            self._sealer.plan(self._status, source, sent, source.nbytes),
+            *super()._plan_hop(sent, received),
+            self._opener.plan(self._status, received, target, source.nbytes),
+        ]
+
+
+@cache
+def _open_sealed(channel: tensor_channel.TensorChannel) -> SealedAllReduce | None:
+    return SealedAllReduce(channel, library) if (library := load_openssl()) else None
+
+
 class _AllSum(Operation):
-    """Sums a float32 array across a group: encrypted, directly if that is possible, or through MLX."""
+    """Sums a float32 array across a group: natively if that is possible, else through its channel."""
 
     is_collective = True
 
@@ -208,10 +238,10 @@ class _AllSum(Operation):
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         [x], [out] = inputs, outputs
-        if isinstance(self._group, tensor_channel.TensorChannel):
-            return [self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
         if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):
             return [plan_function("AsType", [x], out), *self._all_reduce.plan(out.reshape(-1))]
+        if isinstance(self._group, tensor_channel.TensorChannel):
+            return [self.finish, self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
 
         def sum_with_mlx() -> None:
             with rank_timer.waiting():
@@ -230,4 +260,6 @@ def all_sum(x: mx.array, *, group: Any, all_reduce: SocketAllReduce | None) -> m
     """Compute `mx.distributed.all_sum` as a native operation, so that ranks with and without a program match."""
     if x.dtype != mx.float32:
         return tensor_channel.all_sum(x, group=group)
+    if isinstance(group, tensor_channel.TensorChannel):
+        all_reduce = _open_sealed(group)
     return apply(_AllSum(all_reduce, group), [x], [(x.shape, x.dtype)])[0]

@@ -4,12 +4,11 @@ Each array is sealed with AES-256-GCM, under its connection's session key and wi
 same in records of 16 KiB, which takes three times as long for the megabytes of a prefill chunk.
 """
 
-import itertools
 import math
 import os
 import select
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import mlx.core as mx
@@ -26,7 +25,7 @@ from exo_cli.engine.system.resources import is_cpu_throttled
 _mlx_all_sum: Callable[..., mx.array] = patches.get_original(mx.distributed, "all_sum")
 MAX_GATHER_BYTES = 1 << 16
 """Up to this size, the number of hops matters more than the bytes sent."""
-_TAG_BYTES = 16
+TAG_BYTES, _NONCE_BYTES = 16, 12
 _NOTHING = memoryview(bytearray())
 
 
@@ -35,7 +34,7 @@ def select_spin_seconds() -> float:
     return 0.0 if is_cpu_throttled() else 0.005
 
 
-class _Cipher:
+class Cipher:
     """One direction of a connection. Nonces include the sender, because two ranks use one connection both ways."""
 
     def __init__(self, connection: ring_sockets.Connection, sender: int) -> None:
@@ -44,16 +43,21 @@ class _Cipher:
 
         assert connection.session_key is not None
         self._aead, self._invalid_tag = AESGCM(connection.session_key.key), InvalidTag
-        self._nonces: Iterator[bytes] = (count.to_bytes(12) for count in itertools.count(sender << 64))
+        self.key, self.nonce = connection.session_key, np.array([0, sender], "<u8")  # Only 12 bytes are used.
 
     def seal(self, data: memoryview) -> memoryview:
-        return memoryview(self._aead.encrypt(next(self._nonces), data, None))
+        return memoryview(self._aead.encrypt(self._take_nonce(), data, None))
 
     def open(self, sealed: memoryview) -> bytes:
         try:
-            return self._aead.decrypt(next(self._nonces), sealed, None)
+            return self._aead.decrypt(self._take_nonce(), sealed, None)
         except self._invalid_tag:
             raise ConnectionError("a message was altered, repeated or out of order") from None
+
+    def _take_nonce(self) -> bytes:
+        nonce = self.nonce.tobytes()[:_NONCE_BYTES]
+        self.nonce[0] += 1
+        return nonce
 
 
 class TensorChannel(Channel):
@@ -65,16 +69,16 @@ class TensorChannel(Channel):
         self, addresses: Sequence[str], rank: int, key: Secret, is_interrupted: Callable[[], bool] = lambda: False
     ) -> None:
         """Block until all ranks have proved that they hold `key`. Raises EngineError."""
-        self._rank, self._size, self._spin_seconds = rank, len(addresses), select_spin_seconds()
-        own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
+        self.rank, self.size, self._spin_seconds = rank, len(addresses), select_spin_seconds()
+        own, following = (split_ring_address(addresses[index % self.size]) for index in (rank, rank + 1))
         keys = derive_hop_keys(key, addresses, rank)
         try:
             with ring_sockets.listen(own) as listener:
                 incoming, outgoing = ring_sockets.connect_neighbors(
-                    listener, following, rank, self._size, keys, is_interrupted
+                    listener, following, rank, self.size, keys, is_interrupted
                 )
-            self._incoming, self._outgoing = incoming.socket, outgoing.socket
-            self._opener, self._sealer = _Cipher(incoming, (rank - 1) % self._size), _Cipher(outgoing, rank)
+            self.incoming, self.outgoing = incoming.socket, outgoing.socket
+            self.opener, self.sealer = Cipher(incoming, (rank - 1) % self.size), Cipher(outgoing, rank)
             self.all_agree(True)  # The planner starts the last rank only while all others are still connecting.
         except OSError as error:
             raise join_error(addresses, rank, error) from error
@@ -92,11 +96,11 @@ class TensorChannel(Channel):
     def all_agree(self, vote: bool) -> bool:
         n_votes = np.empty(1, np.float32)
         self.plan_all_reduce(np.array([vote], np.float32), n_votes)()
-        return bool(n_votes[0] == self._size)
+        return bool(n_votes[0] == self.size)
 
     def plan_all_reduce(self, x: NDArray[Any], out: NDArray[Any]) -> Callable[[], None]:
         """Return a function that sums every rank's contiguous float32 `x` into `out`, with equal bits on all."""
-        rank, size = self._rank, self._size
+        rank, size = self.rank, self.size
         if size > 2 and x.nbytes > MAX_GATHER_BYTES:
             return lambda: self._reduce_in_chunks(x, out)
         if size == 2:  # `out` can hold the other rank's vector.
@@ -117,13 +121,13 @@ class TensorChannel(Channel):
         return gather_and_sum
 
     def close(self) -> None:
-        self._incoming.close()
-        self._outgoing.close()
+        self.incoming.close()
+        self.outgoing.close()
 
     def _reduce_in_chunks(self, x: NDArray[Any], out: NDArray[Any]) -> None:
         """Reduce-scatter, then all-gather (Patarasuk and Yuan, 2009)."""
         out[:] = x
-        rank, size, chunks = self._rank, self._size, np.array_split(out, self._size)
+        rank, size, chunks = self.rank, self.size, np.array_split(out, self.size)
         with rank_timer.waiting():
             for step in range(2 * (size - 1)):
                 source, target = chunks[(rank - step) % size], chunks[(rank - step - 1) % size]
@@ -134,10 +138,10 @@ class TensorChannel(Channel):
 
     def _exchange(self, source: memoryview, target: memoryview) -> None:
         """Send `source` to the next rank and fill `target` from the previous one. Either may be empty."""
-        sealed = _as_bytes(np.empty(len(target) + _TAG_BYTES, np.uint8)) if target else _NOTHING
-        self._transfer(self._sealer.seal(source) if source else _NOTHING, sealed)
+        sealed = _as_bytes(np.empty(len(target) + TAG_BYTES, np.uint8)) if target else _NOTHING
+        self._transfer(self.sealer.seal(source) if source else _NOTHING, sealed)
         if target:
-            target[:] = self._opener.open(sealed)
+            target[:] = self.opener.open(sealed)
 
     def _transfer(self, source: memoryview, target: memoryview) -> None:
         """Send and receive together, since the ranks would deadlock on a buffer that is larger than the socket's."""
@@ -145,18 +149,18 @@ class TensorChannel(Channel):
             remaining = len(source) + len(target)
             if source:
                 try:  # noqa: SIM105  # `suppress` would add to every all-reduce.
-                    source = source[self._outgoing.send(source) :]
+                    source = source[self.outgoing.send(source) :]
                 except BlockingIOError:
                     pass
             if target:
                 try:
-                    if not (count := self._incoming.recv_into(target)):
+                    if not (count := self.incoming.recv_into(target)):
                         raise ConnectionResetError("the previous rank closed the connection")
                     target = target[count:]
                 except BlockingIOError:
                     pass
             if remaining == len(source) + len(target):
-                self._wait([self._incoming] if target else [], [self._outgoing] if source else [])
+                self._wait([self.incoming] if target else [], [self.outgoing] if source else [])
 
     def _wait(self, readers: list[Any], writers: list[Any]) -> None:
         deadline = time.monotonic() + self._spin_seconds

@@ -188,13 +188,42 @@ def test_tensor_channel_hides_arrays_and_rejects_a_repeated_message(own):
     first, last = connect_tensor_channels(2, own)
     array = mx.zeros(64, mx.int32)
     first.send([array], blocking=True)
-    select.select([last._incoming], [], [], 30)
-    on_the_wire = last._incoming.recv(1024, socket.MSG_PEEK)
+    select.select([last.incoming], [], [], 30)
+    on_the_wire = last.incoming.recv(1024, socket.MSG_PEEK)
     assert (len(on_the_wire), bytes(8) in on_the_wire) == (256 + 16, False)
     assert last.receive((64,), mx.int32).tolist() == array.tolist()
-    first._outgoing.send(on_the_wire)
+    first.outgoing.send(on_the_wire)
     with pytest.raises(ConnectionError, match="altered, repeated or out of order"):
         last.receive((64,), mx.int32)
+
+
+def prepare_sealed_sum(channel, buffer):
+    pytest.importorskip("llvmlite")
+    from exo_cli.engine.inference.mlx.cpu import all_reduce
+
+    if (library := all_reduce.load_openssl()) is None:
+        pytest.skip("this Python does not export OpenSSL")
+    return prepare_sum(all_reduce.SealedAllReduce(channel, library), buffer)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_native_cipher_sends_the_messages_of_the_channel(size, own):
+    channels, vectors = connect_tensor_channels(size, own), np.random.default_rng(0).random((size, 2048), np.float32)
+    sums = np.zeros_like(vectors)
+    steps = [prepare_sealed_sum(channels[0], sums[0])]
+    steps += [channels[rank].plan_all_reduce(vectors[rank], sums[rank]) for rank in range(1, size)]
+    for _ in range(2):
+        sums[0] = vectors[0]
+        on_all_ranks(size, lambda rank: steps[rank]())
+        assert (sums == vectors.sum(axis=0)).all()
+        assert on_all_ranks(size, lambda rank: channels[rank].all_agree(True)) == [True] * size
+
+
+def test_native_cipher_rejects_a_corrupt_message(own):
+    first, last = connect_tensor_channels(2, own)
+    last.outgoing.send(bytes(32 + 16))
+    with pytest.raises(OSError, match="Bad message"):
+        prepare_sealed_sum(first, np.zeros(8, np.float32))()
 
 
 def test_encrypted_all_reduce_fails_when_a_rank_exits(own):
