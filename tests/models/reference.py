@@ -52,8 +52,12 @@ def _load_float32(folder):
     return model
 
 
-def dequantized_logprobs(checkpoint, tensors, prompt, completion):
-    """Run mlx-lm in float32 on GGUF tensors decoded by the gguf package. `checkpoint` supplies only the config."""
+def dequantized_logprobs(checkpoint, tensors, prompt, completion, converted=None):
+    """Run mlx-lm in float32 on GGUF tensors decoded by the gguf package. `checkpoint` supplies only the config.
+
+    With the directory of a `converted` model, the Q6_K tensors have the values to which it requantized them.
+    """
+    requantized = load_model(converted, lazy=True)[0] if converted else None
     # GGUF interleaves the two RoPE halves of each head.
     model = llama.Model(llama.ModelArgs.from_dict(load_config(checkpoint) | {"rope_traditional": True}))
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, len(model.layers))
@@ -62,6 +66,8 @@ def dequantized_logprobs(checkpoint, tensors, prompt, completion):
             tensor = tensors[f"{names.get_name(path)}.weight"]
             if isinstance(module, nn.RMSNorm):
                 module.weight = mx.array(tensor.data)
+            elif converted and tensor.tensor_type.name == "Q6_K":
+                _replace_module(model, path, partial(_float32_weight, dict(requantized.named_modules())[path]))
             else:
                 _replace_module(model, path, partial(gguf.dequantize, np.asarray(tensor.data), tensor.tensor_type))
     return _score(model, prompt, completion)

@@ -15,6 +15,7 @@ from statistics import fmean
 import mlx.core as mx
 import pytest
 
+from exo_cli.engine.inference.mlx.gguf import convert_gguf
 from exo_cli.engine.runner.blas import blas_environment
 from tests.models import reference
 from tests.models.model_cache import REPOS
@@ -155,15 +156,16 @@ def is_linux_cpu(backends):
 
 
 @cache
-def exact_gguf_logprobs(model_cache, size, file, prompt, completion):
-    return reference.dequantized_logprobs(model_cache.checkpoint(size), model_cache.tensors(file), prompt, completion)
+def exact_gguf_logprobs(model_cache, size, file, prompt, completion, converted=None):
+    checkpoint, tensors = model_cache.checkpoint(size), model_cache.tensors(file)
+    return reference.dequantized_logprobs(checkpoint, tensors, prompt, completion, converted)
 
 
 def test_answer_is_correct(run):
     assert "Paris" in run.answer["text"]
 
 
-def test_logprobs_match_reference(case, run, model_cache, record_property):
+def test_logprobs_match_reference(case, run, model_cache, tmp_path, record_property):
     prompt = reference.tokenize_chat(model_cache.checkpoint(case.size), SYSTEM, QUESTION)
     assert run.answer["usage"]["prompt_tokens"] == len(prompt)
     steps = run.answer["logprobs"]["content"]
@@ -175,7 +177,9 @@ def test_logprobs_match_reference(case, run, model_cache, record_property):
     elif case.variant in TENSOR_TYPES:
         # Not llama.cpp: its 8-bit activations put it 0.7 nats from the exact result for the 1.7B Q4_K_M file.
         file = model_cache.gguf(case.size, "Q8_0") if case.variant == "split" else run.path
-        expected = exact_gguf_logprobs(model_cache, case.size, file, prompt, completion)
+        # Requantizing Q6_K alone costs the 135M model 0.07 nats, which only the int8 limit covers.
+        converted = convert_gguf(file, tmp_path / "converted") if case.cpu_dtype else None
+        expected = exact_gguf_logprobs(model_cache, case.size, file, prompt, completion, converted)
     else:
         expected = reference.mlx_lm_logprobs(run.path, prompt, completion)
 
