@@ -351,8 +351,8 @@ and for batches, so a model that escaped the check is refused when it loads.
 
 A model that runs its layers in a loop (iquestloopcoder, nanbeige with `num_loops`), runs only on Metal, or has remote
 code cannot be split. Types in the last row download whole on every node, but load only their own layers. The mlx-vlm
-types need the `multimodal` extra and take only text. Of the types that need the check, only GPT-2 has run with real
-weights.
+types need the `multimodal` extra, take only text and save no prefixes to disk. Of the types that need the check,
+only GPT-2 has run with real weights.
 """
 
 

@@ -135,7 +135,8 @@ class KVCacheStore:
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
         """Rewind the layers that `fork` could not trim. The fork must be at the checkpoint's position."""
         for leaf, saved in zip(select_checkpointed(self.get(cache_id)), self.get(checkpoint_id), strict=True):
-            if type(leaf).state.fset is None:  # DeepSeek V4.1's state is read-only.
+            # DeepSeek V4.1's state is read-only, and that of mlx-vlm's caches lacks their offsets.
+            if type(leaf).state.fset is None or hasattr(type(leaf), "meta_state"):
                 vars(leaf).update(copy.deepcopy(vars(saved)))
             else:
                 leaf.state = copy.deepcopy(saved.state)

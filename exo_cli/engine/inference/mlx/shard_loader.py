@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.models.architectures import needs_split_check
+from exo_cli.engine.core.models.architectures import VLM_ARCHITECTURES, needs_split_check
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
@@ -99,6 +99,9 @@ class ShardLoader:
         self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
         self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
         self._uses_disk = wants_disk = config.prefixes_folder is not None
+        if wants_disk and folder.config.get("model_type") in VLM_ARCHITECTURES:
+            note = f"{self.precision.note}; prefixes are not saved: this architecture's caches cannot be stored"
+            self._uses_disk, self.precision = False, replace(self.precision, note=note)
         if ring and not ring.all_agree(wants_disk) and wants_disk:
             note = f"{self.precision.note}; prefixes are not saved: --save-prefixes is not set on every node"
             self._uses_disk, self.precision = False, replace(self.precision, note=note)

@@ -1,9 +1,11 @@
 """Memory use of a rank's KV caches."""
 
 import mlx.core as mx
+import pytest
 
 from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 
 ROWS, POSITIONS, HEAD_DIM = 8, 256, 64
 
@@ -52,3 +54,14 @@ def test_checkpoint_restores_a_cache_whose_state_is_read_only():
     store.get(1)[0].update_window(mx.zeros((1, 5, 2)))
     store.restore_checkpoint(1, 2)
     assert (store.get(1)[0].offset, store.get(1)[0].window.tolist()) == (3, [[[1, 1]] * 3])
+
+
+@pytest.mark.accept
+def test_checkpoint_restores_the_offset_of_an_mlx_vlm_cache():
+    store, kv = KVCacheStore(lambda: [import_mlx_vlm("models.cache").RotatingKVCache(4)]), mx.ones((1, 1, 6, 2))
+    store.fork(1, 0, 0)
+    store.get(1)[0].update_and_fetch(kv, kv)
+    store.save_checkpoint(2, 1)
+    store.get(1)[0].update_and_fetch(kv, kv)
+    store.restore_checkpoint(1, 2)
+    assert store.get(1)[0].offset == 6
