@@ -560,6 +560,9 @@ def doctor(
         str | None,
         typer.Option(metavar="FILE", help="Write a redacted support report; - writes to stdout."),
     ] = None,
+    self_test: Annotated[
+        bool, typer.Option("--self-test", help="Check inference on every node and link with tiny generated models.")
+    ] = False,
     output: OutputOption = None,
     headers: HeadersOption = True,
 ) -> None:
@@ -570,11 +573,23 @@ def doctor(
 
     A report contains versions, check results, the cluster state with names redacted, and recent node logs. It contains
     no prompts, responses, secrets or keys.
+
+    The self-test compares each node's results with a CPU reference and its speed with mlx-lm. It takes a few minutes
+    and downloads nothing. Its output has no host names, addresses, paths or secrets.
     """
     host = Host.of(ctx)
     if ctx.invoked_subcommand is not None:
         if report is not None:
             raise UsageError(f"--report cannot be used with {ctx.invoked_subcommand}", "exo doctor --report FILE")
+        if self_test:
+            raise UsageError(f"--self-test cannot be used with {ctx.invoked_subcommand}", "exo doctor --self-test")
+        return
+    if self_test:
+        from exo_cli.cmdutil.self_test import run_self_test
+
+        if report is not None:
+            raise UsageError("--report cannot be used with --self-test", "exo doctor --self-test -o json > FILE")
+        run_self_test(host)
         return
     results = list(_run_all_checks(host))
     if (error := get_settings(ctx).load_error) is not None:

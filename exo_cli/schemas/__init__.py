@@ -27,7 +27,7 @@ KINDS_BY_COMMAND = {
     "config explain": ("SettingList",),
     "delete": ("InstanceList",),
     "diff": ("ChangeList",),
-    "doctor": ("FindingList",),
+    "doctor": ("FindingList", "SelfTest"),
     "doctor network": ("PortProbeList",),
     "image": ("ImageList",),
     "models": ("ModelList",),

@@ -25,8 +25,8 @@ class Replay(reports.Replay):
 
 
 ITEM_TYPES = (
-    rpc.Cluster, rpc.Instance, rpc.Invitation, rpc.Model, rpc.Node, rpc.Rotation, rpc.Runner, rpc.Status, rpc.Task,
-    documents.Chat, documents.Version,
+    rpc.Cluster, rpc.Instance, rpc.Invitation, rpc.Model, rpc.Node, rpc.Rotation, rpc.Runner, rpc.SelfTest, rpc.Status,
+    rpc.Task, documents.Chat, documents.Version,
     Replay, reports.EditCheck, reports.LogComparison, reports.ReducerComparison, reports.Rerun, reports.Timeline,
 )  # fmt: skip
 LIST_TYPES = (

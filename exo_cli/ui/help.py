@@ -94,6 +94,10 @@ EXAMPLES = {
         "Explain why a model is not ready": "exo runners why qwen3-4b",
         "Follow the log of the runner on the host laptop": "exo runners logs laptop --follow",
     },
+    "doctor": {
+        "Check this machine and its connections": "exo doctor",
+        "Test inference on all nodes, for a bug report": "exo doctor --self-test > self-test.txt",
+    },
     "node": {
         "Start a node in the background": "exo node start --detach",
         "List the machines in the cluster": "exo node list",

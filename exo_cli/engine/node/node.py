@@ -375,6 +375,11 @@ class Node:
         return len(self.requests.streams.open_ids())
 
     @property
+    def refused_protocols(self) -> dict[str, int]:
+        """The protocol version of each node that cannot join because of it."""
+        return {node_id: refusal.protocol for node_id, refusal in self.event_loop.network.refusals.items()}
+
+    @property
     def dropped(self) -> dict[str, int]:
         """Counts of dropped messages and rejected connections, by reason."""
         return {**self.event_loop.diagnostics.dropped, **self.transport.rejection_counts}

@@ -13,6 +13,7 @@ from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.model_info import ModelInfoHandlers
 from exo_cli.engine.rpc.handlers.models import model_methods
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
+from exo_cli.engine.rpc.handlers.self_test import SelfTestHandlers
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
 from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
@@ -27,7 +28,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
     event_log, logs, tasks = EventLogHandlers(node), LogFileHandlers(node), TaskHandlers(node)
     topology, watches = TopologyHandlers(node), WatchHandlers(node, tasks.list_all)
     drains, membership = DrainHandlers(node, instances), MembershipHandlers(node, nursery, instances)
-    rotation = SecretRotationHandlers(node, nursery)
+    rotation, self_test = SecretRotationHandlers(node, nursery), SelfTestHandlers(node)
     # Without a secret, other local users must not be able to set one and expose the node to the network.
     participant = bind(rpc.prepare_secret, rotation.prepare) | bind(rpc.commit_secret, rotation.commit)
     return {
@@ -61,6 +62,8 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.topology, topology.topology),
         **bind(rpc.measure_links, topology.measure_links),
         **bind(rpc.measure_speed, SpeedHandlers(node).measure_speed),
+        **bind(rpc.self_test, self_test.self_test),
+        **bind(rpc.self_test_baseline, self_test.self_test_baseline),
         **bind(rpc.drain, drains.drain),
         **bind(rpc.uncordon, drains.uncordon),
         **bind(rpc.promote, LeadershipHandlers(node, instances).promote),

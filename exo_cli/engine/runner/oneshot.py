@@ -43,6 +43,20 @@ def run_measure_speed(threads: str, cpu_dtype: str) -> int:
     return _run_model_job(measure)
 
 
+def run_self_test_models(folder: str) -> int:
+    """Write the self-test's models into `folder`, print their references as one JSON line and return the exit code."""
+    from exo_cli.engine.inference.mlx.self_test.reference import write_models
+
+    return _run_model_job(lambda: sys.stdout.write(json.dumps(write_models(Path(folder))) + "\n"))
+
+
+def run_self_test_baseline() -> int:
+    """Print mlx-lm's speed on the self-test's models as one JSON line and return the exit code."""
+    from exo_cli.engine.inference.mlx.self_test.reference import measure_baseline
+
+    return _run_model_job(lambda: sys.stdout.write(json.dumps(measure_baseline()) + "\n"))
+
+
 def run_inspect(model: str) -> int:
     """Print a model's capabilities, separated by spaces, and return the exit code. Errors go to stderr."""
     from exo_cli.engine.inference.model_capabilities import detect_capabilities
@@ -145,6 +159,8 @@ def _exit_with_parent(parent_pid: int) -> None:
 JOBS: Mapping[str, Callable[..., int]] = {
     "--probe": run_probe,
     "--measure-speed": run_measure_speed,
+    "--self-test-models": run_self_test_models,
+    "--self-test-baseline": run_self_test_baseline,
     "--inspect": run_inspect,
     "--check-tokenizer": run_check_tokenizer,
     "--check-model": run_check_model,

@@ -574,3 +574,57 @@ class Benchmark(TypedDict):
     accepted_draft_tokens: int
     ranks: list[BenchmarkRank]
     warnings: list[str]
+
+
+SelfTestStatus = Literal["ok", "failed", "skipped"]
+SelfTestMode = Literal["alone", "batched", "speculative"]
+
+
+class SelfTestBaseline(TypedDict):
+    """A node's device and library versions, and the decode speed of stock mlx-lm on it, by model."""
+
+    device: str
+    libraries: str
+    tokens_per_second: dict[str, float]
+    shares_models: NotRequired[bool]
+
+
+class SelfTestNode(TypedDict):
+    """A node, identified by a prefix of its ID. `status` covers the trials that it ran alone."""
+
+    node: str
+    status: SelfTestStatus
+    detail: str | None
+    version: NotRequired[str]
+    system: NotRequired[str]
+    device: NotRequired[str]
+    libraries: NotRequired[str]
+
+
+class SelfTestTrial(TypedDict):
+    """One model on one node, or split across two. It passes if none of its `errors` exceeds `limit`.
+
+    An error is the RMS difference from the reference logprobs at the worst position. If `draft_tokens` is 0, the
+    speculative request decoded without drafts.
+    """
+
+    nodes: list[str]
+    model: str
+    strategy: str | None
+    status: SelfTestStatus
+    detail: str | None
+    errors: dict[SelfTestMode, float]
+    limit: float
+    mlx_lm_tokens_per_second: float | None
+    tokens_per_second: NotRequired[float]
+    transport: NotRequired[str | None]
+    draft_tokens: NotRequired[int]
+    accepted_draft_tokens: NotRequired[int]
+
+
+class SelfTest(TypedDict):
+    """The report of `exo doctor --self-test`. It has no host names, addresses, paths or secrets."""
+
+    status: SelfTestStatus
+    nodes: list[SelfTestNode]
+    trials: list[SelfTestTrial]

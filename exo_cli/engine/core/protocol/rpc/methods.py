@@ -171,6 +171,8 @@ commit_secret = Method("take_secret", SecretParams, Empty, Never)
 topology = Method("topology", TopologyParams, ListResult[items.Link], ProgressEvent)
 measure_links = Method("measure_links", Empty, Revision, Never)
 measure_speed = Method("measure_speed", Empty, SpeedProbe, Never)
+self_test = Method("self_test", Empty, ItemResult[items.SelfTest], ProgressEvent)
+self_test_baseline = Method("self_test_baseline", Empty, items.SelfTestBaseline, Never)
 
 # Instances and runners
 

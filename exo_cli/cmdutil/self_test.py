@@ -1,0 +1,94 @@
+"""The client side of `exo doctor --self-test`: progress, the report's tables, and the verdict."""
+
+from collections.abc import Callable, Sequence
+from typing import get_args
+
+from exo_cli.api import FailedError, Host, InfeasibleError, UsageError
+from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.ui import views
+from exo_cli.ui.output import TABLE_FORMATS
+
+
+def _number(key: str, digits: int) -> Callable[[views.Item], str]:
+    return lambda item: "-" if (value := get_json_path(item, key)) is None else f"{value:.{digits}f}"
+
+
+def _format_split(trial: rpc.SelfTestTrial) -> str:
+    return "/".join(filter(None, (trial["strategy"], trial.get("transport")))) or "-"
+
+
+def _format_drafts(trial: rpc.SelfTestTrial) -> str:
+    if (drafts := trial.get("draft_tokens")) is None:
+        return "-"
+    return f"{trial['accepted_draft_tokens']}/{drafts}" if drafts else "none"
+
+
+_STATUS = views.Column("STATUS", views.field_formatter("status"))
+_DETAIL = views.Column("DETAIL", views.field_formatter("detail"))
+_REPORT = views.Kind("SelfTest", "self-test", "status", ())
+_NODE = views.Kind(
+    "SelfTestNode",
+    "node",
+    "node",
+    (
+        views.Column("NODE", views.field_formatter("node")),
+        _STATUS,
+        views.Column("EXO", views.field_formatter("version")),
+        *(views.Column(key.upper(), views.field_formatter(key)) for key in ("system", "device", "libraries")),
+        _DETAIL,
+    ),
+)
+_TRIAL = views.Kind(
+    "SelfTestTrial",
+    "trial",
+    "model",
+    (
+        views.Column("NODES", lambda trial: "+".join(trial["nodes"])),
+        views.Column("SPLIT", _format_split),
+        views.Column("MODEL", views.field_formatter("model")),
+        _STATUS,
+        *(views.Column(mode.upper(), _number(f"errors.{mode}", 3)) for mode in get_args(rpc.SelfTestMode)),
+        views.Column("LIMIT", _number("limit", 2)),
+        views.Column("DRAFTS", _format_drafts),
+        views.Column("TOK/S", _number("tokens_per_second", 0)),
+        views.Column("MLX-LM", _number("mlx_lm_tokens_per_second", 0)),
+        _DETAIL,
+    ),
+)
+
+
+def run_self_test(host: Host) -> None:
+    """Run the self-test and print its report. Raises ExoError unless it passed."""
+    with host.connect_or_start("self-test") as client:
+        try:
+            reply = host.follow(client.stream(rpc.self_test()), lambda event: host.console.progress(event["text"]))
+        except UsageError:  # The method has no parameters, so the node does not know it.
+            raise UsageError(
+                "the node is too old for --self-test", "exo node stop && exo node start --detach"
+            ) from None
+    report = reply["item"]
+    if host.format in TABLE_FORMATS:
+        # Fitting a terminal could drop columns that a bug report needs.
+        host.console.table(views.build_table(_NODE, report["nodes"]), headers=host.headers, plain=True)
+        host.console.data("")
+        host.console.table(views.build_table(_TRIAL, report["trials"]), headers=host.headers, plain=True)
+    else:
+        host.show_item(_REPORT, reply)
+    if report["status"] == "skipped":
+        raise InfeasibleError("no node could run the self-test", "exo doctor")
+    if report["status"] == "failed":
+        raise _describe_failure([trial["nodes"] for trial in report["trials"] if trial["status"] == "failed"])
+    is_partial = any(item["status"] == "skipped" for item in (*report["nodes"], *report["trials"]))
+    host.console.success("the self-test passed" + (", but skipped some nodes or trials" if is_partial else ""))
+
+
+def _describe_failure(failures: Sequence[Sequence[str]]) -> FailedError:
+    """Name the nodes that failed alone, and the failed links or the one node that they all share."""
+    nodes = list(dict.fromkeys(group[0] for group in failures if len(group) == 1))
+    links = list(dict.fromkeys(tuple(group) for group in failures if len(group) > 1))
+    shared = [node for node in links[0] if all(node in link for link in links)] if len(links) > 1 else []
+    places = [f"the links of {node}" for node in shared] or [f"the link between {a} and {b}" for a, b in links]
+    suspects = nodes + (shared or [node for link in links for node in link])
+    hints = (f"exo node show {node}  # shows which machine this is" for node in dict.fromkeys(suspects))
+    return FailedError(f"the self-test failed on {', '.join(nodes + places)}", *hints, code="self_test")

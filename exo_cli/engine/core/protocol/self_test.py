@@ -1,0 +1,96 @@
+"""The workload of `exo doctor --self-test`, and the comparison of its logprobs with the reference.
+
+Every request is forced to generate `OUTPUT`, so one reference serves all devices, however they break near ties.
+Logprobs are reported before that adjustment.
+"""
+
+import hashlib
+import math
+from collections.abc import Collection, Mapping, Sequence
+from itertools import combinations, cycle, islice
+
+from exo_cli.engine.core.errors import FailedError
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+
+MODEL_PREFIX = "exo-self-test-"
+VOCAB_SIZE, CONTEXT_TOKENS, WINDOW_TOKENS = 512, 2048, 128
+SPEED_TOKENS = 64
+_CYCLE = tuple(range(300, 307))
+OUTPUT = _CYCLE * 6
+_TOP_LOGPROBS = 20
+
+Tokens = tuple[int, ...]
+Reference = Sequence[Sequence[float]]
+"""The logprobs [len(OUTPUT), VOCAB_SIZE] that follow one prompt."""
+
+
+def _random_tokens(length: int) -> Tokens:
+    return tuple(hashlib.shake_128(str(length).encode()).digest(length))
+
+
+def _build_speculative_prompt() -> Tokens:
+    """Quote ever shorter beginnings of the output, so that prompt lookup proposes both right and wrong tokens.
+
+    Both come within the first two drafts, which are tried whatever they cost. Later ones depend on measured times.
+    """
+    cue, junk = _random_tokens(8), _random_tokens(4)
+    decoys = (token for length in (7, 6, 5) for token in (*cue, *OUTPUT[:length], *junk))
+    return *_random_tokens(WINDOW_TOKENS), *decoys, *cue
+
+
+PROMPTS: Mapping[rpc.SelfTestMode, tuple[Tokens, ...]] = {
+    "alone": (_random_tokens(1030),),  # Several CPU chunks, and Metal changes its attention kernel at 1,024 keys.
+    "batched": tuple(map(_random_tokens, (WINDOW_TOKENS - 10, 37, 12, 5))),  # The first outgrows the window.
+    "speculative": (_build_speculative_prompt(),),
+}
+SPEED_PROMPT = _random_tokens(8)
+
+
+def build_speed_request() -> ChatParams:
+    """Build the request that is timed, which matches mlx-lm's greedy loop."""
+    return ChatParams(
+        messages=(ChatMessage(role="user", content=""),),
+        prompt_token_ids=SPEED_PROMPT,
+        sampling=Sampling(temperature=0, max_tokens=SPEED_TOKENS),
+        raw=True,
+        benchmark=True,
+    )
+
+
+def build_forced_request(prompt: Tokens, mode: rpc.SelfTestMode) -> ChatParams:
+    """Build a request that generates `OUTPUT`: the biases rank the cycle, and the penalty excludes its last tokens."""
+    sampling = Sampling(
+        temperature=0, max_tokens=len(OUTPUT), repetition_penalty=10, repetition_context=len(_CYCLE) - 1
+    )
+    fields = {
+        "prompt_token_ids": prompt,
+        "sampling": sampling,
+        "logit_bias": tuple((token, 100.0 - 12 * rank) for rank, token in enumerate(_CYCLE)),
+        "top_logprobs": _TOP_LOGPROBS,
+        "benchmark": "speculative" if mode == "speculative" else True,
+    }
+    return build_speed_request().model_copy(update=fields)
+
+
+def measure_error(logprobs: Sequence[rpc.Logprob], reference: Reference) -> float:
+    """Return the RMS logprob error of the worst position. Raises FailedError if the tokens are not `OUTPUT`."""
+    if tuple(entry["token_id"] for entry in logprobs) != OUTPUT:
+        raise FailedError("wrong logits: the model did not generate the forced tokens")
+    errors = (
+        [each["logprob"] - expected[each["token_id"]] for each in (entry, *entry["top_logprobs"])]
+        for entry, expected in zip(logprobs, reference, strict=True)
+    )
+    return max(math.hypot(*position) / math.sqrt(len(position)) for position in errors)
+
+
+def combine_statuses(statuses: Collection[rpc.SelfTestStatus]) -> rpc.SelfTestStatus:
+    """Return the overall status: any failure fails it, and it needs one pass."""
+    return "failed" if "failed" in statuses else "ok" if "ok" in statuses else "skipped"
+
+
+def plan_splits(node_ids: Sequence[str], models: Sequence[str]) -> list[tuple[tuple[str, str], str]]:
+    """Assign models to pairs of nodes so that each pair and each model runs at least once."""
+    pairs = list(combinations(node_ids, 2))
+    return list(islice(zip(cycle(pairs), cycle(models)), max(len(pairs), len(models))))

@@ -1,0 +1,153 @@
+"""Seeded two-layer models, one for each kind of cache.
+
+Head sizes and weight formats are those of published models, and the matrices are large enough for the int8 kernels.
+"""
+
+import copy
+import hashlib
+import json
+from pathlib import Path
+from typing import Any, cast
+
+import mlx.core as mx
+import mlx.nn
+import numpy as np
+from mlx.utils import tree_flatten
+from numpy.typing import NDArray
+
+from exo_cli.engine.core.protocol.self_test import CONTEXT_TOKENS, VOCAB_SIZE, WINDOW_TOKENS
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.store.checksums import record_download
+
+nn: Any = mlx.nn  # mlx.nn has no type annotations.
+
+_EXPERTS, _ACTIVE_EXPERTS = 4, 2
+_COMMON = {
+    "num_hidden_layers": 2,
+    "hidden_size": 512,
+    "intermediate_size": 512,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "vocab_size": VOCAB_SIZE,
+    "max_position_embeddings": CONTEXT_TOKENS,
+    "rms_norm_eps": 1e-5,
+    "rope_theta": 10000.0,
+    "tie_word_embeddings": False,
+    "quantization": {"group_size": 64, "bits": 4},
+}
+CONFIGS: dict[str, dict[str, Any]] = {
+    "full": {**_COMMON, "model_type": "llama", "head_dim": 128},
+    "window": {
+        **_COMMON,
+        "model_type": "gpt_oss",
+        "num_attention_heads": 8,
+        "head_dim": 64,
+        "attention_bias": True,
+        "sliding_window": WINDOW_TOKENS,
+        "layer_types": ["sliding_attention", "full_attention"],
+        "intermediate_size": 256,
+        "num_local_experts": _EXPERTS,
+        "num_experts_per_tok": _ACTIVE_EXPERTS,
+        "quantization": {"group_size": 32, "bits": 4, "mode": "mxfp4"},
+    },
+    "recurrent": {
+        **_COMMON,
+        "model_type": "qwen3_5",
+        "num_attention_heads": 2,
+        "head_dim": 256,
+        "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0, "partial_rotary_factor": 0.25},
+        "full_attention_interval": 2,
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 4,
+        "linear_key_head_dim": 128,
+        "linear_value_head_dim": 128,
+        "linear_conv_kernel_dim": 4,
+        "quantization": {"group_size": 64, "bits": 8},
+    },
+    "latent": {
+        **_COMMON,
+        "model_type": "deepseek_v3",
+        "num_key_value_heads": 4,
+        "q_lora_rank": None,
+        "kv_lora_rank": 512,
+        "qk_rope_head_dim": 64,
+        "qk_nope_head_dim": 128,
+        "v_head_dim": 128,
+        "first_k_dense_replace": 1,
+        "moe_intermediate_size": 256,
+        "n_routed_experts": _EXPERTS,
+        "num_experts_per_tok": _ACTIVE_EXPERTS,
+        "n_shared_experts": 1,
+        "n_group": 1,
+        "topk_group": 1,
+        "norm_topk_prob": True,
+        "routed_scaling_factor": 1.0,
+    },
+}
+
+
+def build_empty_model(config: dict[str, Any]) -> Any:
+    """Build mlx-lm's model for a config, unquantized and with placeholder weights."""
+    module = import_model_module(config["model_type"])
+    model = module.Model(module.ModelArgs.from_dict(copy.deepcopy(config)))
+    model.eval()
+    return model
+
+
+def build_model(config: dict[str, Any]) -> Any:
+    """Build a quantized bfloat16 model whose logits have a standard deviation of about 1."""
+    model, rng = build_empty_model(config), np.random.default_rng(0)
+    shapes = {name: weight.shape for name, weight in _list_weights(model).items()}
+    model.load_weights(
+        [(name, mx.array(_draw_weight(name, shape, rng), mx.bfloat16)) for name, shape in shapes.items()]
+    )
+    nn.quantize(model, **config["quantization"])
+    mx.eval(model.parameters())
+    return model
+
+
+def _list_weights(model: Any) -> dict[str, mx.array]:
+    return dict(cast("list[tuple[str, mx.array]]", tree_flatten(model.parameters())))
+
+
+def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) -> NDArray[np.float32]:
+    weight = rng.standard_normal(shape, np.float32)
+    if name.endswith("embed_tokens.weight"):
+        # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
+        weight[:, :_EXPERTS] = 6 * (weight[:, :_EXPERTS].argsort() < _ACTIVE_EXPERTS)
+    elif name.endswith(("mlp.gate.weight", "router.weight")):
+        weight[:] = 0.5 * np.eye(shape[0], shape[1])
+    elif name.endswith("A_log"):
+        weight -= 3  # A recurrent state that decays slowly keeps its errors.
+    elif "norm" in name:
+        weight[:] = 1 + 0.1 * weight
+    elif name.endswith("bias"):
+        weight *= 0.02
+    elif len(shape) > 1:
+        weight /= np.sqrt(shape[1] if "conv1d" in name else shape[-1])
+    if name.endswith(("q_proj.weight", "q_norm.weight")):
+        weight *= 2  # Even attention would average a wrong key or value away.
+    return weight
+
+
+def write_model(folder: Path, config: dict[str, Any]) -> dict[str, mx.array]:
+    """Write a model with its tokenizer to a new directory, and return its weights."""
+    folder.mkdir()
+    weights, file = _list_weights(build_model(config)), folder / "model.safetensors"
+    mx.save_safetensors(str(file), weights)
+    record_download(file, hashlib.sha256(file.read_bytes()).hexdigest())  # Or the store would keep the checksum.
+    (folder / "config.json").write_text(json.dumps(config))
+    _write_tokenizer(folder)
+    return weights
+
+
+def _write_tokenizer(folder: Path) -> None:
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    pieces = [*alphabet, *(f"t{token}" for token in range(len(alphabet), VOCAB_SIZE))]
+    tokenizer = Tokenizer(models.BPE({piece: token for token, piece in enumerate(pieces)}, []))
+    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(), decoders.ByteLevel()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": pieces[-1]}
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings))

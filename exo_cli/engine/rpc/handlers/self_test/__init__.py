@@ -1,0 +1,168 @@
+"""The RPC handlers of `exo doctor --self-test`.
+
+The connected node generates tiny models and their reference logprobs. It then runs them through the ordinary placement,
+model sharing and request paths: on each node, and split across each pair of the nodes that passed.
+"""
+
+import json
+import os
+import subprocess
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, cast
+
+import trio
+
+from exo_cli import __version__
+from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.errors import ConflictError, ExoError, FailedError, InfeasibleError
+from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.core.placement.engines import runs_on
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.messages import describe_protocol
+from exo_cli.engine.core.protocol.rpc.validation import sanitize_item
+from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX, combine_statuses, plan_splits
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.self_test.privacy import label_node, redact_message
+from exo_cli.engine.rpc.handlers.self_test.trials import TrialRunner
+from exo_cli.engine.rpc.node_json import no_master_error
+from exo_cli.engine.rpc.peers import call_peer, peer_address
+from exo_cli.engine.runner.blas import blas_environment
+from exo_cli.engine.runner.supervisor import RUNNER_ARGV
+from exo_cli.engine.system.installation import backend_install_command
+
+_JOB_SECONDS = 300.0
+
+
+class SelfTestHandlers:
+    """Runs the self-test of the cluster, and this node's part in that of a peer."""
+
+    def __init__(self, node: RpcContext) -> None:
+        self._node, self._lock = node, trio.Lock()
+
+    async def self_test(self, _params: rpc.Empty, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.SelfTest]:
+        """Test all nodes and links, and return the report. Emits `progress`. Cleans up even if it is cancelled."""
+        self._check_ready()
+        async with self._lock:
+            with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:
+                await emit({"type": "progress", "text": "generating the models and their reference"})
+                environment = await trio.to_thread.run_sync(blas_environment, self._node.paths.blas, 1)
+                references = await _run_job("--self-test-models", folder, environment=environment)
+                trials = TrialRunner(self._node, Path(folder), references, emit)
+                try:
+                    nodes = await self._run_trials(trials, emit)
+                finally:
+                    with trio.CancelScope(shield=True):
+                        leftovers = await trials.remove_replicas()
+        for node_id in leftovers:
+            nodes[node_id]["detail"] = f"cannot delete its copies of the models {MODEL_PREFIX}*"
+        status = combine_statuses({trial["status"] for trial in trials.results})
+        return {"item": {"status": status, "nodes": list(nodes.values()), "trials": trials.results}}
+
+    async def self_test_baseline(self, _params: rpc.Empty, _emit: object) -> rpc.SelfTestBaseline:
+        """Describe this node's device and time stock mlx-lm on it."""
+        baseline: rpc.SelfTestBaseline = await _run_job("--self-test-baseline", environment={})
+        return {**baseline, "shares_models": self._node.options.share}
+
+    def _check_ready(self) -> None:
+        node = self._node
+        if error := no_master_error(node):
+            raise error
+        if self._lock.locked():
+            raise ConflictError("a self-test is already running", "exo runners")
+        for instance in desired_instances(node.state):
+            if instance.model_card.model_id.startswith(MODEL_PREFIX):
+                hint = f"exo delete {instance.instance_id}  # if its node was stopped"
+                raise ConflictError("a self-test is already running, or was cut off", hint)
+        if not runs_on("mlx", node.replica.facts):
+            peers = [peer.facts for peer in node.state.nodes.values() if runs_on("mlx", peer.facts)]
+            hints = [f"exo doctor --self-test --endpoint {address}" for peer in peers for address in peer.addresses]
+            message = "the self-test needs MLX on the node that runs it"
+            raise InfeasibleError(message, *hints[:1], backend_install_command())
+
+    async def _run_trials(self, trials: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]) -> dict[str, rpc.SelfTestNode]:
+        node, passed = self._node, list[str]()
+        items = describe_nodes(node)
+        for node_id, item in items.items():
+            if item["detail"]:
+                continue
+            await emit({"type": "progress", "text": f"{item['node']}: timing mlx-lm"})
+            try:
+                baseline = await self._measure_baseline(node_id)
+            except ExoError as error:
+                item["detail"], speeds = f"cannot time mlx-lm: {redact_message(error.message, node.state)}", {}
+            else:
+                item["device"], item["libraries"] = baseline["device"], baseline["libraries"]
+                speeds = baseline["tokens_per_second"]
+                if node_id != node.node_id and not baseline.get("shares_models"):
+                    item["detail"] = "it cannot receive the models (--no-share); run the self-test there"
+                    continue
+            statuses = {await trials.run((node_id,), model, baseline=speeds.get(model)) for model in trials.models}
+            item["status"] = combine_statuses(statuses)
+            if item["status"] == "ok":  # Otherwise a split could not tell a bad link from a bad node.
+                passed.append(node_id)
+        for pair, model in plan_splits(passed, trials.models):
+            await trials.run(pair, model, "pipeline")
+            await trials.run(pair, model, "tensor")
+            if all(trials.facts[node_id].rdma for node_id in pair):
+                await trials.run(pair, model, "tensor", "rdma")
+        return items
+
+    async def _measure_baseline(self, node_id: str) -> rpc.SelfTestBaseline:
+        if node_id == self._node.node_id:
+            return await self.self_test_baseline({}, None)
+        reply = await call_peer(self._node, peer_address(self._node, node_id), rpc.self_test_baseline(), _JOB_SECONDS)
+        if (baseline := sanitize_item(rpc.SelfTestBaseline, reply)) is None:
+            raise FailedError("invalid response")
+        return cast("rpc.SelfTestBaseline", baseline)
+
+
+def describe_nodes(node: RpcContext) -> dict[str, rpc.SelfTestNode]:
+    """List this node, the other members and the refused nodes. `detail` says why one cannot take part."""
+    items = dict[str, rpc.SelfTestNode]()
+    for node_id, member in sorted(node.state.nodes.items(), key=lambda entry: entry[0] != node.node_id):
+        facts = member.facts
+        resources = format_count(facts.cores, "core"), format_bytes(facts.memory_bytes)
+        items[node_id] = {
+            "node": label_node(node_id),
+            "status": "skipped",
+            "detail": _explain_exclusion(node, node_id),
+            "version": facts.version,
+            "system": ", ".join((facts.platform, *facts.backends[:1], *resources)),
+        }
+    for node_id, protocol in node.refused_protocols.items():
+        detail = f"it uses {describe_protocol(protocol)} and cannot join; install the same exo version everywhere"
+        items.setdefault(node_id, {"node": label_node(node_id), "status": "skipped", "detail": detail})
+    return items
+
+
+def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
+    facts = node.state.nodes[node_id].facts
+    if facts.version != __version__:
+        return f"it runs exo {facts.version}, not {__version__}; install the same version everywhere"
+    if not runs_on("mlx", facts):
+        return "it has no MLX backend; run exo doctor there"
+    if node_id in node.state.cordons:
+        return "it is cordoned"
+    if node_id != node.node_id and not node.options.share:
+        return f"{label_node(node.node_id)} cannot send it the models (--no-share); run the self-test there"
+    return None
+
+
+async def _run_job(*arguments: str, environment: Mapping[str, str]) -> Any:
+    """Run a one-shot job of the runner program and return the JSON that it prints. Raises FailedError."""
+    reason = f"no result within {_JOB_SECONDS:g} s"
+    with trio.move_on_after(_JOB_SECONDS):
+        process = await trio.run_process(
+            [*RUNNER_ARGV, *arguments],
+            stdin=subprocess.DEVNULL,
+            capture_stdout=True,
+            capture_stderr=True,
+            check=False,
+            env={**os.environ, **environment},
+        )
+        if not process.returncode:
+            return json.loads(process.stdout.splitlines()[-1])
+        reason = process.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit {process.returncode}"
+    raise FailedError(f"the self-test's mlx-lm process failed: {reason[:500]}", "exo doctor")

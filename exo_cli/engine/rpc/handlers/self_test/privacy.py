@@ -1,0 +1,27 @@
+"""Keeps host names, addresses, paths and secrets out of the self-test's report."""
+
+import re
+
+from exo_cli.engine.core.replay.redaction import Redactor
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import address_host
+
+_LABEL_CHARACTERS = 8
+_PATH = re.compile(r"(?<!\S)(?!\w+/s\b)\S*/\S+")  # but not a rate, such as MB/s
+
+
+def label_node(node_id: str) -> str:
+    """Return a prefix of the random node ID. Commands accept it, and a terminal does not turn it into a host name."""
+    return node_id[:_LABEL_CHARACTERS]
+
+
+def redact_message(message: str, *states: State) -> str:
+    """Return an error message on one line, with labels for the nodes of `states` and without private details."""
+    aliases = dict[str, str]()
+    for node_id, node in (entry for state in states for entry in state.nodes.items()):
+        hosts = map(address_host, node.facts.all_addresses)
+        aliases |= dict.fromkeys(hosts, "HOST") | dict.fromkeys((node.facts.name, node_id), label_node(node_id))
+    text = _PATH.sub("PATH", re.sub(r"\n\s*", "; ", message))
+    if names := "|".join(map(re.escape, sorted(filter(None, aliases), key=len, reverse=True))):
+        text = re.sub(rf"(?<!\w)(?:{names})(?!\w)", lambda match: aliases[match[0]], text)
+    return Redactor().redact_text(text)

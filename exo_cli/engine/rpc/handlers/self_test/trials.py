@@ -1,0 +1,237 @@
+"""The trials of a self-test. Each places one model, compares its logprobs with the reference, and deletes it."""
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import trio
+
+from exo_cli.engine.core.errors import (
+    ConflictError,
+    ExoError,
+    FailedError,
+    InfeasibleError,
+    NotFoundError,
+    WaitTimeoutError,
+)
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.placement.engines import has_gpu
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import DeleteInstance, PlaceInstance
+from exo_cli.engine.core.protocol.self_test import (
+    CONTEXT_TOKENS,
+    MODEL_PREFIX,
+    PROMPTS,
+    Reference,
+    build_forced_request,
+    build_speed_request,
+    measure_error,
+)
+from exo_cli.engine.core.scheduler.placement_policy import resolve_transport
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers, build_place_command
+from exo_cli.engine.rpc.handlers.self_test.privacy import label_node, redact_message
+from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
+from exo_cli.engine.rpc.handlers.watch import WatchHandlers
+from exo_cli.engine.rpc.node_json import node_items
+from exo_cli.engine.rpc.peers import call_peer, peer_address
+from exo_cli.engine.rpc.server import discard_event
+from exo_cli.engine.store.pinned import stored_name
+from exo_cli.engine.system.node_options import emulates_gpu
+
+_CLIENT = "exo doctor"
+_STEP_SECONDS, _CLEANUP_SECONDS, _RETRY_SECONDS = 300, 20, 0.2
+# Limits on the error. For comparison, three stale positions in a cache cause 0.35 or more.
+_CPU_LIMIT = 0.08
+"""About twice the error of the int8 kernels."""
+_GPU_LIMIT = 0.12
+"""Four times the error of bfloat16 activations with float32 sums, as simulated on a CPU."""
+_CPU_16_BIT_LIMIT = 0.3
+"""About twice the error of MLX's CPU matmul, which also sums in bfloat16."""
+
+
+def select_limit(nodes: Sequence[NodeFacts], strategy: str | None) -> float:
+    """Return the error that rounding explains. Tensor ranks use 16-bit activations unless all have the CPU kernels."""
+    cpus = [node for node in nodes if not has_gpu(node)]
+    has_kernels = all(node.fast_kernels and not has_gpu(node) for node in nodes)
+    if emulates_gpu() or (strategy == "tensor" and cpus and not has_kernels):
+        return _CPU_16_BIT_LIMIT
+    return _CPU_LIMIT if len(cpus) == len(nodes) else _GPU_LIMIT
+
+
+class _RefusedError(InfeasibleError):
+    """The master refused a placement, for instance for lack of memory. That is no fault of the hardware."""
+
+
+class TrialRunner:
+    """Runs trials of the models in `folder`, and collects their `results`."""
+
+    def __init__(
+        self,
+        node: RpcContext,
+        folder: Path,
+        references: Mapping[str, Mapping[str, Sequence[Reference]]],
+        emit: rpc.Emit[rpc.ProgressEvent],
+    ) -> None:
+        self._node, self._folder, self._references, self._emit = node, folder, references, emit
+        self._instances, self._generation = InstanceHandlers(node), GenerationHandlers(node)
+        self._initial_state = node.state.copy()  # A node that is lost later must still be redacted.
+        self._replicas = defaultdict[str, set[str]](set)
+        self._stalled = set[tuple[str, ...]]()
+        self.facts = {node_id: member.facts for node_id, member in node.state.nodes.items()}
+        self.models, self.results = list(references), list[rpc.SelfTestTrial]()
+
+    async def run(
+        self,
+        node_ids: tuple[str, ...],
+        model: str,
+        strategy: str | None = None,
+        transport: str | None = None,
+        *,
+        baseline: float | None = None,
+    ) -> rpc.SelfTestStatus:
+        """Run one trial and return its status. `baseline` is the speed of mlx-lm."""
+        trial: rpc.SelfTestTrial = {
+            "nodes": list(map(label_node, node_ids)),
+            "model": model,
+            "strategy": strategy,
+            "status": "skipped",
+            "detail": None,
+            "errors": {},
+            "limit": select_limit([self.facts[key] for key in node_ids], strategy),
+            "mlx_lm_tokens_per_second": baseline,
+        }
+        self.results.append(trial)
+        if node_ids in self._stalled:
+            trial["detail"] = "an earlier trial timed out"
+            return trial["status"]
+        await self._emit({"type": "progress", "text": f"{'+'.join(trial['nodes'])}: {model} {strategy or 'model'}"})
+        try:
+            command = await self._build_command(node_ids, model, strategy, transport)
+            async with self._place(command) as instance:
+                if strategy:
+                    trial["transport"] = instance.effective_transport if self._node.secret else transport or "tcp"
+                await self._measure(instance, trial)
+        except ExoError as error:
+            if isinstance(error, WaitTimeoutError):
+                self._stalled.add(node_ids)
+            trial["status"] = "skipped" if isinstance(error, _RefusedError) else "failed"
+            trial["detail"] = redact_message(error.message, self._initial_state, self._node.state)
+        return trial["status"]
+
+    async def remove_replicas(self) -> list[str]:
+        """Delete the copies that peers have received, and return the nodes on which that failed."""
+        failed = list[str]()
+        for node_id, names in self._replicas.items():
+            try:
+                with trio.fail_after(_CLEANUP_SECONDS):
+                    for name in names:
+                        await self._remove_replica(node_id, name)
+            except (ExoError, trio.TooSlowError):
+                failed.append(node_id)
+        return failed
+
+    async def _remove_replica(self, node_id: str, name: str) -> None:
+        with suppress(NotFoundError):
+            while True:
+                try:
+                    await call_peer(self._node, peer_address(self._node, node_id), rpc.remove_model(model=name))
+                    return
+                except ConflictError:  # The peer has yet to learn of the deletion, or to stop its download.
+                    await trio.sleep(_RETRY_SECONDS)
+
+    async def _build_command(
+        self, node_ids: tuple[str, ...], model: str, strategy: str | None, transport: str | None
+    ) -> PlaceInstance:
+        """Build the command as `place` does, but without the load check, which leaves a marker in the store."""
+        node = self._node
+        card = await node.store.resolve(str(self._folder / f"{MODEL_PREFIX}{model}"))
+        card = await node.store.pin(card.model_copy(update={"origin": node.node_id}))
+        for node_id in {*node_ids} - {node.node_id}:
+            self._replicas[node_id].add(stored_name(card))
+        options = {
+            "nodes": list(node_ids),
+            "min_nodes": len(node_ids),
+            "strategy": strategy,
+            "transport": transport,
+            "context_tokens": CONTEXT_TOKENS,
+            "new": True,
+            # If this node dies, these two keep the instance from outliving the test.
+            "reschedule": False,
+            "keep_alive_seconds": _STEP_SECONDS,
+        }
+        command = build_place_command(options, card, "mlx", node_items(node))
+        return resolve_transport(command.model_copy(update={"draft": "lookup"}))
+
+    @asynccontextmanager
+    async def _place(self, command: PlaceInstance) -> AsyncIterator[Instance]:
+        """Yield a ready instance, and delete it afterwards."""
+        with trio.CancelScope(shield=True):  # Without the result, the instance could not be deleted.
+            try:
+                result = await self._instances.submit(command, {"client": _CLIENT})
+            except InfeasibleError as error:
+                raise _RefusedError(error.message) from None
+        instance_id = result.subject or ""
+        try:
+            await self._instances.wait_applied(result)
+            await self._wait(instance_id, "ready", _STEP_SECONDS)
+            if (instance := self._node.state.instances.get(instance_id)) is None:
+                raise FailedError("the instance was deleted")
+            yield instance
+        finally:
+            with trio.move_on_after(_CLEANUP_SECONDS, shield=True), suppress(ExoError):
+                await self._instances.submit(DeleteInstance(instance_id=instance_id), {"client": _CLIENT})
+                await self._wait(instance_id, "deleted", _CLEANUP_SECONDS)
+
+    async def _wait(self, instance_id: str, condition: str, seconds: float) -> None:
+        watches = WatchHandlers(self._node, TaskHandlers(self._node).list_all)
+        await watches.wait({"instance_id": instance_id, "for": condition, "timeout_seconds": seconds}, discard_event)
+
+    async def _measure(self, instance: Instance, trial: rpc.SelfTestTrial) -> None:
+        """Fill in a trial's errors, drafts, speed and status."""
+        for mode, prompts in PROMPTS.items():
+            responses = await self._generate(instance, [build_forced_request(prompt, mode) for prompt in prompts])
+            references = self._references[trial["model"]][mode]
+            trial["errors"][mode] = max(map(measure_error, (logprobs for logprobs, _ in responses), references))
+            if mode == "speculative":
+                [(_, usage)] = responses
+                trial["draft_tokens"] = usage.get("draft_tokens", 0)
+                trial["accepted_draft_tokens"] = usage.get("accepted_draft_tokens", 0)
+        runs = [await self._generate(instance, [build_speed_request()]) for _ in range(2)]
+        trial["tokens_per_second"] = max(
+            (usage["tokens"] - 1) / (usage["seconds"] - (usage["first_token_seconds"] or 0)) for [(_, usage)] in runs
+        )
+        wrong = [mode for mode, error in trial["errors"].items() if not error <= trial["limit"]]
+        trial["status"], trial["detail"] = ("failed", f"wrong logits: {', '.join(wrong)}") if wrong else ("ok", None)
+
+    async def _generate(
+        self, instance: Instance, requests: Sequence[ChatParams]
+    ) -> list[tuple[list[rpc.Logprob], rpc.Usage]]:
+        """Run requests concurrently, and return their logprobs and usage in order. Raises the first error."""
+        responses, errors = dict[int, tuple[list[rpc.Logprob], rpc.Usage]](), list[ExoError]()
+
+        async def run_request(index: int) -> None:
+            logprobs = list[rpc.Logprob]()
+
+            async def collect(event: rpc.GenerationEvent) -> None:
+                logprobs.extend(event.get("logprobs", ()))
+
+            try:
+                result = await self._generation.generate_on(instance, requests[index], _CLIENT, collect)
+                responses[index] = logprobs, result["item"]["usage"]
+            except ExoError as error:
+                errors.append(error)
+
+        with trio.move_on_after(_STEP_SECONDS) as timeout:
+            async with trio.open_nursery() as nursery:
+                for index in range(len(requests)):
+                    nursery.start_soon(run_request, index)
+        if errors:
+            raise errors[0]
+        if timeout.cancelled_caught:
+            raise WaitTimeoutError(f"no response within {_STEP_SECONDS} s")
+        return [responses[index] for index in range(len(requests))]
