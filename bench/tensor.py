@@ -42,6 +42,8 @@ def compare_shares(model: Path, rounds: int) -> Iterator[Measurement]:
     with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
         nodes = ["b", "a"]  # Rank 0 also computes the logits.
         place(machine, model, dry_run=True, strategy="auto")  # This measures the nodes, whatever the model's size.
+        fast, slow = place(machine, model, dry_run=True, strategy="tensor", nodes=nodes)["item"]["shares"]
+        assert fast > slow, "the slow node was not measured as slower; is the machine idle?"
         uneven, even = (place_tensor(machine, model, nodes=nodes, layers=shares) for shares in (None, [1, 1]))
         ratio = compare(lambda key: measure_decode(machine, key, DECODE_TOKENS), uneven, even, rounds)
         yield Measurement("node at 40% CPU, decode, uneven / even", ratio, MIN_UNEVEN_SPEEDUP)
