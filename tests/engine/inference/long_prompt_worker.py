@@ -5,16 +5,18 @@ The model must have a byte-level tokenizer. It answers one prompt that nearly fi
 
 import json
 import random
-import resource
 import string
 import sys
 from pathlib import Path
+
+import psutil
 
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from tests.engine.runner.child_harness import make_chat_params, make_instance
+from tests.models.nodes import peak_rss_bytes
 
 
 def load_engine(folder, context_tokens):
@@ -35,7 +37,7 @@ def main(folder, tokens):
         list(engine.step())
     assert engine._leader.model_runner.kv_caches.size_bytes, "the request left a cached prefix"
     reserved = estimate_memory(card, "mlx", int(tokens), fast_kernels=True).total_bytes(card.n_layers, is_first=True)
-    sys.stdout.write(json.dumps([resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10, reserved]) + "\n")
+    sys.stdout.write(json.dumps([peak_rss_bytes(psutil.Process()), reserved]) + "\n")
 
 
 if __name__ == "__main__":
