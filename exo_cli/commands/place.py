@@ -173,7 +173,7 @@ def _print_warnings(host: Host, item: rpc.Instance) -> None:
         host.console.info(views.format_force_warning(item))
     if names := item.get("unmeasured_nodes"):
         host.console.info(f"warning: cannot measure the speed of {views.format_cell(names)} (busy, or see its log)")
-    if warning := item.get("prefix_warning"):
+    for warning in filter(None, (item.get("prefix_warning"), item.get("conversion_warning"))):
         host.console.info(f"warning: {views.format_cell(warning)}")
     if item.get("warning"):
         host.console.info(views.format_model_warning(item))

@@ -11,16 +11,19 @@ from mlx.utils import tree_flatten
 
 from exo_cli.engine.core.models.gguf_architectures import GGUF_ARCHITECTURES
 from exo_cli.engine.core.models.gguf_mlx import converted_card, plan_conversion
+from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx import loader
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion
 from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx.gguf_tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.inference.mlx.model_runner import Stage, StageSpec
+from exo_cli.engine.inference.mlx.shard_loader import ShardLoader
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
 from tests.oracle import cases, gguf_cases, runner
 from tests.oracle.test_logits import disable_compile
+from tests.support.builders import make_instance
 from tests.support.tiers import sample
 
 __all__ = ["disable_compile"]
@@ -143,7 +146,42 @@ def test_gpu_computes_in_16_bits_but_keeps_sensitive_parameters(tmp_path, name):
     parameters = [(name.rpartition(".")[2], value.dtype) for name, value in tree_flatten(model.parameters())]
     assert all((dtype == mx.float32) == (key in ("A_log", "e_score_correction_bias")) for key, dtype in parameters)
     stage = Stage(model, spec)
-    assert stage.forward_tokens(mx.array([cases.TOKENS[:4]]), stage.new_cache()).dtype == mx.float16
+    expected = mx.bfloat16 if name in ("gemma3", "glm4") else mx.float16
+    assert stage.forward_tokens(mx.array([cases.TOKENS[:4]]), stage.new_cache()).dtype == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "kind", "scale"), [("gemma3", Type.Q8_0, 1e5), ("glm4", Type.Q8_0, 1e5), ("qwen3", Type.BF16, 1)]
+)
+def test_gpu_computes_in_bfloat16_if_float16_overflows_or_types_are_mixed(tmp_path, name, kind, scale):
+    def quantize(tensor, values):
+        chosen = Type.F32 if values.ndim == 1 else kind if "ffn_down" in tensor else Type.Q8_0
+        return {tensor: (gguf.quantize(values * (scale if "post_ffw_norm" in tensor else 1), chosen), chosen)}
+
+    file = rewrite(gguf_cases.write_gguf(tmp_path, name), tmp_path / "quantized.gguf", quantize)
+    model, _ = load_stage(file, range(converted_card(*read_gguf(file, "m")).n_layers))
+    loader.compute_in_weight_dtype(model)
+    logits = model(mx.array([cases.TOKENS[:4]]))
+    assert mx.isfinite(logits).all().item()
+    assert logits.dtype == mx.bfloat16
+
+
+@pytest.mark.parametrize(
+    ("kind", "suffix"), [(Type.Q8_0, ""), (Type.IQ4_NL, "; requantized from the GGUF file: IQ4_NL")]
+)
+def test_load_note_names_requantized_types(tmp_path, kind, suffix):
+    def quantize(tensor, values):
+        if values.ndim == 1:
+            return {tensor: (values, Type.F32)}
+        blocks = gguf.quantize(values, Type.Q8_0 if kind == Type.Q8_0 else Type.Q4_0)  # IQ4_NL has Q4_0's layout.
+        return {tensor: (blocks, kind)}
+
+    file = rewrite(gguf_cases.write_gguf(tmp_path, "qwen3"), tmp_path / "quantized.gguf", quantize)
+    instance = make_instance("i", "a", card=converted_card(*read_gguf(file, "m")))
+    config = EngineConfig(instance, instance.shards[0], 1, "stored", *RunnerOptions(tmp_path / "cache"))
+    note = ShardLoader(config, None, file, lambda *_: None, lambda: False).precision.note
+    assert note == f"weights as stored: requested{suffix}"
 
 
 @pytest.mark.long

@@ -8,6 +8,7 @@ from exo_cli.engine.core.models.model_config import Config
 
 _INERT_KEYS = (
     "vocab_size",
+    "attention.layer_norm_epsilon",
     "expert_shared_feed_forward_length",
     "rope.scaling.finetuned",
     "rope.scaling.original_context_length",
@@ -185,6 +186,8 @@ def _read_family_settings(metadata: _Metadata, config: Config, tensor_names: Col
             scalar = config["hidden_size"] // config["num_attention_heads"] if is_27b else config["head_dim"]
             period = metadata.get_number("attention.sliding_window_pattern", 6) if window else 1
             config.update(query_pre_attn_scalar=scalar, sliding_window=window or None, sliding_window_pattern=period)
+        case "llama" | "mixtral":
+            metadata.get("attention.sliding_window")  # llama.cpp ignores it too.
         case "ministral3":
             config["rope_parameters"] = {
                 "llama_4_scaling_beta": metadata.get_number("attention.temperature_scale", 0.0),

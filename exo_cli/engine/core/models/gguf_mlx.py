@@ -6,7 +6,7 @@ Placement and the converter use the same plan, so the memory reserved for weight
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
@@ -29,6 +29,7 @@ ROPE_FREQS = "rope_freqs.weight"
 _TENSOR_NAME = re.compile(r"(?:blk\.(\d{1,6})\.)?(.*?)(\.weight|\.bias|)", re.DOTALL)
 _DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4, "U8": 1}
 _DEFAULT_QUANTIZATION = {"group_size": GROUP_SIZE, "bits": 4, "mode": "affine"}
+_NOTICEABLE_SHARE = 0.1
 _STORED_FIELDS = ("source", "path", "commit", "digest", "origin", "bits", "group_size", "context_length")
 
 
@@ -62,6 +63,11 @@ class Weight:
     swapped_columns: tuple[int, int]
     function: str | None
     format: Format | None = None
+
+    @property
+    def is_requantized(self) -> bool:
+        """Whether the weight is rounded to another grid than the tensor's."""
+        return self.format is not None and not self.format.is_exact
 
     @property
     def parameters(self) -> tuple[Parameter, ...]:
@@ -187,6 +193,29 @@ def unsupported_feature(headers: Sequence[Header]) -> str | None:
     except UnsupportedGgufError as error:
         return str(error)
     return None
+
+
+def list_requantized_types(headers: Sequence[Header]) -> list[str]:
+    """Return the tensor types whose values the conversion changes. Raises UnsupportedGgufError."""
+    return _list_types(weight for weight in plan_conversion(headers).weights if weight.is_requantized)
+
+
+def describe_conversion_loss(name: str, headers: Sequence[Header]) -> str | None:
+    """Return a warning if much of a model is requantized to under eight bits. Raises UnsupportedGgufError."""
+    weights = plan_conversion(headers).weights
+    lossy = [weight for weight in weights if weight.format and weight.is_requantized and weight.format.bits < 8]
+    n_lossy, n_total = (sum(math.prod(weight.shape) for weight in group) for group in (lossy, weights))
+    if n_lossy <= _NOTICEABLE_SHARE * n_total:
+        return None
+    types = ", ".join(_list_types(lossy))
+    return (
+        f"the mlx engine requantizes {n_lossy / n_total:.0%} of the weights of {name} ({types}), "
+        "which lowers its quality; to avoid this, use a Q4_K_M or Q8_0 file, or --engine llamacpp on one node"
+    )
+
+
+def _list_types(weights: Iterable[Weight]) -> list[str]:
+    return sorted({weight.tensor.type.name for weight in weights})
 
 
 def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:

@@ -60,10 +60,13 @@ PRE_TOKENIZERS = {
     "glm4": PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True),
     "gpt-2": PreTokenizer((_GPT2,)),
     "gpt-4o": PreTokenizer(_o200k_pattern(_THREE_DIGITS, f"{_CONTRACTION}?")),
-    "llama-bpe": PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True, adds_bos=True),
     "qwen35": PreTokenizer(_gpt4_pattern(_DIGIT, r"\p{L}\p{M}")),
     "smollm": PreTokenizer((_DIGIT, _GPT2)),
-    "tekken": PreTokenizer(_o200k_pattern(_DIGIT), ignores_merges=True, adds_bos=True),
+    **dict.fromkeys(
+        ("falcon3", "llama-bpe", "llama-v3", "llama3"),
+        PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True, adds_bos=True),
+    ),
+    **dict.fromkeys(("pixtral", "tekken"), PreTokenizer(_o200k_pattern(_DIGIT), ignores_merges=True, adds_bos=True)),
     **dict.fromkeys(("chatglm-bpe", "smaug-bpe"), PreTokenizer(_gpt4_pattern(_THREE_DIGITS))),
     **dict.fromkeys(("deepseek-r1-qwen", "qwen2"), PreTokenizer(_gpt4_pattern(_DIGIT))),
 }

@@ -13,6 +13,7 @@ from exo_cli.engine.core.models.gguf_config import UnsupportedGgufError
 from exo_cli.engine.core.models.gguf_mlx import ROPE_FREQS, Weight, plan_conversion
 from exo_cli.engine.core.models.weight_files import is_needed_by, layers_by_file
 from exo_cli.engine.inference import EngineError, Progress
+from exo_cli.engine.inference.mlx.disk_cache.keys import inherit_legacy_identity
 from exo_cli.engine.inference.mlx.gguf_tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.inference.model_files import load_model_json, read_gguf_headers
 from exo_cli.engine.store.files import CONFIG, INDEX
@@ -20,6 +21,8 @@ from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.system.files import create_once
 
+_EXACT_VERSION = 2
+"""The cache format of 0.2.0, whose saved prefixes remain valid. Format 1 decoded Q4_K incorrectly."""
 _LLAMA3_ORIGINAL_CONTEXT = 8192
 _TOKENIZER = "tokenizer.json"
 
@@ -31,11 +34,22 @@ def convert_gguf_cached(
 
     Each layer has its own file, so the directory is like a partial download. The tokenizer goes with layer 0.
     """
+    folder = _update_cache(cache_folder, source, on_progress, layers)
+    _release_heap()
+    return folder
+
+
+def _update_cache(cache_folder: Path, source: Path, on_progress: Progress, layers: range | None) -> Path:
     converter = _Converter(source, on_progress)
     *outdated, folder = (cache_folder / name for name in cache_names(list(converter.headers)))
+
+    def create_folder(temp_dir: Path) -> None:
+        converter.write_configs(temp_dir, has_index=True)
+        inherit_legacy_identity(temp_dir, outdated[_EXACT_VERSION - 1])
+
+    create_once(folder, create_folder)
     for old_folder in outdated:
         shutil.rmtree(old_folder, ignore_errors=True)
-    create_once(folder, partial(converter.write_configs, has_index=True))
     weight_map = load_model_json(folder, INDEX)["weight_map"]
     needed = {file for name, file in weight_map.items() if layers is None or is_needed_by(name, layers)}
     if layers is None or 0 in layers:
@@ -45,8 +59,6 @@ def convert_gguf_cached(
         converter.total_bytes = sum(weight.size_bytes for file in missing for weight in files[file])
         for file in missing:
             create_once(folder / file, partial(converter.write_weights, files[file]))
-    del converter
-    _release_heap()
     return folder
 
 

@@ -37,6 +37,8 @@ from exo_cli.engine.system.node_options import emulates_gpu
 nn: Any = mlx.nn  # mlx.nn is untyped.
 _FLOAT_QUANTIZATION_MODES = {(4, 16): "nvfp4", (4, 32): "mxfp4", (8, 32): "mxfp8"}
 """Modes with 8-bit scales, by (bits, group size)."""
+_OVERFLOWS_FLOAT16 = ("gemma3_text", "glm4")
+"""Model types whose activations exceed the range of float16."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,17 +91,24 @@ def compute_in_float32(module: Any) -> None:
 
 
 def compute_in_weight_dtype(model: Any) -> None:
-    """Cast a model to the 16-bit float type of its matrices, if they have exactly one.
+    """Cast a model with 16-bit matrices or scales to one 16-bit float type.
 
     GGUF stores norms, biases and routers as float32, which would promote the activations and double the KV cache.
+    So would a mix of bfloat16 matrices and float16 scales.
     """
     parameters = _flatten_parameters(model)
     dtypes = {value.dtype for value in parameters.values() if value.ndim > 1} & {mx.float16, mx.bfloat16}
-    if len(dtypes) == 1:
-        dtype, can_cast = dtypes.pop(), getattr(model, "cast_predicate", lambda _: True)
-        wide = (name for name, value in parameters.items() if value.dtype == mx.float32 and can_cast(name))
-        model.load_weights([(name, parameters[name].astype(dtype)) for name in wide], strict=False)
-        mx.eval(model.parameters())
+    if not dtypes:
+        return
+    overflows = getattr(model, "model_type", None) in _OVERFLOWS_FLOAT16
+    dtype = mx.bfloat16 if overflows or mx.bfloat16 in dtypes else mx.float16
+    can_cast = getattr(model, "cast_predicate", lambda _: True)
+    while parameters:  # One at a time, so that the model is never in memory twice.
+        name, value = parameters.popitem()
+        if value.dtype != dtype and (value.dtype == mx.float16 or (value.dtype == mx.float32 and can_cast(name))):
+            mx.eval(value := value.astype(dtype))
+            model.load_weights([(name, value)], strict=False)
+    mx.clear_cache()
 
 
 def is_quantized(module: Any) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.architectures import VLM_ARCHITECTURES, needs_split_check
+from exo_cli.engine.core.models.gguf_mlx import list_requantized_types
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
@@ -37,6 +38,7 @@ from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
 from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig, estimate_forward_overhead
 from exo_cli.engine.inference.mlx.speculation import SpeculationConfig
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
 from exo_cli.engine.system.resources import usable_cpu_count
 
@@ -97,6 +99,9 @@ class ShardLoader:
             self._mtp_head = open_mtp_head(folder) if instance.draft == "mtp" else None
         self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0, is_split=ring is not None)
         self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
+        if path.is_file() and (types := list_requantized_types(list(read_gguf_headers(path).values()))):
+            note = f"{self.precision.note}; requantized from the GGUF file: {', '.join(types)}"
+            self.precision = replace(self.precision, note=note)
         self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
         self._uses_disk = wants_disk = config.prefixes_folder is not None
         if wants_disk and folder.config.get("model_type") in VLM_ARCHITECTURES:

@@ -28,6 +28,7 @@ from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance, split_counts
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.models.architectures import needs_split_check
+from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.engines import engine_profile
@@ -341,6 +342,9 @@ class InstanceHandlers:
         def respond(item: rpc.Instance) -> rpc.Placement:
             if unmeasured:
                 item["unmeasured_nodes"] = unmeasured
+            is_converted = requested.engine == "mlx" and facts.headers
+            if is_converted and (loss := describe_conversion_loss(card.model_id, facts.headers)):
+                item["conversion_warning"] = loss
             return {"revision": self._node.state.index, "item": {**item, **warning}}
 
         if params.get("dry_run"):

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import tracemalloc
+from types import SimpleNamespace
 
 import gguf
 import mlx.core as mx
@@ -15,9 +16,12 @@ from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, card_from_headers
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_engine
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes
 from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
+from exo_cli.engine.rpc.handlers import instances
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
+from tests.compat.test_prefix_cache import released_folder_key
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 
 METADATA = {
@@ -200,14 +204,68 @@ def test_cards_with_expanded_sizes_still_match_their_files(tmp_path):
     assert gguf_matches_card(file, read_gguf(file, "m")[0].model_copy(update=sizes))
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_outdated_conversion_is_replaced(tmp_path, version):
+@pytest.mark.parametrize(("version", "expected"), [(1, []), (2, [[3, 4]])])
+def test_outdated_conversion_is_replaced_and_correct_prefixes_survive(tmp_path, version, expected):
+    """Version 1 decoded Q4_K incorrectly. 0.2.0 wrote version 2."""
     file = write_model(tmp_path)
     key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f{version}"
-    stale = tmp_path / "cache" / f"m-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
-    stale.mkdir(parents=True)
-    assert (convert_gguf_cached(stale.parent, file) / LAYER_FILE).is_file()
-    assert not stale.exists()
+    stale = convert_gguf(file, tmp_path / "cache" / f"m-{hashlib.sha256(key.encode()).hexdigest()[:16]}")
+    saved, module = tmp_path / "prefixes" / released_folder_key(stale, "stored"), import_model_module("cache")
+    saved.mkdir(parents=True)
+    cache = module.KVCache()
+    cache.update_and_fetch(*[mx.ones((1, 4, 2, 64))] * 2)
+    module.save_prompt_cache(str(saved / "a.safetensors"), [cache], {"tokens": "[3, 4]"})
+    for _ in range(2):
+        folder = convert_gguf_cached(stale.parent, file)
+        assert (folder / LAYER_FILE).is_file()
+        assert not stale.exists()
+        assert [tokens for tokens, _ in read_legacy_prefixes(saved.parent, folder, "stored")] == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "rows", "engine", "expected"),
+    [
+        (Type.Q6_K, 32, "mlx", None),
+        (Type.Q2_K, 8, "mlx", None),
+        (Type.Q2_K, 600, "llamacpp", None),
+        (Type.Q2_K, 600, "mlx", "the mlx engine requantizes 50% of the weights of m (Q2_K), which lowers its quality"),
+    ],
+)
+async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkeypatch, kind, rows, engine, expected):
+    tensors = {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K), Type.Q4_K)}
+    card, headers = read_gguf(
+        write_model(tmp_path, tensors | {"output.weight": (random_blocks(kind, rows), kind)}), "m"
+    )
+
+    def returning(value):
+        return lambda *_, **__: pass_check(value)
+
+    async def pass_check(checked):
+        return checked
+
+    store = SimpleNamespace(
+        names=set,
+        presets={},
+        resolve=returning(card),
+        corruption_warning=returning(None),
+        gguf_headers=returning(headers),
+        check_model=pass_check,
+    )
+    state = make_state(nodes={"a": make_node_facts("a", engines=("mlx", "llamacpp"))})
+    options = SimpleNamespace(keep_alive_seconds=None)
+    node = SimpleNamespace(state=state, store=store, options=options, engine_name=str, secret=None, node_id="a")
+    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    reply = await instances.InstanceHandlers(node).place({"model": "m", "engine": engine, "dry_run": True}, None)
+    assert (reply["item"].get("conversion_warning", "").partition(";")[0] or None) == expected
+
+
+@pytest.mark.parametrize("pre_tokenizer", ["llama3", "llama-v3", "falcon3", "pixtral"])
+def test_keys_and_names_that_llama_cpp_accepts(tmp_path, pre_tokenizer):
+    metadata = {"llama.attention.sliding_window": 4096, "llama.attention.layer_norm_epsilon": 1e-5}
+    folder = convert_gguf(
+        write_model(tmp_path, metadata=metadata | {"tokenizer.ggml.pre": pre_tokenizer}), tmp_path / "o"
+    )
+    assert Tokenizer.from_file(str(folder / "tokenizer.json")).encode("ba").tokens == ["<|begin_of_text|>", "ba"]
 
 
 @pytest.mark.parametrize(

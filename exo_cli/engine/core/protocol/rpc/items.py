@@ -340,6 +340,7 @@ class Instance(Outcome, Warned, total=False):
     links: list[Edge]
     unmeasured_nodes: list[str]
     prefix_warning: str
+    conversion_warning: str
 
 
 class PlanOption(TypedDict):

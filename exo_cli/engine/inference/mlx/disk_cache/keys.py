@@ -11,6 +11,7 @@ from exo_cli.engine.core.models.settings_support import may_need_correction
 from exo_cli.engine.inference.model_files import load_optional_model_json
 
 BLOCK_TOKENS = 256
+_REPLACED_FILES = ".replaced.json"
 _CORRECTIONS_VERSION = "corrections 1"
 """Change this when `model_config` or `mlx_lm_fixes` changes what a model computes, so that saved prefixes expire."""
 
@@ -28,6 +29,19 @@ def identify_files(folder: Path) -> list[tuple[object, ...]]:
 def identify_conversion(folder: Path) -> list[tuple[object, ...]]:
     """Describe a converted GGUF model, which gains a file with each layer. The directory's name covers its source."""
     return [(str(folder.resolve()),)]
+
+
+def identify_legacy_files(folder: Path) -> list[tuple[object, ...]]:
+    """Describe a model's files as 0.1.0 and 0.2.0 did. A GGUF conversion answers for the one that it replaced."""
+    if replaced := load_optional_model_json(folder, _REPLACED_FILES).get("files"):
+        return list(map(tuple, replaced))
+    return [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(folder.glob("*.*"))]
+
+
+def inherit_legacy_identity(folder: Path, replaced: Path) -> None:
+    """Let the conversion in `folder` find the prefixes that 0.2.0 saved for `replaced`, once that is deleted."""
+    if files := identify_legacy_files(replaced):
+        (folder / _REPLACED_FILES).write_text(json.dumps({"files": files}))
 
 
 def fingerprint_model(

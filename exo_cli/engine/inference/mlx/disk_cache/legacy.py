@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
+from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_legacy_files
 from exo_cli.engine.inference.mlx.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
@@ -23,7 +23,7 @@ def read_legacy_prefixes(
     files: list[Path] = []
     for mode in (compute_mode, compute_mode.replace(FAST_KERNELS_MODE, "")):
         with suppress(OSError):
-            found = (folder / fingerprint_model(model, mode, adapter, _identify_files)).glob("*.safetensors")
+            found = (folder / fingerprint_model(model, mode, adapter, identify_legacy_files)).glob("*.safetensors")
             files = files or sorted(found, key=lambda file: file.stat().st_mtime_ns)
     for file in files:
         try:
@@ -34,7 +34,3 @@ def read_legacy_prefixes(
                 file.unlink()
             continue
         yield tokens, cache
-
-
-def _identify_files(folder: Path) -> list[tuple[object, ...]]:
-    return [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(folder.glob("*.*"))]
