@@ -33,10 +33,9 @@ from exo_cli.engine.inference.mlx.cpu.jit import (
     store_floats,
 )
 
-_ACCUMULATORS = {0: 0, 1: 2, 2: 2, 3: 2, 4: 2, 8: 1}
-"""Accumulators per position, by tile size. Independent accumulators hide multiply-add latency; eight fit in registers.
-"""
-TILE_SIZES = tuple(_ACCUMULATORS)
+_ACCUMULATORS = 2
+"""Per position, to hide multiply-add latency. All tiles have as many, so that rounding does not depend on the batch."""
+TILE_SIZES = (0, 1, 2, 3, 4, 8)
 COLUMN_MULTIPLE = 16
 """Row lengths and quantization group sizes must be multiples of this."""
 
@@ -49,7 +48,7 @@ CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS = 101, 111, 112
 @cache
 def select_tile_size(positions: int) -> int:
     """Return the smallest tile size (positions per pass) that covers `positions`, or the largest available."""
-    return min(count for count in _ACCUMULATORS if count >= min(positions, max(_ACCUMULATORS)))
+    return min(count for count in TILE_SIZES if count >= min(positions, max(TILE_SIZES)))
 
 
 @cache
@@ -57,8 +56,7 @@ def compile_matmul(weight_format: WeightFormat, tile_size: int) -> CompiledKerne
     """Compile `out = x @ W.T` for W [O, I], float32 x [P, I] and out [P, O], `tile_size` positions at a time.
 
     The kernel takes pointers to W, its scales, its biases, x and out, then the number of rows to compute, I, P and O.
-    Results are bitwise identical for tile sizes 1 to 4. With tile size 0, the kernel instead dequantizes W into out [O,
-    I].
+    Results are bitwise identical for all tile sizes. With size 0, the kernel instead dequantizes W into out [O, I].
     """
     return compile_kernel(5, 4, lambda function: _MatmulEmitter(function, weight_format, tile_size).emit())
 
@@ -82,9 +80,7 @@ class _MatmulEmitter:
         self._group_size = LONG(weight_format.group_size)
         self._builder = builder = ir.IRBuilder(function.append_basic_block())
         self._decoder = WeightDecoder(builder, weight_format, matrix, scales, biases)
-        self._accumulators = [
-            [builder.alloca(FLOAT_VECTOR) for _ in range(_ACCUMULATORS[tile_size])] for _ in range(tile_size)
-        ]
+        self._accumulators = [[builder.alloca(FLOAT_VECTOR) for _ in range(_ACCUMULATORS)] for _ in range(tile_size)]
 
     def emit(self) -> None:
         """Emit a loop that multiplies each weight row, or dequantizes it if the tile size is 0."""

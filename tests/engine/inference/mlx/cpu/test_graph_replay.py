@@ -191,6 +191,22 @@ def test_a_draft_has_the_same_bits_as_single_steps_and_can_be_trimmed():
     np.testing.assert_array_equal(together, np.concatenate(apart, axis=1))
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("name", sample(sorted(ALL_CONFIGS.keys() - UNCAPTURED), "qwen3_5", rest=pytest.mark.accept))
+def test_logits_do_not_depend_on_draft_lengths(name):
+    """Draft lengths follow timings, so a seeded request would not be repeatable otherwise."""
+    adapter, tokens = capture(build_tiny_model(CONFIGS[name])), make_tokens(24)
+
+    def decode(length):
+        cache = adapter.new_cache()
+        step(adapter, cache, 1)
+        parts = [np.array(adapter.forward_tokens(part, cache)) for part in mx.split(tokens, 24 // length, axis=1)]
+        return np.concatenate(parts, axis=1)
+
+    for length in (3, attention.MAX_DECODE_POSITIONS):
+        np.testing.assert_array_equal(decode(length), decode(1))
+
+
 @pytest.mark.parametrize("name", sample(["llama", "qwen3_5", "gpt_oss", "glm4_moe_lite"], "qwen3_5"))
 def test_pipeline_stages_have_the_same_bits_as_the_whole_model(name):
     def create_stage(layers):
