@@ -55,14 +55,14 @@ def compute_sharded_logits(
 class RunnerGroup:
     """Runner processes that serve one sharded model. `instance` overrides the tiny-model defaults."""
 
-    def __init__(self, stack, model, size, *, child=RunnerProcess, precisions=(), threads=1, **instance):
+    def __init__(self, stack, model, size, *, child=RunnerProcess, precisions=(), threads=1, key=None, **instance):
         self.instance = make_instance("mlx", **{"layers": LAYERS, "ranks": size, "context": CONTEXT, **instance})
         self.children = [stack.enter_context(child()) for _ in range(size)]
         addresses = tuple(find_free_addresses(size))
         for rank, child in enumerate(self.children):
             precision = precisions[rank] if precisions else "auto"
             child.send(Assign(instance=self.instance, runner_id=f"i-1-{rank}", threads=threads, precision=precision))
-            child.send(Connect(ring=addresses), Load(model_path=str(model)), Warmup())
+            child.send(Connect(ring=addresses, key=key), Load(model_path=str(model)), Warmup())
         for child in self.children:
             child.wait_for_status("RunnerReady", RING_TIMEOUT_SECONDS)
 

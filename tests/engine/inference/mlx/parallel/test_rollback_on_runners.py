@@ -1,10 +1,12 @@
 """Runner processes in float32 give the same text with and without speculation, for each cache type."""
 
+import os
 from contextlib import ExitStack
 from functools import partial
 
 import pytest
 
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.tasks import PartialResponse
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Step
@@ -36,6 +38,8 @@ def start_group(stack, folder, n_ranks, strategy, path, **environment):
     environment |= blas_environment(folder.parent, 1)
     child = partial(RunnerProcess, module="tests.support.forced_drafts", env=environment)
     fields = {"strategy": strategy, "model_card": card_from_folder(folder, "m", "folder"), "draft": "lookup"}
+    if path == "cpu":  # The default transport. MLX's ring spins in several threads, which crawls on a busy machine.
+        fields |= {"key": Secret(os.urandom(32)).text, "defaults_to_tls": True}
     return RunnerGroup(stack, folder, n_ranks, child=child, precisions=["stored"] * n_ranks, **fields)
 
 
