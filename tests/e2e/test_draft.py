@@ -63,3 +63,4 @@ def test_mtp_is_placed_and_measured_or_refused(new_home, tmp_path):
     assert home.exo("place", model, "--draft", "mtp", "-o", "json", seconds=200).ok().item["draft"] == "mtp"
     *_, plain, drafted = home.exo("bench", model, "--concurrency", 1, "--runs", 1, "-o", "json", seconds=200).ok().items
     assert (plain["draft_tokens"], drafted["test"], drafted["draft"]) == (0, "prose", "mtp")
+    assert drafted["draft_tokens"] > 0

@@ -17,7 +17,7 @@ _EXPIRY_PASSES = 1024
 """A draft length that has not been timed for this long gets another chance."""
 _MAX_CONTEXT_RATIO, _CONTEXT_OFFSET_TOKENS = 1.5, 2048
 """Measurements hold until the context changes by this ratio. The offset stands for the cost of the weights."""
-_INITIAL_BUDGET, _BUDGET_PER_TOKEN = 2.0, 0.01
+_INITIAL_BUDGET, _BUDGET_PER_TOKEN, _MAX_DEBT = 2.0, 0.01, 8.0
 
 
 class WindowCost(NamedTuple):
@@ -31,7 +31,7 @@ class DraftCosts:
     """The measurements of one instance.
 
     `budget` is the time that speculation may still lose. Drafts are paid from it and accepted tokens refund it, so
-    text that defeats the acceptance estimates loses about 1%. A debt carries over to the next request.
+    text that defeats the acceptance estimates loses about 1%. A limited debt carries over to the next request.
     """
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class DraftCosts:
         self._n_passes = 0
 
     def start_request(self) -> None:
-        self.budget = min(self.budget, _INITIAL_BUDGET)
+        self.budget = min(max(self.budget, -_MAX_DEBT), _INITIAL_BUDGET)
 
     def advance(self, context_tokens: int, n_generated: int) -> None:
         """Add the allowance for newly generated tokens, and forget what was measured at a different context length."""
@@ -62,7 +62,8 @@ class DraftCosts:
 
     def record_window(self, length: int, seconds: float, stage_seconds: float) -> float:
         """Record a verification that had the model to itself, and return what to charge for it."""
-        step_seconds = median_low(self._step_seconds)
+        # If a window seemed faster than a step, even rejected drafts would pay, and no step would be timed again.
+        step_seconds = min(median_low(self._step_seconds), seconds)
         samples = self._windows.setdefault(length, deque(maxlen=_MAX_SAMPLES))
         samples.append(WindowCost(seconds / step_seconds, min(seconds, stage_seconds) / step_seconds))
         self._expiry[length] = self._n_passes + _EXPIRY_PASSES

@@ -213,6 +213,11 @@ class Scheduler:
         return [request for decode_batch in self._decode_batches for request in decode_batch.requests]
 
     @property
+    def _is_prefilling(self) -> bool:
+        """Whether a prefill is under way. In a pipeline, a decode pass then waits behind its latest chunk."""
+        return any(request.cache_id for request in self._prefill_queue)
+
+    @property
     def _chunk_tokens(self) -> int:
         chunk_tokens = min(self._config.chunk_tokens, self._model_runner.max_chunk_tokens)
         return min(chunk_tokens, self._config.interleaved_chunk_tokens) if any(self._decode_batches) else chunk_tokens
@@ -347,13 +352,12 @@ class Scheduler:
             draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
         n_accepted = request.accepted_draft_tokens
         yield from decode_batch.verify_window()
-        drafter.record_verification(
-            request.accepted_draft_tokens - n_accepted, decode_batch.n_lost, self._model_runner.stage_seconds
-        )
+        stage_seconds = None if self._is_prefilling else self._model_runner.stage_seconds
+        drafter.record_verification(request.accepted_draft_tokens - n_accepted, decode_batch.n_lost, stage_seconds)
 
     def _time_step(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
         """Decode a plain step, and record its time unless other work has a share in it."""
-        is_plain, length = not (self._prefill_queue or decode_batch.n_lost), len(drafter.request.output_tokens)
+        is_plain, length = not (self._is_prefilling or decode_batch.n_lost), len(drafter.request.output_tokens)
         start_time = time.perf_counter()
         yield from self._decode_alone(decode_batch)
         if is_plain and decode_batch and len(drafter.request.output_tokens) > length:

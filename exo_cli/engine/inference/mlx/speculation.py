@@ -157,14 +157,18 @@ class Drafter:
         self._start_time = 0.0
         return tokens[start - 1 : start + length]
 
-    def record_verification(self, n_accepted: int, n_recomputed: int, stage_seconds: float) -> None:
-        """Account for the oldest window, whose tokens have just been emitted."""
+    def record_verification(self, n_accepted: int, n_recomputed: int, stage_seconds: float | None) -> None:
+        """Account for the oldest window, whose tokens have just been emitted.
+
+        `stage_seconds` is None if the window shared the model with other work, which makes its time meaningless.
+        """
         self.costs.budget += n_accepted
         if not self._length or (cost := self._windows.get(self._length)) is None:
             return
         self.costs.budget -= n_recomputed * (cost.latency - 1) / self._length
-        if self._start_time:
-            seconds, self._start_time = time.perf_counter() - self._start_time, 0.0
+        start_time, self._start_time = self._start_time, 0.0
+        if start_time and stage_seconds is not None:
+            seconds = time.perf_counter() - start_time
             self.costs.budget += cost.latency - self.costs.record_window(self._length, seconds, stage_seconds)
 
     def _run_model(self, model: DraftModel | MtpDrafter, length: int) -> list[int]:
@@ -183,10 +187,10 @@ class Drafter:
     def _plan(self) -> tuple[int, DraftModel | MtpDrafter | None]:
         """Return the draft length, and the model to draft with or None for prompt lookup."""
         self._update()
-        if self.costs.budget + _CREDIT_PER_PREDICTION * self._lookup.n_correct < 0:
-            return 0, None
-        speedup, length = self._select_length(self._lookup.acceptance_rates(), 0.0)
-        model = self._model
+        has_budget = self.costs.budget + _CREDIT_PER_PREDICTION * self._lookup.n_correct >= 0
+        speedup, length = self._select_length(self._lookup.acceptance_rates(), 0.0) if has_budget else (0.0, 0)
+        # Every request tries the model once, since a debt may come from other text or from prompt lookup.
+        model = self._model if has_budget or not self._next_probe else None
         if model is not None and len(self._lookup.tokens) + MAX_DRAFT_TOKENS <= model.context_tokens:
             is_probe = len(self.request.output_tokens) >= self._next_probe
             rates = [max(self._model_rate, _MODEL_PRIOR * is_probe)] * MAX_DRAFT_TOKENS

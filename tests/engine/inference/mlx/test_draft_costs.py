@@ -64,6 +64,32 @@ def test_speculation_resumes_after_a_period_of_slow_verification(measure_speedup
     assert measure_speedup(copy_runs(2000, 2000), DEVICES["bound by memory"], costs) > 1.5
 
 
+@pytest.mark.parametrize("device", ["bound by memory", "experts"])
+def test_steps_timed_during_a_slow_period_do_not_make_rejected_drafts_pay(measure_speedup, device):
+    costs = DraftCosts()
+    costs.advance(len(PROMPT), 0)
+    for _ in range(5):
+        costs.record_step(20)
+    for _ in range(3):
+        costs.record_window(1, DEVICES[device](1), math.inf)
+    assert measure_speedup(copy_runs(1), DEVICES[device], costs) >= 0.97
+
+
+def test_every_request_tries_the_draft_model_once_despite_a_debt():
+    costs, model = DraftCosts(), SimpleNamespace(context_tokens=4000, token_cost=1, propose=lambda _, n, *__: [-1] * n)
+    costs.advance(len(PROMPT), 0)
+    for _ in range(2):
+        costs.record_step(1)
+    for _ in range(2):
+        costs.budget, request = -1000, SimpleNamespace(prompt=PROMPT, output_tokens=[], remaining_tokens=500)
+        drafter, drafts = Drafter(request, SpeculationConfig(costs, model)), []
+        for token in copy_runs(1, 100) + copy_runs(100, 100):
+            request.output_tokens.append(token)
+            drafts.append(drafter.propose() if drafter.is_promising() else [])
+        assert drafts[:100] == [[-1]] + [[]] * 99
+        assert any(drafts[100:]), "an old debt does not hold up a long copy"
+
+
 def test_first_pass_is_ignored_and_another_context_is_measured_again():
     costs = DraftCosts()
     costs.advance(100, 0)

@@ -122,6 +122,22 @@ def test_draft_model_follows_a_request_into_and_out_of_a_batch(llama):
     assert first.accepted_draft_tokens == first.draft_tokens > drafted > 0, "the same weights draft perfectly"
 
 
+def test_windows_are_not_timed_while_another_request_prefills(monkeypatch, llama):
+    server, timed = enable_speculation(Server(llama)), []
+    monkeypatch.setattr(Drafter, "_plan", lambda self: self._update() or (3, None))
+    monkeypatch.setattr(FixedCosts, "record_window", lambda *_: timed.append(prefilling.num_computed_tokens) or 1.3)
+    drafting = server.submit(chat(max_tokens=100))
+    while not drafting.output_tokens:
+        server.step()
+    prefilling = server.submit(chat().model_copy(update={"raw": True, "prompt_token_ids": (7,) * 300}))
+    while drafting.draft_tokens < 6:
+        server.step()
+    assert (timed, prefilling.output_tokens) == ([], [])
+    prefilling.cancelled = lambda: True
+    server.step()
+    assert len(timed) == 1
+
+
 @pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss"], "qwen3_5"))
 def test_draft_model_with_untrimmable_caches_recovers_from_rejections_and_new_turns(tmp_path, name):
     folder = write_model(tmp_path / "m", name)
