@@ -84,7 +84,7 @@ define internal void @watch(ptr %pollfd, i64 %socket, i64 %events, i64 %left) {{
 
 ; Send and receive together, since the ranks would deadlock on a buffer that is larger than the socket's.
 ; Arguments: status, outgoing and incoming socket, end of the source and of the target, size in bytes, and the
-; nanoseconds to poll before sleeping.
+; nanoseconds to poll before sleeping. After a failure nothing is sent, or the other ranks would accept wrong sums.
 %Args = type {{ptr, i64, i64, ptr, ptr, i64, i64}}
 define void @task(ptr %args_ptr, ptr %scratch) {{
 entry:
@@ -98,7 +98,11 @@ entry:
   %size = extractvalue %Args %args, 5
   %spin_time = extractvalue %Args %args, 6
   %start = call i64 @now()
-  br label %loop
+  %earlier_error = load i64, ptr %status
+  %is_intact = icmp eq i64 %earlier_error, 0
+  br i1 %is_intact, label %loop, label %skip
+skip:
+  ret void
 loop:
   %to_send = phi i64 [%size, %entry], [%unsent, %spin], [%unsent, %sleep]
   %to_fill = phi i64 [%size, %entry], [%unfilled, %spin], [%unfilled, %sleep]
@@ -249,7 +253,7 @@ class _AllSum(Operation):
                 mx.eval(total)
             out[...] = np.asarray(total)
 
-        return [sum_with_mlx]
+        return [self.finish, sum_with_mlx]
 
     def finish(self) -> None:
         if self._all_reduce is not None:

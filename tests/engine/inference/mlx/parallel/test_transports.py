@@ -46,10 +46,10 @@ def connect_tls(size, own):
     return channels, [own(channel._link) for channel in channels]
 
 
-def prepare_sum(all_reduce, buffer):
+def prepare_sum(all_reduce, buffer, repeats=1):
     from exo_cli.engine.inference.mlx.cpu.thread_pool import ThreadPool
 
-    pool, rounds = ThreadPool(), all_reduce.plan(buffer)
+    pool, rounds = ThreadPool(), all_reduce.plan(buffer) * repeats
     return lambda: pool.run(*rounds) or all_reduce.finish()
 
 
@@ -197,13 +197,13 @@ def test_tensor_channel_hides_arrays_and_rejects_a_repeated_message(own):
         last.receive((64,), mx.int32)
 
 
-def prepare_sealed_sum(channel, buffer):
+def prepare_sealed_sum(channel, buffer, repeats=1):
     pytest.importorskip("llvmlite")
     from exo_cli.engine.inference.mlx.cpu import all_reduce
 
     if (library := all_reduce.load_openssl()) is None:
         pytest.skip("this Python does not export OpenSSL")
-    return prepare_sum(all_reduce.SealedAllReduce(channel, library), buffer)
+    return prepare_sum(all_reduce.SealedAllReduce(channel, library), buffer, repeats)
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -219,11 +219,15 @@ def test_native_cipher_sends_the_messages_of_the_channel(size, own):
         assert on_all_ranks(size, lambda rank: channels[rank].all_agree(True)) == [True] * size
 
 
-def test_native_cipher_rejects_a_corrupt_message(own):
+def test_native_program_sends_nothing_after_a_corrupt_message(own):
+    """The other ranks would accept sums that were computed from it, and rank 0 would sample from them."""
     first, last = connect_tensor_channels(2, own)
     last.outgoing.send(bytes(32 + 16))
     with pytest.raises(OSError, match="Bad message"):
-        prepare_sealed_sum(first, np.zeros(8, np.float32))()
+        prepare_sealed_sum(first, np.zeros(8, np.float32), repeats=3)()
+    first.close()
+    last.incoming.settimeout(30)
+    assert len(b"".join(iter(lambda: last.incoming.recv(1024), b""))) == 32 + 16
 
 
 def test_encrypted_all_reduce_fails_when_a_rank_exits(own):
