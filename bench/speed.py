@@ -93,6 +93,7 @@ def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
         second.paths.secret.parent.mkdir(parents=True, exist_ok=True)
         second.paths.secret.touch(mode=0o600)
         second.paths.secret.write_bytes(first.paths.secret.read_bytes())
+        first.sees_cgroups = throttled is not None  # A rank that cannot see its quota spends it on polling.
         for core, machine in enumerate(machines):
             if setup.megabits:
                 limit_rate(machine, setup.megabits)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from bench.measure import Measurement, median_ratio
 from bench.speed import Setup, measure_decode, place, prepare_model, start_cluster, supports_cpu_quota
+from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine
 
 MIN_UNEVEN_SPEEDUP, MIN_TLS_RATIO = 1.3, 0.95
@@ -41,7 +42,12 @@ def compare_shares(model: Path, rounds: int) -> Iterator[Measurement]:
     setup = Setup("slow node", first_node_cpu_share=0.4)
     with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
         nodes = ["b", "a"]  # Rank 0 also computes the logits.
-        place(machine, model, dry_run=True, strategy="auto")  # This measures the nodes, whatever the model's size.
+
+        def is_measured() -> bool:
+            """`auto` measures the nodes whatever the model's size, but may not wait long enough for the slow one."""
+            return "unmeasured_nodes" not in place(machine, model, dry_run=True, strategy="auto")["item"]
+
+        wait_until(is_measured, "the speeds of both nodes", 150)
         fast, slow = place(machine, model, dry_run=True, strategy="tensor", nodes=nodes)["item"]["shares"]
         assert fast > slow, "the slow node was not measured as slower; is the machine idle?"
         uneven, even = (place_tensor(machine, model, nodes=nodes, layers=shares) for shares in (None, [1, 1]))

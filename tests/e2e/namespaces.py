@@ -14,6 +14,7 @@ import pytest
 from tests.e2e.cluster import Home
 
 _IDS = count()
+_CGROUPS = "/sys/fs/cgroup"
 
 
 def run_ip(*argv: str) -> str:
@@ -28,6 +29,8 @@ class Machine(Home):
     hidden_dir: Path | None = None
     """A directory that appears empty on this machine, which otherwise shares the host's files."""
     working_dir: Path | None = None
+    sees_cgroups = False
+    """Whether programs can read their CPU quota. `ip netns exec` mounts a new /sys, which has no cgroups."""
 
     def _spawn(self, argv, stdin, environment):
         if self.working_dir:
@@ -35,7 +38,12 @@ class Machine(Home):
         if self.hidden_dir:
             script = 'mount -t tmpfs none "$0" && exec "$@"'
             argv = ("unshare", "--mount", "sh", "-c", script, str(self.hidden_dir), *argv)
-        return super()._spawn(("ip", "netns", "exec", self.namespace, *argv), stdin, environment)
+        enter = "ip", "netns", "exec", self.namespace
+        if self.sees_cgroups:
+            (copy := self._scratch / "cgroups").mkdir(exist_ok=True)
+            bind = "sh", "-c", 'mount --rbind "$0" "$1" && shift && exec "$@"'
+            enter = ("unshare", "--mount", *bind, _CGROUPS, str(copy), *enter, *bind, str(copy), _CGROUPS)
+        return super()._spawn((*enter, *argv), stdin, environment)
 
     def set_address(self, host_number: int | None) -> None:
         """Replace the machine's IPv4 address, or only remove it."""
