@@ -29,11 +29,7 @@ class ReferenceModels:
         self._environment = blas_environment(root / "cache", 1)
         options = WEIGHT_FORMATS[weight_format]
         self._folders = {name: write_tiny_model(root / name, name, **options) for name in names}
-        mx.disable_compile()  # On a CPU, each compiled function runs the C++ compiler.
-        try:
-            self._expected = {name: _compute_logits(folder) for name, folder in self._folders.items()}
-        finally:
-            mx.enable_compile()
+        self._expected = compute_reference_logits(self._folders)
 
     def measure_errors(self, strategy, size):
         """Run each model that placement would allow on `size` ranks, and return its largest logit error."""
@@ -44,10 +40,24 @@ class ReferenceModels:
         actual = compute_sharded_logits(
             size, folders, strategy, "tests.engine.inference.engine_worker", seconds=600, env=self._environment
         )
-        return {
-            name: np.abs([self._expected[name][row][position] - logits for row, position, logits in actual[name]]).max()
-            for name in names
-        }
+        return compare_logits(self._expected, {name: actual[name] for name in names})
+
+
+def compute_reference_logits(folders):
+    """Return mlx-lm's logits for `SEQUENCES`, by the keys of `folders`."""
+    mx.disable_compile()  # On a CPU, each compiled function runs the C++ compiler.
+    try:
+        return {name: _compute_logits(folder) for name, folder in folders.items()}
+    finally:
+        mx.enable_compile()
+
+
+def compare_logits(expected, actual):
+    """Return each model's largest error in the steps that `engine_worker` printed."""
+    return {
+        name: np.abs([expected[name][row][position] - logits for row, position, logits in steps]).max()
+        for name, steps in actual.items()
+    }
 
 
 def find_mismatches(errors):

@@ -1,13 +1,12 @@
-"""Tiny models that are wide enough for uneven tensor splits, and their logit errors against the unsplit engine."""
+"""Tiny models that are wide enough for uneven tensor splits, and their logit errors against unsplit mlx-lm."""
 
 import json
 from typing import NamedTuple
 
-import numpy as np
-
 from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference import engine_worker
 from tests.engine.inference.rank_groups import compute_sharded_logits
+from tests.engine.inference.reference_logits import compare_logits, compute_reference_logits
 from tests.engine.inference.tiny_models import write_model
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
@@ -31,12 +30,7 @@ def write_wide_model(folder, name, n_groups, *, quantized):
     fields = dict.fromkeys(_MLP_KEYS, 128) | {"num_attention_heads": 2 * n_groups, "num_key_value_heads": n_groups}
     if name not in ALL_CONFIGS:
         fields |= {"hidden_size": 64 * n_groups, "head_dim": 32}
-        write_model(folder, _TEXT_MODELS.get(name, name), quantized=quantized, **fields)
-        if name in _TEXT_MODELS:
-            text = json.loads((folder / "config.json").read_text())
-            outer = {key: text[key] for key in ("quantization", "tie_word_embeddings") if key in text}
-            (folder / "config.json").write_text(json.dumps({**outer, "model_type": name, "text_config": text}))
-        return folder
+        return write_model(folder, _TEXT_MODELS.get(name, name), quantized=quantized, **fields)
     fields |= {"linear_num_key_heads": n_groups, "linear_num_value_heads": 2 * n_groups}
     if name == "step3p5":
         sliding = {"num_attention_heads": 3 * n_groups, "num_attention_groups": n_groups}
@@ -44,18 +38,23 @@ def write_wide_model(folder, name, n_groups, *, quantized):
     return write_tiny_model(folder, name, quantized=quantized, **fields)
 
 
+def _nest_text_config(folder, model_type):
+    """Turn a text model into a vision model without a vision tower."""
+    text = json.loads((folder / "config.json").read_text())
+    outer = {key: text[key] for key in ("quantization", "tie_word_embeddings") if key in text}
+    (folder / "config.json").write_text(json.dumps({**outer, "model_type": model_type, "text_config": text}))
+
+
 def measure_split_errors(root, names, split, *, quantized):
     """Return each model's largest logit error on a split."""
-    folders = [write_wide_model(root / name, name, split.n_groups, quantized=quantized) for name in names]
-    environment = blas_environment(root / "cache", 1)
+    folders = {name: write_wide_model(root / name, name, split.n_groups, quantized=quantized) for name in names}
+    expected = compute_reference_logits(folders)
+    for name in folders.keys() & _TEXT_MODELS.keys() - ALL_CONFIGS.keys():
+        _nest_text_config(folders[name], name)
     options = {"SHARES": json.dumps(split.shares), "TRANSPORT": split.transport}
-    whole = compute_sharded_logits(1, folders, "pipeline", engine_worker.__name__, 600, environment)
-    parts = compute_sharded_logits(
-        len(split.shares), folders, "tensor", engine_worker.__name__, 600, environment | options
+    environment = blas_environment(root / "cache", 1) | options
+    actual = compute_sharded_logits(
+        len(split.shares), folders.values(), "tensor", engine_worker.__name__, 1200, environment
     )
-    errors = {}
-    for name in names:
-        expected, actual = (np.array([logits for *_, logits in steps[name]]) for steps in (whole, parts))
-        assert expected.std(axis=0).mean() > 0.1, "the logits depend on the input"
-        errors[name] = np.abs(actual - expected).max()
-    return errors
+    assert actual.keys() == expected.keys()
+    return compare_logits(expected, actual)
