@@ -26,7 +26,7 @@ from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
 from exo_cli.engine.inference.mlx.parallel import tensor_channel
 from exo_cli.engine.inference.mlx.parallel.channels import derive_hop_keys, split_ring_address
 from exo_cli.engine.inference.mlx.rank_timer import rank_timer
-from exo_cli.engine.net import ring_sockets
+from exo_cli.engine.system import ring_sockets
 
 _EXCHANGE_IR = f"""
 declare i64 @send(i32, ptr, i64, i32)

@@ -16,9 +16,9 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel, split_ring_address
 from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
-from exo_cli.engine.net import ring_sockets
 from exo_cli.engine.net.nng import count_rejections
 from exo_cli.engine.net.ring_link import RingLink
+from exo_cli.engine.system import ring_sockets
 from tests.e2e.cluster import free_port, wait_until
 
 SECRET = Secret(bytes(range(32)))

@@ -16,7 +16,6 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
-from exo_cli.engine.net.addresses import join_address
 
 CONNECT_SECONDS = 60.0
 _HANDSHAKE_SECONDS, _RETRY_SECONDS = 10.0, 0.05
@@ -57,10 +56,10 @@ def connect_neighbors(
                 return _shake_hands(raw, context, is_server=is_server)
             except OSError:
                 time.sleep(0 if is_server else _RETRY_SECONDS)
-        neighbor, address = ("previous", listener.getsockname()[:2]) if is_server else ("next", following)
+        neighbor, (host, port) = ("previous", listener.getsockname()[:2]) if is_server else ("next", following)
         raise TimeoutError(
             f"no authenticated connection to the {neighbor} rank within {CONNECT_SECONDS:g} s;"
-            f" a firewall may block TCP {join_address(*address)}"
+            f" a firewall may block TCP port {port} on {host}"
         )
 
     if size == 2:  # On a shared connection, the data carries the TCP acknowledgments.
