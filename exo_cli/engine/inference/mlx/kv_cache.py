@@ -119,8 +119,8 @@ class KVCacheStore:
             return
         clone = copy.deepcopy(self.get(source))
         for layer_cache in iter_leaf_caches(clone):
-            if layer_cache.is_trimmable():
-                layer_cache.trim(getattr(layer_cache, "offset", layer_cache.size()) - length)
+            if _can_trim(layer_cache):
+                layer_cache.trim(layer_cache.offset - length)
             if keeps_all_positions(layer_cache) and not layer_cache.empty():
                 # Otherwise the first write would copy the source's whole buffer, however short the prefix.
                 arrays = (layer_cache.keys, layer_cache.values)
@@ -229,8 +229,7 @@ class KVCacheStore:
 
     def is_trimmable(self, cache_id: int) -> bool:
         """Whether the cache can be trimmed to a prefix. A sliding window that has advanced cannot."""
-        # Llama 4's chunked cache claims to be trimmable even after it has dropped its first positions.
-        return all(each.is_trimmable() and not getattr(each, "start_position", 0) for each in self.get(cache_id))
+        return all(map(_can_trim, iter_leaf_caches(self.get(cache_id))))
 
     @property
     def size_bytes(self) -> int:
@@ -241,6 +240,15 @@ class KVCacheStore:
 
     def cache_bytes(self, cache_id: int) -> int:
         return _count_bytes(self.get(cache_id))
+
+
+def _can_trim(leaf: Any) -> bool:
+    """Return whether a leaf cache holds the keys of all positions so far. Its own `is_trimmable` claims too much.
+
+    Llama 4's chunked cache drops its first positions. DeepSeek V4's pooling cache does not count positions, and its
+    placeholder stays empty, so rank 0 cannot tell its state on another rank.
+    """
+    return hasattr(leaf, "keys") and leaf.is_trimmable() and not getattr(leaf, "start_position", 0)
 
 
 def _count_bytes(cache: PromptCache) -> int:

@@ -65,3 +65,14 @@ def test_checkpoint_restores_the_offset_of_an_mlx_vlm_cache():
     store.get(1)[0].update_and_fetch(kv, kv)
     store.restore_checkpoint(1, 2)
     assert store.get(1)[0].offset == 6
+
+
+@pytest.mark.accept
+def test_fork_leaves_a_pooling_cache_unchanged():
+    """DeepSeek V4's cache claims to be trimmable until it has pooled 128 positions, but its offset counts pools."""
+    store, rows = KVCacheStore(lambda: [import_mlx_vlm("models.cache").PoolingCache(128)]), mx.ones((1, 20, 2))
+    store.fork(1, 0, 0)
+    store.get(1)[0].accumulate_windows(rows, rows, 0)
+    store.fork(2, 1, 20)
+    assert store.get(2)[0].remainder == 20
+    assert not store.is_trimmable(1)
