@@ -66,7 +66,7 @@ def leak_state(monkeypatch, source, target, *, is_global, is_active=lambda _conf
 def test_hidden_state_rules_out_the_cuts_that_it_crosses(monkeypatch, is_global):
     leak_state(monkeypatch, 1, 3, is_global=is_global)
     assert find_cuts(LLAMA) == [1]
-    with pytest.raises(EngineError, match="changes its output"):
+    with pytest.raises(EngineError, match="across layer 2; --layers can cut it after 1 "):
         verify_split(LLAMA, [range(2), range(2, 4)])
 
 

@@ -54,11 +54,19 @@ def verify_split(config: Config, layers: Sequence[range]) -> bool:
     """Check the pipeline whose ranks have `layers`, and return whether it can also decode in batches.
 
     Raises:
-        EngineError: It computes other logits than the whole model. The message gives the reason.
+        EngineError: It computes other logits than the whole model. The message gives the reason, and a valid cut.
     """
     with _checking():
         shrunken, boundaries = ShrunkenModel(config), [0, *(each.stop for each in layers)]
-        whole, stages = _verify_logits(shrunken, boundaries)
+        try:
+            whole, stages = _verify_logits(shrunken, boundaries)
+        except Exception as error:  # A layer fails in any way without the state that it expects.
+            cuts = _list_cuts(shrunken.build())
+            if not cuts or not (invalid := {*boundaries[1:-1]} - {*cuts}):
+                raise
+            nearest = min(cuts, key=lambda cut: abs(cut - min(invalid)))
+            reason = f"layers share state across layer {min(invalid)}; --layers can cut it after {nearest} instead"
+            raise EngineError(reason, "unsupported_model") from error
         runner = LocalModelRunner(whole)
         try:
             return (
