@@ -346,13 +346,16 @@ _SPLIT_CHECK_SECTION = """\
 
 Before any download, `exo place` builds a random model with every layer of the real one, but narrow and with short
 windows. It compares whole and split runs to find where a stage can start, so layers that share a cache stay on one
-node. It also measures each layer's weights and cache for placement. Rank 0 repeats the comparison for its own split
-and for batches, so a model that escaped the check is refused when it loads.
+node. It also measures each layer's weights and cache for placement. The check takes seconds, and its result is cached.
+It is skipped for a directory that only another node has, and abandoned after two minutes. Rank 0 repeats the comparison
+for its own split and for batches, so a wrong split is refused when it loads.
 
 A model that runs its layers in a loop (iquestloopcoder, nanbeige with `num_loops`), runs only on Metal, or has remote
-code cannot be split. Types in the last row download whole on every node, but load only their own layers. The mlx-vlm
-types need the `multimodal` extra, take only text and save no prefixes to disk. Of the types that need the check,
-only GPT-2 has run with real weights.
+code cannot be split. DeepSeek V4.1 as released does not load at all, because mlx-lm lacks its Engram layers.
+
+Types in the last row download whole on every node, but load only their own layers. They take no LoRA adapter and no
+images, and cannot serve as a draft model. The mlx-vlm types need the `multimodal` extra and save no prefixes to disk.
+Of the types that need the check, only GPT-2 has run with real weights.
 """
 
 
