@@ -11,12 +11,13 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.local_pipeline import assert_splits_match, check_card
-from tests.support.split_architectures import list_mlx_lm_types, write_model
+from tests.support.split_architectures import list_mlx_lm_types, quantize_model, write_model
 
 UNLOADABLE = {"olmo"}
 REFUSED = {"iquestloopcoder": "each of its layers once", "bitnet": "its forward pass fails", "muse_spark": "fails"}
 """The last two have kernels only for Metal."""
 SPLITTABLE = sorted({*list_mlx_lm_types()} - UNLOADABLE - REFUSED.keys())
+FLAGSHIPS = ["deepseek_v41", "kimi_k3", "minimax_m3_vl", "gemma4", *VLM_ARCHITECTURES]
 
 
 @pytest.fixture(autouse=True)
@@ -34,6 +35,12 @@ def test_pipelines_match_the_unsplit_model(tmp_path, model_type):
     card = check_card(path := write_model(tmp_path / "model", model_type))
     assert card.split_refusal is None
     assert_splits_match(path, card, 2, 3)
+
+
+@pytest.mark.parametrize("model_type", FLAGSHIPS)
+def test_quantized_pipelines_match_the_unsplit_model(tmp_path, model_type):
+    card = check_card(path := quantize_model(write_model(tmp_path / "model", model_type)))
+    assert_splits_match(path, card, 3)
 
 
 @pytest.mark.parametrize("model_type", REFUSED)
@@ -69,10 +76,11 @@ def answer_split_and_whole(pair, model, prompts):
     return answers
 
 
-@pytest.mark.parametrize("model_type", ["deepseek_v41", "kimi_k3", "minimax_m3_vl", "gemma4", *VLM_ARCHITECTURES])
+@pytest.mark.parametrize("model_type", FLAGSHIPS)
 def test_two_nodes_answer_like_one(pair, tmp_path, model_type):
     prompts = ["one two three four", "one two three five", "one two three four"]
-    split, whole = answer_split_and_whole(pair, write_model(tmp_path / "model", model_type), prompts)
+    model = quantize_model(write_model(tmp_path / "model", model_type))
+    split, whole = answer_split_and_whole(pair, model, prompts)
     assert split == whole
     assert split[0] == split[2] != ""
 

@@ -188,7 +188,7 @@ def test_rope_scaling_added_to_a_transformers_5_config_keeps_its_base(tmp_path):
     assert cases.relative_error(runner.compute_logits(runner.load(path)), found["base"]["logits"]) < cases.TOLERANCE
 
 
-def test_shared_indexers_prevent_a_pipeline():
+def test_indexer_types_follow_their_frequency():
     config = cases.load_cases("glm_moe_dsa")["older"]["config"] | {"indexer_types": None, "index_topk_freq": 2}
     assert normalize_config(config)["indexer_types"] == ["full", "full", "shared", "full"]
 

@@ -226,3 +226,21 @@ def write_model(folder, model_type, config=None):
     (folder / "config.json").write_text(json.dumps(config))
     write_tokenizer(folder)
     return folder
+
+
+def quantize_model(folder):
+    """Convert a checkpoint in place to 4 bits and bfloat16, as mlx-lm's converter would."""
+    import mlx.core as mx
+    from mlx.utils import tree_flatten
+
+    from exo_cli.engine.inference.mlx import loader
+    from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
+
+    model, config = loader.load_with_mlx_lm(loader.open_model_directory(folder, folder))
+    model.set_dtype(mx.bfloat16)
+    model, config = import_mlx_lm_full("utils").quantize_model(model, config, 32, 4)
+    mx.eval(weights := dict(tree_flatten(model.parameters())))
+    assert any(name.endswith(".scales") for name in weights)
+    mx.save_safetensors(str(folder / "model.safetensors"), weights, {"format": "mlx"})
+    (folder / "config.json").write_text(json.dumps(config))
+    return folder

@@ -27,8 +27,9 @@ def check_card(path):
 
 
 def load(path, spec):
-    folder = loader.open_model_directory(path, path)
-    return loader.load_model(folder, spec, loader.Precision(False, ""), lambda *_: None, lambda: False)
+    """Load a stage that computes in the stored type, as on a GPU."""
+    folder, precision = loader.open_model_directory(path, path), loader.Precision(False, "", float32_activations=False)
+    return loader.load_model(folder, spec, precision, lambda *_: None, lambda: False)
 
 
 def collect_logits(first, *others, batches):
@@ -41,8 +42,8 @@ def collect_logits(first, *others, batches):
     def step(tokens, caches):
         hidden = first.forward_tokens(mx.array(tokens), caches[0])
         for stage, cache in zip(others, caches[1:], strict=True):
-            hidden = stage.forward_hidden(mx.array(np.array(hidden)), cache)
-        logits.extend(np.array(first.compute_logits(hidden)))
+            hidden = stage.forward_hidden(mx.array(np.array(hidden.view(mx.uint8))).view(hidden.dtype), cache)
+        logits.extend(np.array(first.compute_logits(hidden).astype(mx.float32)))
 
     def admit(*chunks):
         call("fork", 1, 0, 0)
