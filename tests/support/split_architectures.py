@@ -136,6 +136,10 @@ _FIELDS = {
     "mimo": _DENSE,
     "minicpm": _DENSE | {"dim_model_base": 32, "scale_depth": 1.4, "scale_emb": 12},
     "minimax": ALL_CONFIGS["minimax_m2"],
+    "minimax_m3_vl": {
+        "text_config": _load_oracle_config("minimax_m3_vl")["text_config"]
+        | {"vocab_size": 256, "intermediate_size": 32}
+    },
     "muse_spark": {
         "text_config": _MOE
         | _SLIDING
