@@ -60,7 +60,7 @@ def install_spies(reached):
     spy(mx, "stack", "loop over positions", lambda arrays, *_, **__: len(arrays) == PROMPT_TOKENS)
 
 
-def run_model(folder, kv_bits):
+def run_model(folder, kv_bits, reached):
     from exo_cli.engine.core.cards import card_from_config
     from exo_cli.engine.inference import EngineConfig, RunnerOptions
     from exo_cli.engine.inference.mlx.engine import MlxEngine
@@ -72,6 +72,7 @@ def run_model(folder, kv_bits):
     instance = make_instance("mlx", layers=LAYERS, model_card=card, kv_bits=kv_bits or None)
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "auto", *RunnerOptions(folder)), "")
     engine.load(folder, lambda *_: None, lambda: False)
+    reached.clear()  # Loading traces the layers with MLX's functions, but evaluates nothing.
     runner = engine._leader.model_runner
     runner.fork(1, 0, 0)
     mx.eval(runner.prefill(1, mx.arange(PROMPT_TOKENS)[None], True))
@@ -85,8 +86,7 @@ def main(kv_bits, *folders):
     reached = set()
     install_spies(reached)
     for folder in map(Path, folders):
-        reached.clear()
-        dtypes = run_model(folder, int(kv_bits))
+        dtypes = run_model(folder, int(kv_bits), reached)
         sys.stdout.write(json.dumps([folder.name, sorted(reached), dtypes]) + "\n")
 
 

@@ -226,7 +226,8 @@ def test_pipeline_stages_have_the_same_bits_as_the_whole_model(name):
 @pytest.mark.long
 def test_images_are_inputs_of_a_program():
     spec = StageSpec(range(LAYERS))
-    stages = capture(build_tiny_model(LLAMA), spec), Stage(build_tiny_model(LLAMA), spec)
+    prune_to_stage(model := build_tiny_model(LLAMA), spec)
+    stages = capture(model, spec), Stage(build_tiny_model(LLAMA), spec)
     caches = [stage.new_cache() for stage in stages]
     for seed in range(2):
         embeddings, deepstack = mx.random.normal((1, 4, 64)), mx.random.normal((2, 4, 64))
