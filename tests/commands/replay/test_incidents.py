@@ -13,7 +13,7 @@ from exo_cli.engine.core import events
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay import incidents
 from exo_cli.engine.core.tasks import Migration, TaskStatus
-from exo_cli.engine.core.topology import Edge
+from exo_cli.engine.core.topology import Edge, Endpoint
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, parallel, replay
 from exo_cli.engine.replay.incident_report import describe_incidents
@@ -229,6 +229,19 @@ def test_resets_between_working_periods_are_separate_outages(exo, write_log):
 def test_fault_soon_after_a_recovery_is_a_separate_incident(exo, write_log, first, second, kinds):
     incidents = read_incidents(exo, write_log([*SERVING, *first, *ready(), *second]))
     assert [(item["kind"], item["status"]) for item in incidents] == [(kinds[0], "recovered"), (kinds[1], "ongoing")]
+
+
+@pytest.mark.parametrize("is_second_link", [False, True])
+def test_new_address_is_a_move_even_if_it_is_first_reported_as_an_endpoint(exo, write_log, is_second_link):
+    def report_endpoints(*endpoints):
+        facts = join("n-b", address=endpoints[0].address).facts.model_copy(update={"endpoints": endpoints})
+        return events.NodeGatheredInfo(node_id="n-b", facts=facts)
+
+    old, new = Endpoint(address="10.0.0.1:7000", interface="eth0"), Endpoint(address="10.0.0.9:7000", interface="eth1")
+    before = report_endpoints(old, *[new] * is_second_link)
+    change = [report_endpoints(Endpoint(address=old.address), new), *STOP, report_endpoints(new), *ready()]
+    kinds = [item["kind"] for item in read_incidents(exo, write_log([*SERVING, before, *change]))]
+    assert ("address_changed" in kinds) != is_second_link
 
 
 def test_terminal_shows_local_time_and_json_utc(exo, write_log, monkeypatch):

@@ -299,7 +299,8 @@ class IncidentTracker:
         # Upstream exo reports a node before its name, for which the ID stands in.
         name = self.host_names.get(node_id, node_id) if signal.detail == node_id else signal.detail
         _put_bounded(self.host_names, node_id, name, MAX_HOSTS)
-        _put_bounded(self.hosts, node_id, HostInfo(signal.incarnation, signal.addresses, signal.endpoints), MAX_HOSTS)
+        endpoints = signal.endpoints or (old.endpoints if old else ())
+        _put_bounded(self.hosts, node_id, HostInfo(signal.incarnation, signal.addresses, endpoints), MAX_HOSTS)
         has_restarted = old is not None and old.incarnation != signal.incarnation
         # A node that advertises another of its known addresses has only changed links.
         has_moved = bool(old and old.addresses and set(signal.addresses) - {*old.addresses, *old.endpoints})

@@ -75,7 +75,7 @@ class Signal(NamedTuple):
     Attributes:
         detail: An error message, a reason, or a node's name.
         peer_id: The node at the other end of a connection, or the new master.
-        endpoints: All hosts that a node listens on. `addresses` has the advertised one.
+        endpoints: All hosts that a node listens on, if known. `addresses` has the advertised one.
         path: The location of a local model.
         placement_ids: The placements that still exist after a snapshot or a deletion.
         is_network: The runner failed because it lost its connection to another rank.
@@ -146,6 +146,8 @@ def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signa
     # Ports are ignored, because a node may listen on a different one after each start.
     addresses = tuple(sorted({address.rpartition(":")[0] or address for address in facts.addresses}))
     signal = Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
+    if any(endpoint.interface for endpoint in facts.endpoints) and not facts.endpoints[0].interface:
+        return signal  # The advertised address has just vanished, and another endpoint may be its replacement.
     return signal._replace(endpoints=tuple(endpoint.address.rpartition(":")[0] for endpoint in facts.endpoints))
 
 
