@@ -82,7 +82,7 @@ def measure_engine(engine):
     logprobs.clear()
     generate(SHORT_TOKENS, 0, benchmark=None, temperature=0)
     leaves = [leaf for cache in engine._leader.model_runner.kv_caches._detached.values() for leaf in cache]
-    dtypes = sorted({str(leaf.keys.dtype) for leaf in leaves if not hasattr(leaf, "is_placeholder")})
+    dtypes = sorted({str(leaf.keys.dtype) for leaf in leaves if leaf.keys.dtype != mx.uint8})  # Not placeholders.
     return {"greedy": greedy, "sampled": sampled, "cache_dtypes": dtypes, "logprobs": logprobs}
 
 

@@ -57,6 +57,7 @@ def three_rank_logits(folders):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(400)  # The first case runs all the models.
 @pytest.mark.parametrize("name", MODEL_NAMES)
 def test_two_rank_logits_equal_single_rank(single_rank_logits, two_rank_logits, name):
     assert len(set(map(str, single_rank_logits[name]))) == len(single_rank_logits[name])
