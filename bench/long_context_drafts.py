@@ -77,8 +77,8 @@ def run_worker(folder: Path, path: str, rounds: int) -> None:
     for name, length in RUN_TOKENS.items():
         results = [[], []]
         for index in range(rounds + 1):  # The first round compiles the kernels of new shapes.
-            starts = rng.choices(range(CONTEXT_TOKENS - length), k=RESPONSE_TOKENS // length)
-            script = [token for start in starts for token in prompt[start : start + length]]
+            starts = rng.choices(range(CONTEXT_TOKENS - length), k=RESPONSE_TOKENS)
+            script = [token for start in starts for token in prompt[start : start + length]][:RESPONSE_TOKENS]
             for side in (1, 0) if index % 2 else (0, 1):
                 results[side].append(generate(script, side))
         (seconds, drafted, accepted), (baseline, _, _) = (zip(*side[1:], strict=True) for side in results)
