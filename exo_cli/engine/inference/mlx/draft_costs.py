@@ -31,7 +31,7 @@ class DraftCosts:
     """The measurements of one instance.
 
     `budget` is the time that speculation may still lose. Drafts are paid from it and accepted tokens refund it, so
-    text that defeats the acceptance estimates loses about 1%. A limited debt carries over to the next request.
+    misleading text spends about 1% on drafts. A limited debt carries over to the next request.
     """
 
     def __init__(self) -> None:
