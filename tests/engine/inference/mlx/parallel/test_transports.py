@@ -5,7 +5,7 @@ import socket
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import mlx.core as mx
 import numpy as np
@@ -142,7 +142,8 @@ def test_messages_arrive_once_and_in_order_across_resets(own):
         for number in range(40):
             links[0].send(bytes([number]) * 100_000)
             for pipe in links[0]._outgoing.pipes if number % 13 == 0 else ():
-                pipe.close()
+                with suppress(pynng.NoEntry):  # pynng lists a closed pipe until its callback has run.
+                    pipe.close()
         return None
 
     assert on_all_ranks(2, run)[1] == [bytes([number]) for number in range(40)]
