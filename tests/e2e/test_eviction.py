@@ -62,10 +62,11 @@ def test_busy_instance_is_not_evicted(home, models):
     rejected = home.exo("place", green, "--evict").failed(9, "blocked by instances in use: i-", "(red)")
     assert "hint: exo delete i-" in rejected.err
     assert chat.process.poll() is None
-    runner.resume()
+    n_ended = home.record_counts()["TaskDeleted"]
     chat.process.terminate()
     chat.wait(10)
-    home.wait_idle()
+    runner.resume()
+    wait_until(lambda: home.record_counts()["TaskDeleted"] > n_ended, "the end of the task", 30)
     placement = home.exo("place", green, "--evict", seconds=100).ok()
     assert "evicting idle instance i-" in placement.err
     assert [item["model"] for item in home.runners()] == ["green"]
@@ -111,7 +112,6 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     first, second = new_home(), new_home()
     first.start(engine=script("token here"), name="first")
     second.start(engine=script("on load sleep 600"), name="second", peer=first)
-    wait_until(lambda: len(first.nodes()) == 2, "two nodes")
     second.exo("place", "m", "--nodes", "second", "--keep-alive", "1h", "--no-wait", "--no-reschedule").ok()
     wait_until(lambda: first.call("instances")["items"], "the instance")
     no_place_chat = first.spawn("chat", "-m", "m", "hello", "--no-place")
@@ -132,7 +132,6 @@ def test_chat_on_follower_extends_keep_alive(new_home, script):
     engine = script("rate 20", 'repeat 60 token "w{n} "')
     first.start(engine=engine, name="first")
     second.start("--keep-alive", "1s", engine=engine, name="second", peer=first)
-    wait_until(lambda: len(first.nodes()) == 2, "two nodes")
     placement = second.exo("place", "m", "--nodes", "second", "-o", "json").ok().item
     assert placement["keep_alive_seconds"] == 1
     result = first.exo("chat", "-m", "m", "count").ok()
