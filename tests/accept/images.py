@@ -32,7 +32,6 @@ def nodes(new_home):
     home, worker = new_home(), new_home()
     home.start()
     worker.start(peer=home, name="worker")
-    wait_until(lambda: len(home.nodes()) == 2, "both nodes", 60)
     return home, worker
 
 

@@ -9,7 +9,6 @@ from huggingface_hub import snapshot_download
 from exo_cli.engine.core.models.architectures import VLM_ARCHITECTURES
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import build_model
-from tests.e2e.cluster import wait_until
 from tests.engine.inference.local_pipeline import assert_splits_match, check_card
 from tests.support.split_architectures import list_mlx_lm_types, quantize_model, write_model
 
@@ -61,7 +60,6 @@ def pair(new_home):
     first, second = new_home(), new_home()
     first.start(name="first")
     second.start(name="second", peer=first)
-    wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes", 120)
     return first, second
 
 

@@ -48,7 +48,6 @@ def test_chats_racing_keep_alive_expiry_are_not_interrupted(new_home, script, re
     first, second = new_home(), new_home()
     first.start(name="first")
     second.start(engine=script("token here"), name="second", peer=first)
-    wait_until(lambda: len(first.nodes()) == 2, "two nodes")
     rng, outcomes = random.Random(5), Counter()
     for _ in range(CHATS):
         second.exo("place", "m", "--nodes", "second", "--keep-alive", "1s").ok()

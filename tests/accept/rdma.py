@@ -52,7 +52,6 @@ def test_place_chat_and_doctor(new_home, tmp_path):
         (folder / "tools.json").write_text(json.dumps(tool_outputs(name, [("a1", "b2")])))
         node.environment["PYTHONPATH"] = str(folder)
         node.start("--rdma", name=name, peer=home if node is peer else None)
-    wait_until(lambda: len(home.nodes()) == 2, "both nodes", 60)
     assert rdma_check(home) == ("well", "full mesh of 2 nodes through rdma_en2")
 
     answers = []

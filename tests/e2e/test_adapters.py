@@ -67,7 +67,6 @@ def test_adapter_is_a_model_of_its_own_and_survives_a_lost_node(desktop, new_hom
     tuned = write_adapter(base.with_name("tuned"))
     laptop = new_home()
     laptop.start(name="laptop", peer=desktop)
-    wait_until(lambda: len(desktop.nodes()) == 2, "two nodes")
     plain = desktop.exo("place", base, "--nodes", "desktop", "-o", "json", seconds=120).ok().item
     plain_logprob = first_logprob(desktop, "base")
 

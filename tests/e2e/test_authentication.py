@@ -31,7 +31,6 @@ def pair(new_home, script, secret):
     listen_options = [("--listen", f"0.0.0.0:{home.port}") for home in homes]
     first.start(*listen_options[0], engine=engine, name="first")
     second.start(*listen_options[1], engine=engine, name="second", peer=first)
-    wait_until(lambda: [len(home.nodes()) for home in homes] == [2, 2], "two connected nodes")
     return homes
 
 

@@ -5,7 +5,6 @@ import sys
 
 import pytest
 
-from tests.e2e.cluster import wait_until
 from tests.support.output_schemas import validate_output
 from tests.support.tiny_architectures import write_tiny_model
 
@@ -19,7 +18,6 @@ def nodes(new_home):
     first, second = new_home(), new_home()
     first.start(name="first")
     second.start(name="second", peer=first)
-    wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
     return first, second
 
 

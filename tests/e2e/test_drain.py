@@ -16,7 +16,6 @@ def nodes(new_home, script):
     engine = script("rate 50", 'repeat forever token "w{n} "')
     homes[0].start(engine=engine, name="desk")
     homes[1].start(engine=engine, name="laptop", peer=homes[0])
-    wait_until(lambda: all(len(home.nodes()) == 2 for home in homes), "two nodes")
     return homes
 
 

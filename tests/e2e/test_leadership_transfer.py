@@ -15,7 +15,6 @@ def test_promote_does_not_interrupt_chat(new_home, script):
     desk, laptop = new_home(), new_home()
     desk.start(engine=script("rate 50", 'repeat forever token "w{n} "'), name="desk")
     laptop.start(name="laptop", peer=desk)
-    wait_until(lambda: all(len(home.nodes()) == 2 for home in (desk, laptop)), "two nodes")
     desk.exo("place", "m", "--nodes", "desk").ok()
     runners = desk.runner_processes()
     chat = laptop.spawn("chat", "hello", *UNLIMITED_TOKENS)

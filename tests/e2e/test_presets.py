@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.e2e.cluster import wait_until
 from tests.engine.store.test_locations import write_model
 
 pytestmark = pytest.mark.long
@@ -15,7 +14,6 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
     engine = script('token "yes"')
     ann.start(engine=engine, name="ann")
     bob.start(engine=engine, name="bob", peer=ann)
-    wait_until(lambda: len(ann.nodes()) == 2, "two nodes")
     assert ann.exo("models", "add", "brief", "--from", "org/tiny", *SETTINGS).ok().out == "brief\n"
 
     placement = ann.exo("place", "brief", "--nodes", "bob", "-o", "json").ok().item

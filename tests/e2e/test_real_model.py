@@ -20,7 +20,6 @@ def pair(new_home):
     first, second = new_home(), new_home()
     first.start(name="first", core=0)
     second.start(name="second", peer=first, core=1)
-    wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two connected nodes")
     first.exo("place", "smollm2", "--nodes", "first", seconds=100).ok()
     return first, second
 

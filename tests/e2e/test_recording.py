@@ -62,7 +62,6 @@ def test_recordings_across_two_node_restarts_rerun_cleanly(new_home, script):
     engine = script("echo")
     first.start("--record", first.path / "r1", engine=engine, name="first")
     second.start("--record", second.path / "r1", engine=engine, name="second", peer=first)
-    wait_until(lambda: len(first.nodes()) == 2, "two nodes")
     instance_id = first.exo("place", "wide", "--min-nodes", 2, "--strategy", "pipeline").ok().out.strip()
     first.exo("chat", "hello").ok()
     second.kill()

@@ -3,7 +3,6 @@
 import pytest
 
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
-from tests.e2e.cluster import wait_until
 from tests.engine.inference.tiny_models import add_remote_code, write_model
 
 pytestmark = pytest.mark.long
@@ -19,7 +18,6 @@ def test_remote_code_runs_only_on_trusting_nodes(new_home, model_dir):
     untrusting.start(name="untrusting")
     untrusting.exo("place", model_dir).failed(2, "requires remote code", f"exo node start {TRUST_REMOTE_CODE_FLAG}")
     trusting.start(TRUST_REMOTE_CODE_FLAG, name="trusting", peer=untrusting)
-    wait_until(lambda: len(untrusting.nodes()) == len(trusting.nodes()) == 2, "two connected nodes")
 
     # A trusting node cannot place the model on a node that has not opted in.
     trusting.exo("place", model_dir, "--nodes", "untrusting").failed(

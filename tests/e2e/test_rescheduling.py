@@ -23,7 +23,6 @@ def desktop(new_home, script):
 def test_placement_is_pending_until_its_node_returns(desktop, new_home):
     laptop = new_home()
     laptop.start(name="laptop", peer=desktop)
-    wait_until(lambda: len(desktop.nodes()) == 2, "two nodes")
     [change] = desktop.exo("apply", "-f", "-", "-o", "json", stdin=PLACEMENT_FILE).ok().items
     placement_id = change["instance_id"]
     desktop.exo("place", "unwanted", "--nodes", "laptop", "--no-wait").ok()

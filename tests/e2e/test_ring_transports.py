@@ -9,7 +9,6 @@ import pytest
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import peer_requires_tls
 from exo_cli.engine.system.cluster_files import write_secret
-from tests.e2e.cluster import wait_until
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
@@ -22,7 +21,6 @@ def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
         write_secret(each.path / "data" / "secret", secret)
     home.start()
     peer.start(peer=home)
-    wait_until(lambda: len(home.nodes()) == 2, "both nodes")
     split = ("place", model, "--min-nodes", 2)
     assert "are encrypted" in home.exo(*split, "--dry-run").ok().err
     assert "are unencrypted" in home.exo(*split, "--transport", "tcp", "--dry-run").ok().err

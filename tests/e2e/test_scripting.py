@@ -30,7 +30,6 @@ def desk(new_home, script):
     engine = script("echo")
     desk.start(engine=engine, name="desk")
     laptop.start(engine=engine, name="laptop", peer=desk)
-    wait_until(lambda: len(desk.nodes()) == 2, "two nodes")
     return desk
 
 

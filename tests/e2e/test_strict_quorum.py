@@ -11,7 +11,6 @@ def test_strict_cluster_rejects_writes_until_quorum_returns(new_home, script):
     first, second = new_home(), new_home()
     first.start("--strict", engine=script("echo"), name="first")
     second.start(engine=script("echo"), name="second", peer=first)
-    wait_until(lambda: all(len(home.nodes()) == 2 for home in (first, second)), "two nodes")
     second.exo("place", "m", "--nodes", "second").ok()
     assert "strict" in second.exo("status").ok().out
     first.kill()

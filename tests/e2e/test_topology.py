@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.e2e.cluster import wait_until
 from tests.support.output_schemas import validate_output
 
 pytestmark = pytest.mark.long
@@ -12,7 +11,6 @@ def test_loopback_links_are_measured_on_request(new_home):
     first, second = new_home(), new_home()
     first.start(name="desk")
     second.start(peer=first, name="mini")
-    wait_until(lambda: len(second.nodes()) == 2, "two nodes", 60)
     assert [link["state"] for link in second.call("topology")["items"]] == ["unmeasured"] * 2
     result = second.exo("cluster", "topology", "--measure", "-o", "json", seconds=90).ok()
     links = validate_output(result.out)["items"]

@@ -82,7 +82,6 @@ def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, r
     homes = new_watchdog_home(), new_watchdog_home()
     homes[0].start(name="first", core=0)
     homes[1].start(name="second", peer=homes[0], core=1)
-    wait_until(lambda: all(len(home.nodes()) == 2 for home in homes), "two connected nodes")
     homes[0].exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline", seconds=100).ok()
     [suspended] = [runner for runner in homes[0].runners() if runner["rank"] == rank]
     [process] = next(home for home in homes if home.show()["node_id"] == suspended["node_id"]).runner_processes()

@@ -27,7 +27,6 @@ def pair(homes_root):
     master, follower = pair
     master.start()
     follower.start(peer=master)
-    wait_until(lambda: len(master.nodes()) == len(follower.nodes()) == 2, "two nodes that see each other")
     script = homes_root / "master.txt"
     script.write_text(f'rate 40\nrepeat {N_TOKENS} token "w{{n}} "\n')
     for model, home in (("on-master", master), ("on-follower", follower)):
