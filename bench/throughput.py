@@ -107,13 +107,18 @@ def compare_engines(cache: ModelCache, model: Path) -> Iterator[Measurement]:
 
 
 def compare_splits(model: Path) -> Iterator[Measurement]:
-    with exo_server(model, *PLAIN, pinned_nodes=1) as single:
-        with exo_server(model, *PLAIN, "--strategy", "tensor", pinned_nodes=2) as split:
-            yield from compare("1.7B decode, tensor 2 / 1", 1.7, decode, split, single)
-        with exo_server(model, *PLAIN, "--strategy", "pipeline", pinned_nodes=2) as split:
+    """Ranks on one host share its memory bandwidth, so one node with both cores is the limit for tensor decode."""
+    with (
+        exo_server(model, *PLAIN) as single,
+        exo_server(model, *PLAIN, "--strategy", "tensor", pinned_nodes=2) as split,
+    ):
+        yield from compare("1.7B decode, tensor / both cores", 0.9, decode, split, single, rounds=PARITY_ROUNDS)
+    pipeline = partial(exo_server, model, *PLAIN, "--strategy", "pipeline", pinned_nodes=2)
+    with pipeline() as split:
+        with exo_server(model, *PLAIN, pinned_nodes=1) as single:
             yield from compare("1.7B prefill, pipeline 2 / 1", 1.7, partial(prefill, words=1000), split, single)
-            with exo_server(model, *PLAIN, "--strategy", "pipeline", "--transport", "tcp", pinned_nodes=2) as direct:
-                yield from compare("1.7B pipeline decode, TLS / TCP", 0.95, decode, split, direct, rounds=PARITY_ROUNDS)
+        with pipeline("--transport", "tcp") as direct:
+            yield from compare("1.7B pipeline decode, TLS / TCP", 0.95, decode, split, direct, rounds=PARITY_ROUNDS)
 
 
 def compare_speculation(model: Path) -> Iterator[Measurement]:
