@@ -37,6 +37,8 @@ _PROBE_INTERVAL_TOKENS = 48
 """How often a draft model that has backed off is tried again."""
 _STALL_COST = 0.25
 """The charge for interrupting a lazy runner's lookahead, when the latest token then rules out a draft."""
+_STALE_DELAY = 0.125
+"""The fraction of a stage by which a stale window delays the next pass. Most of it runs on stages that would idle."""
 _VERBATIM_TOKENS = 16
 """After this many correct predictions in a row, the response is taken to be copying text."""
 _CREDIT_PER_PREDICTION = 0.125
@@ -149,9 +151,9 @@ class Drafter:
         if not (length := max(lengths, key=lambda each: expected_tokens[each] / windows[each].stage, default=0)):
             return []
         (latency, stage), p_needed = windows[length], prod(rates[:start])
-        # Windows beyond one round trip would only queue. A stale one delays the next pass by about half a stage.
+        # Windows beyond one round trip would only queue.
         depth = min(MAX_WINDOWS, max(2, int(latency / stage + 0.25)))
-        if n_in_flight >= depth or p_needed * (latency - stage) < (1 - p_needed) * stage / 2:
+        if n_in_flight >= depth or p_needed * (latency - stage) < (1 - p_needed) * stage * _STALE_DELAY:
             return []
         self.costs.budget -= stage
         self._start_time = 0.0
