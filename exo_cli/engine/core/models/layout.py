@@ -50,6 +50,11 @@ class LayerSpec(FrozenModel):
     conv_size: Size = 0
     state_size: Size = 0
 
+    @property
+    def active_bytes(self) -> int:
+        """The size of the weights that one token reads."""
+        return max(0, self.weight_bytes - self.inactive_bytes)
+
     def sliced_bytes(self, tensor_slice: TensorSlice) -> int:
         """Return the size of the weights on a rank that holds `tensor_slice`."""
         mixer = tensor_slice.attention if self.attention else tensor_slice.recurrent

@@ -48,6 +48,6 @@ def _estimate_fixed_work(card: ModelCard, *, on_cpu: bool) -> float:
         return 0.0
     specs = card.layout.layers
     replicated_bytes = sum(spec.replicated_bytes for spec in specs)
-    divided_bytes = sum(spec.weight_bytes - spec.inactive_bytes for spec in specs) - replicated_bytes
+    divided_bytes = sum(spec.active_bytes for spec in specs) - replicated_bytes
     overhead_bytes = on_cpu * card.n_layers * _CPU_LAYER_OVERHEAD_WEIGHTS * bits_per_weight(card) / 8
     return (replicated_bytes + overhead_bytes) / max(1, divided_bytes)

@@ -49,8 +49,7 @@ class DecodeModel:
         self._gpus = {node_id for node_id, each in facts.items() if has_gpu(each)}
         self._hosts = {node_id: "".join(each.addresses[:1]).rpartition(":")[0] for node_id, each in facts.items()}
         specs, weights_per_byte = card.layout.layers if card.layout else [], 8 / bits_per_weight(card)
-        active_sizes = [max(0, spec.weight_bytes - spec.inactive_bytes) for spec in specs]
-        sizes = active_sizes or [card.layer_bytes] * card.n_layers
+        sizes = [spec.active_bytes for spec in specs] or [card.layer_bytes] * card.n_layers
         self._cumulative_weights = [size * weights_per_byte for size in accumulate(sizes, initial=0)]
         self._replicated_weights = sum(spec.replicated_bytes for spec in specs) * weights_per_byte
         attention = sum(spec.mixer_bytes for spec in specs if spec.attention) * weights_per_byte

@@ -17,7 +17,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.chunks import PrefillProgress, Usage
 from exo_cli.engine.core.models.layout import ModelLayout
-from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, MIN_CHUNK_TOKENS, CacheBudget
+from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, CacheBudget
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
@@ -34,20 +34,23 @@ from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
-_FORWARD_OVERHEAD_TOKENS = 10
-"""The fixed cost of a forward pass, in prefill tokens."""
-_GPU_FORWARD_OVERHEAD_TOKENS = 32
-"""An estimate. Twice the true value would lengthen a pipeline's prefill by a few percent."""
+_CPU_FORWARD_OVERHEAD_TOKENS, _GPU_FORWARD_OVERHEAD_TOKENS = 4, 32
+"""The fixed cost of a dense model's forward pass, in prefill tokens. The GPU figure is an estimate.
+
+An error by a factor of two would lengthen a pipeline's prefill by a few percent.
+"""
+_MIN_PIPELINE_CHUNK_TOKENS = 32
+_MAX_WASTED_TOKENS = 10
+"""The padding or repeated prefix that a prompt may add to a prefill batch, rather than take a pass of its own."""
 _MAX_PREFILL_BATCH_CHUNKS = 2
 """Size limit for a batch of short prompts. Batching is faster overall, but every prompt waits for the whole batch."""
 
 
 def estimate_forward_overhead(layout: ModelLayout, *, on_gpu: bool) -> float:
     """Return the fixed cost of a prefill pass, in tokens. A pass reads all experts, whereas a token uses only some."""
+    dense_tokens = _GPU_FORWARD_OVERHEAD_TOKENS if on_gpu else _CPU_FORWARD_OVERHEAD_TOKENS
     weight_bytes = sum(spec.weight_bytes for spec in layout.layers)
-    active_bytes = weight_bytes - sum(spec.inactive_bytes for spec in layout.layers)
-    dense_tokens = _GPU_FORWARD_OVERHEAD_TOKENS if on_gpu else _FORWARD_OVERHEAD_TOKENS
-    return dense_tokens * (weight_bytes / active_bytes if active_bytes > 0 else 1)
+    return dense_tokens * max(1.0, weight_bytes / max(1, sum(spec.active_bytes for spec in layout.layers)))
 
 
 def select_pipeline_chunk(n_tokens: int, n_stages: int, overhead_tokens: float) -> int:
@@ -56,7 +59,7 @@ def select_pipeline_chunk(n_tokens: int, n_stages: int, overhead_tokens: float) 
     Stages overlap only between chunks, so the time is (n_tokens / chunk + n_stages - 1) * (chunk + overhead_tokens).
     """
     best = math.sqrt(n_tokens * overhead_tokens / (n_stages - 1))
-    return max(MIN_CHUNK_TOKENS, 1 << int(best).bit_length())
+    return 1 << round(math.log2(max(best, _MIN_PIPELINE_CHUNK_TOKENS)))
 
 
 def select_prefill_batch(
@@ -100,7 +103,7 @@ def _extend_prefill_batch(
             other is request
             or other.cache_id
             or other.images
-            or cache_manager.count_reusable_tokens(other, request) > _FORWARD_OVERHEAD_TOKENS
+            or cache_manager.count_reusable_tokens(other, request) > _MAX_WASTED_TOKENS
         ):
             continue
         if cache_manager.can_admit(other, running + candidates):
@@ -110,7 +113,7 @@ def _extend_prefill_batch(
     for other in candidates[1:]:
         new_lengths = [*lengths, cache_manager.count_uncached_tokens(other)]
         rows, width = len(new_lengths), max(new_lengths)
-        limit = min(_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, sum(new_lengths) + _FORWARD_OVERHEAD_TOKENS * (rows - 1))
+        limit = min(_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, sum(new_lengths) + _MAX_WASTED_TOKENS * (rows - 1))
         kv_len = max(len(row.tokens) for row in (*prefill_batch, other))
         if rows * width <= limit and cache_manager.fits_workspace(rows, width, kv_len):
             prefill_batch, lengths = [*prefill_batch, other], new_lengths
@@ -143,7 +146,7 @@ class SchedulerConfig:
     vision: "VisionEncoder | None" = None
     uses_disk: bool = False
     interleaved_chunk_tokens: int = INTERLEAVED_CHUNK_TOKENS
-    forward_overhead_tokens: float = _FORWARD_OVERHEAD_TOKENS
+    forward_overhead_tokens: float = _CPU_FORWARD_OVERHEAD_TOKENS
 
 
 class Scheduler:

@@ -173,7 +173,14 @@ def test_pipeline_starts_the_next_step_before_it_emits_a_token(get_folder):
 
 @pytest.mark.parametrize(
     ("n_tokens", "n_stages", "overhead_tokens", "expected"),
-    [(256, 2, 10, 64), (2000, 2, 32, 256), (2000, 4, 16, 128), (2000, 2, 320, 1024), (30_000, 2, 32, 1024)],
+    [
+        (40, 2, 4, 32),
+        (256, 2, 40, 128),
+        (2000, 2, 32, 256),
+        (2000, 4, 16, 128),
+        (2000, 2, 320, 1024),
+        (30_000, 2, 32, 1024),
+    ],
 )
 def test_chunks_shrink_with_more_stages_and_shorter_prompts(n_tokens, n_stages, overhead_tokens, expected):
     assert select_pipeline_chunk(n_tokens, n_stages, overhead_tokens) == expected
@@ -185,4 +192,4 @@ def test_prompt_that_fits_in_one_chunk_is_divided_for_a_pipeline(get_folder):
     server.budget.memory.workspace_bytes = 1 << 30
     request = server.submit(VISITOR.model_copy(update={"raw": True, "prompt_token_ids": (7,) * 256}))
     server.step()
-    assert request.num_computed_tokens == 64
+    assert request.num_computed_tokens == 32
