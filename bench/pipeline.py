@@ -16,16 +16,14 @@ from pathlib import Path
 
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import STREAMS
-from bench.speed import Setup, start_cluster
+from bench.speed import Setup, prepare_model, start_cluster
 from bench.throughput import EDIT, make_prompt
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.inference.mlx.quantize import quantize_model
 from tests.e2e.namespaces import Machine
-from tests.models.model_cache import ModelCache
 
-ROUNDS = 3
+ROUNDS = 7
 LONG_EDIT = (
     "Change the name Anna to Maria in this text, and reply with the whole text.\n\n"
     "Anna kept the lighthouse for thirty years. Every evening she climbed the ninety steps, trimmed the wick, wiped "
@@ -104,9 +102,7 @@ def run(model: Path | None = None, rounds: int = ROUNDS) -> Iterator[Measurement
     if sys.platform != "linux" or os.geteuid():
         print("pipeline: not run, because network namespaces need Linux and root")
         return
-    cache = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve())
-    if not (model := model or cache.root / "SmolLM2-1.7B-Instruct-4bit").exists():
-        quantize_model(cache.checkpoint("1.7b"), model, 4)
+    model = model or prepare_model()
     for setup, drafts in COMPARISONS.items():
         with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
             for draft, rows in drafts.items():

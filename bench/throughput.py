@@ -45,8 +45,8 @@ def prefill(server: Server, rng: random.Random, words: int = 400) -> float:
     return result.prompt_tokens / (result.end - result.start)
 
 
-def decode(server: Server, rng: random.Random) -> float:
-    return server.complete(make_prompt(rng, 4), 48).decode_rate
+def decode(server: Server, rng: random.Random, tokens: int = 48) -> float:
+    return server.complete(make_prompt(rng, 4), tokens).decode_rate
 
 
 def streams(server: Server, rng: random.Random) -> float:
@@ -112,7 +112,9 @@ def compare_splits(model: Path) -> Iterator[Measurement]:
         exo_server(model, *PLAIN) as single,
         exo_server(model, *PLAIN, "--strategy", "tensor", pinned_nodes=2) as split,
     ):
-        yield from compare("1.7B decode, tensor / both cores", 0.9, decode, split, single, rounds=PARITY_ROUNDS)
+        yield from compare(
+            "1.7B decode, tensor / both cores", 0.9, partial(decode, tokens=20), split, single, rounds=24
+        )
     pipeline = partial(exo_server, model, *PLAIN, "--strategy", "pipeline", pinned_nodes=2)
     with pipeline() as split:
         with exo_server(model, *PLAIN, pinned_nodes=1) as single:
