@@ -12,7 +12,7 @@ from tests.support.tiny_architectures import ALL_CONFIGS, VARIANTS, write_tiny_m
 
 INT8_TOLERANCE = 3e-2
 """The largest error of a logit on the int8 kernels, relative to the largest logit."""
-TOLERANCE = 2e-4
+TOLERANCE, TENSOR_TOLERANCE = 2e-4, 1e-4
 WEIGHT_FORMATS = {
     "float32": {},
     "bfloat16": {"dtype": "bfloat16"},
@@ -60,9 +60,9 @@ def compare_logits(expected, actual):
     }
 
 
-def find_mismatches(errors):
+def find_mismatches(errors, tolerance=TOLERANCE):
     """Return the errors that exceed the tolerance or are NaN."""
-    return {name: error for name, error in errors.items() if not error < TOLERANCE}
+    return {name: error for name, error in errors.items() if not error < tolerance}
 
 
 def _compute_logits(folder):
