@@ -147,7 +147,7 @@ def write_sentencepiece_tokenizer(folder):
 
 
 def convert(folder, recipe):
-    """Run convert_hf_to_gguf.py. It recognizes only published vocabularies, so it is told the pre-tokenizer."""
+    """Run convert_hf_to_gguf.py. It recognizes only published vocabularies, so the pre-tokenizer is set here."""
     script, target = import_module("convert_hf_to_gguf"), folder / "model.gguf"
     base = import_module("conversion.base").TextModel
     base.get_vocab_base_pre = lambda *_: recipe.tokenizer

@@ -43,7 +43,7 @@ def connect_neighbors(
 ) -> tuple[Connection, Connection]:
     """Return the connections from the previous rank and to the next. Raises OSError.
 
-    `keys` are those of the two hops. A peer that lacks one is dropped, and the wait goes on.
+    `keys` are those of the two hops. A peer that lacks one is disconnected and does not end the wait.
     """
     deadline = time.monotonic() + CONNECT_SECONDS
     listener.settimeout(_RETRY_SECONDS)

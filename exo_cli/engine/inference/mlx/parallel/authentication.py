@@ -1,4 +1,4 @@
-"""A membership check for MLX's TCP and RDMA groups, which accept whoever connects first."""
+"""A membership check for MLX's TCP and RDMA groups, which accept the first peer that connects."""
 
 import hmac
 import secrets
