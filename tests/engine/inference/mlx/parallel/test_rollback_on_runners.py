@@ -1,6 +1,7 @@
 """Runner processes in float32 give the same text with and without speculation, for each cache type."""
 
 import os
+import random
 from contextlib import ExitStack
 from functools import partial
 
@@ -12,7 +13,7 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Step
 from exo_cli.engine.store.inventory import card_from_folder
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
-from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.inference.rank_groups import CONTEXT, RunnerGroup
 from tests.engine.runner.child_harness import RunnerProcess, make_chat_params
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
@@ -33,19 +34,19 @@ def chat(text, max_tokens=30, **fields):
     return make_chat_params(text, temperature=1, seed=5, max_tokens=max_tokens).model_copy(update=fields)
 
 
-def start_group(stack, folder, n_ranks, strategy, path, **environment):
+def start_group(stack, folder, n_ranks, strategy, path, context=CONTEXT, **environment):
     environment |= {"ACCEPTANCE": "0.8", "FIXED_COSTS": "1", EMULATE_GPU_ENV: str(int(path == "gpu"))}
     environment |= blas_environment(folder.parent, 1)
     child = partial(RunnerProcess, module="tests.support.forced_drafts", env=environment)
     fields = {"strategy": strategy, "model_card": card_from_folder(folder, "m", "folder"), "draft": "lookup"}
     if path == "cpu":  # The default transport. MLX's ring spins in several threads, which crawls on a busy machine.
         fields |= {"key": Secret(os.urandom(32)).text, "defaults_to_tls": True}
-    return RunnerGroup(stack, folder, n_ranks, child=child, precisions=["stored"] * n_ranks, **fields)
+    return RunnerGroup(stack, folder, n_ranks, child=child, precisions=["stored"] * n_ranks, context=context, **fields)
 
 
 def generate(group, task_id, params):
     group.submit_params(task_id, params)
-    done = group.done(task_id)[0]
+    done = group.done(task_id, 600)[0]
     return (group.text(task_id), done.reason, done.usage.tokens), done.usage
 
 
@@ -78,6 +79,21 @@ def test_seed_grammar_stop_string_and_cancellation(tmp_path, case):
         group.done("cancelled")
         assert text.startswith(group.text("cancelled"))
         assert generate(group, "after", params)[0][0] == text
+        group.stop()
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss", "deepseek_v3"])
+def test_session_at_30000_tokens_on_a_pipeline(tmp_path, name):
+    """Each turn extends the last prompt with its response and a tool result."""
+    folder = write_tiny_model(tmp_path / "m", name, eos_token_id=0, max_position_embeddings=32768)
+    rng, prompt = random.Random(0), []
+    with ExitStack() as stack:
+        group = start_group(stack, folder, 2, "pipeline", "cpu", context=32768)
+        for turn, n_tokens in enumerate((29_000, 700, 300)):
+            prompt += rng.choices(range(32, 127), k=n_tokens)
+            params = chat("-", 50, json_schema=LETTERS, raw=True, prompt_token_ids=tuple(prompt))
+            prompt += assert_speculates_exactly(group, f"turn{turn}", params).encode()
         group.stop()
 
 
