@@ -198,12 +198,15 @@ class KVCacheManager:
         return excess_bytes == 0 or excess_bytes < self._available_bytes() // 2
 
     def reserve_draft(self, length: int, n_windows: int = 1) -> bool:
-        """Evict prefixes to let a lone row grow to `length` with `n_windows` drafts in flight. Return whether they fit.
+        """Return whether a lone row may grow to `length` with `n_windows` drafts in flight.
 
-        The reservation covers one draft.
+        The reservation covers one draft, so prefixes give way to the first. Further ones are not worth a prefix.
         """
         n_snapshots = n_windows - (not self._model_runner.kv_caches.recomputes_on_rollback)
-        return not self.evict_prefixes([length], n_snapshots) or n_windows == 1
+        if n_windows > 1:
+            return not self._count_excess_bytes([length], self._spare_bytes, n_snapshots)
+        self.evict_prefixes([length], n_snapshots)
+        return True
 
     def drop(self, request: Request) -> None:
         """Free the request's KV cache without caching its prefix."""

@@ -17,6 +17,7 @@ from exo_cli.engine.inference.mlx.scheduler import Scheduler, select_pipeline_ch
 from exo_cli.engine.inference.mlx.speculation import MAX_WINDOWS, Drafter
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 from tests.engine.inference.mlx.test_checkpoints import Server, write_model
+from tests.engine.inference.mlx.test_checkpoints import chat as make_conversation
 from tests.engine.inference.mlx.test_speculation import chat, enable_speculation
 from tests.engine.inference.rank_worker import SPLIT_RATIOS, load_stage
 from tests.engine.inference.tiny_models import LAYERS
@@ -155,6 +156,18 @@ def test_rank_that_fails_between_windows_fails_only_that_request(monkeypatch, ge
             )
     assert request.output_tokens == expected[: len(request.output_tokens)] != expected
     assert server.run(REQUESTS[0]).output_tokens == expected
+
+
+@pytest.mark.long
+def test_further_windows_do_not_evict_another_conversation(monkeypatch, get_folder):
+    """The first conversation nearly fills the cache, and each window of a recurrent model needs a snapshot."""
+    server = enable_speculation(create_server(get_folder("qwen3_5"), 2))
+    other = make_conversation("hi", system="").model_copy(update={"sampling": REQUESTS[0].sampling})
+    script = create_server(get_folder("qwen3_5")).run(other).output_tokens
+    first = server.run(make_conversation("a" * 560))
+    force_drafts(monkeypatch, random.Random(0), script, 0)
+    assert server.run(other).accepted_draft_tokens
+    assert server.run(make_conversation("a" * 560, "ok", "more")).cached_tokens >= len(first.prompt) - 8
 
 
 @pytest.mark.gpu_path
