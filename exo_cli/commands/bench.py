@@ -139,9 +139,11 @@ def _parse_concurrency(text: str) -> list[int]:
 
 def _show_ranks(host: Host, items: list[rpc.Benchmark]) -> None:
     rows = tuple(
-        (item["test"], str(item["concurrency"]), *_format_rank(rank)) for item in items for rank in item["ranks"]
+        (item["test"], str(item["concurrency"]), item.get("draft", "-"), *_format_rank(rank))
+        for item in items
+        for rank in item["ranks"]
     )
-    table = Table(("TEST", "STREAMS", "RANK", "NODE", "COMPUTE", "WAIT", "BUSY"), rows)
+    table = Table(("TEST", "STREAMS", "DRAFT", "RANK", "NODE", "COMPUTE", "WAIT", "BUSY"), rows)
     host.console.data("")
     host.console.table(table, headers=host.headers, plain=not host.truncates_lines)
     if any(rank["wait_seconds"] is None for item in items for rank in item["ranks"]):
