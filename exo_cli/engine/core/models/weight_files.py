@@ -1,7 +1,7 @@
 """Map layers to weight files, and select the files that a shard needs.
 
-Weights outside any layer (embedding, final norm, LM head) count as layer 0, because rank 0 holds them. The download and
-runner subprocesses import this module, so keep its imports light.
+Weights outside any layer (embedding, final norm, LM head) count as layer 0, because rank 0 holds them. So do the files
+of a multi-token prediction head. The download and runner subprocesses import this module, so keep its imports light.
 """
 
 import re
@@ -15,6 +15,7 @@ LayerRanges = tuple[tuple[int, int], ...]
 
 LAYER_PATTERN = re.compile(r"(?:^|\.)layers\.(\d{1,6})\.")
 _UNUSED_PATTERN = re.compile(r"(?:^|\.)(?:vision_tower|vision_model|visual|connector|audio_tower|mtp)\.")
+_MTP_LAYER_PATTERN = re.compile(r"model\.layers\.(\d{1,6})\.shared_head\.norm\.")
 VISION_PATTERN = re.compile(
     r"(?:^|\.)(?:vision_tower|vision_model|visual|connector|multi_modal_projector|embed_vision)\."
 )
@@ -71,8 +72,12 @@ def _dependent_layers(weight_name: str) -> tuple[int, ...]:
 def layers_by_file(weight_map: Mapping[str, str]) -> dict[str, list[int]]:
     """Return the layers that need each file, given a map from weight name to file name."""
     file_layers = dict[str, set[int]]()
+    mtp_layers = {int(match[1]) for match in map(_MTP_LAYER_PATTERN.match, weight_map) if match}
     for weight, file in weight_map.items():
         file_layers.setdefault(file, set()).update(_dependent_layers(weight))
+    for layers in file_layers.values():
+        if layers & mtp_layers:
+            layers.add(0)
     return {file: sorted(layers) for file, layers in sorted(file_layers.items())}
 
 
