@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import mlx.core as mx
 
-from exo_cli.engine.core.placement.draft import MTP_CONTEXT_TOKENS
+from exo_cli.engine.core.placement.draft import MTP_CONTEXT_TOKENS, MTP_LAYER_FAMILIES
 from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.hidden_states import HiddenStateLog
@@ -24,13 +24,16 @@ _INITIAL_TOKEN_COST = 0.15
 
 
 def open_mtp_head(folder: ModelDirectory) -> Any:
-    """Return mlx-vlm's drafter for a checkpoint, with lazy weights.
+    """Return a checkpoint's head, with the interface of mlx-vlm's drafters. Its weights may be lazy.
 
     Raises:
         EngineError: mlx-vlm is not installed, or the MTP weights are missing or do not match the config.
     """
-    name = folder.path.name
-    splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(source_config=folder.config)
+    name, is_layer = folder.path.name, folder.config["model_type"] in MTP_LAYER_FAMILIES
+    # GLM-5's splitter finds the tensors of any head that is stored as a layer.
+    splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(
+        "glm_moe_dsa" if is_layer else None, source_config=folder.config
+    )
     files = splitter and [
         file for file, _ in splitter.iter_selected(folder.path, splitter.read_text_config(folder.config))
     ]
@@ -41,6 +44,10 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
         reason = f"rank 0 lacks {', '.join(missing)}; download the whole model on its node"
         raise EngineError(f"--draft mtp: {reason}", "bad_model")
     try:
+        if is_layer:
+            from exo_cli.engine.inference.mlx.mtp_layer import load_mtp_layer
+
+            return load_mtp_layer(folder)
         head = splitter.load(folder.path, lazy=True, source_config=folder.config)
     except (ValueError, LookupError, TypeError) as error:
         reason = f"the MTP weights of {name} do not match its config.json: {str(error)[:300]}"

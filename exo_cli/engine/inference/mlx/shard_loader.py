@@ -220,6 +220,7 @@ class ShardLoader:
             return None
         loader.materialize(head, self.precision)
         self.model_bytes += loader.model_bytes(head)
+        absorb_latent_attention(head, has_kernels=self._is_eager)
         if self._is_eager:
             from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 
