@@ -29,6 +29,7 @@ from exo_cli.engine.core.placement.eligibility import prefer_not_draining
 from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_item, instance_status
+from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
@@ -329,6 +330,8 @@ class RequestRouter:
 def _can_serve(
     state: State, instance: Instance, request: GenerationParams, model: str | None, context_tokens: int | None
 ) -> bool:
+    if model is None and instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
+        return False
     is_capable = request.capability in instance_capabilities(state, instance)
     return is_capable and serves_model(instance, model, context_tokens)
 

@@ -213,3 +213,10 @@ async def test_oversized_model_is_rejected():
 
 async def make_oversized_card():
     return make_card("org/m", layer_bytes=1 << 40)
+
+
+async def test_self_test_model_is_never_the_default():
+    node, cards = FakeNode(), {"i": make_card("exo-self-test-full"), "j": make_card("org/mine")}
+    instances = [make_instance(name, card=card) for name, card in cards.items()]
+    node.state = make_state(nodes="a", instances=instances, runners={"i-0": "Ready", "j-0": "Ready"})
+    assert (await RequestRouter(node).route(None, make_chat("hi"), None)).instance.instance_id == "j"
