@@ -78,7 +78,8 @@ def run_self_test(host: Host) -> None:
     if report["status"] == "skipped":
         raise InfeasibleError("no node could run the self-test", "exo doctor")
     if report["status"] == "failed":
-        raise _describe_failure([trial["nodes"] for trial in report["trials"] if trial["status"] == "failed"])
+        nodes = [[node["node"]] for node in report["nodes"] if node["status"] == "failed"]
+        raise _describe_failure(nodes + [trial["nodes"] for trial in report["trials"] if trial["status"] == "failed"])
     is_partial = any(item["status"] == "skipped" for item in (*report["nodes"], *report["trials"]))
     host.console.success("the self-test passed" + (", but skipped some nodes or trials" if is_partial else ""))
 

@@ -160,6 +160,16 @@ def test_corrupting_link_names_its_node(start, tmp_path):
     }
 
 
+def test_node_that_dies_is_named_instead_of_its_link(start):
+    desk, lap = start("one-model"), start("one-model")
+    running = desk.spawn(*SELF_TEST, "-o", "json")
+    wait_until(lambda: desk.runner_processes() and lap.runner_processes(), "a split trial", 600)
+    lap.kill()
+    result = running.wait(SECONDS).failed(1, f"failed on {lap.label}")
+    assert [node["status"] for node in result.item["nodes"]] == ["ok", "failed"]
+    assert list_failures(result.item) == []
+
+
 def test_interrupt_cleans_up_and_the_next_run_passes(start):
     desk, lap = start("one-model"), start("one-model")
     running = desk.spawn(*SELF_TEST)

@@ -8,7 +8,7 @@ import json
 import os
 import subprocess
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -57,7 +57,9 @@ class SelfTestHandlers:
                         leftovers = await trials.remove_replicas()
         for node_id in leftovers:
             nodes[node_id]["detail"] = f"cannot delete its copies of the models {MODEL_PREFIX}*"
-        status = combine_statuses({trial["status"] for trial in trials.results})
+        for node_id in trials.facts.keys() - self._node.state.nodes.keys():
+            _blame_lost_node(nodes[node_id], trials.results)
+        status = combine_statuses({item["status"] for item in (*nodes.values(), *trials.results)})
         return {"item": {"status": status, "nodes": list(nodes.values()), "trials": trials.results}}
 
     async def self_test_baseline(self, _params: rpc.Empty, _emit: object) -> rpc.SelfTestBaseline:
@@ -148,6 +150,14 @@ def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
     if node_id != node.node_id and not node.options.share:
         return f"{label_node(node.node_id)} cannot send it the models (--no-share); run the self-test there"
     return None
+
+
+def _blame_lost_node(node: rpc.SelfTestNode, trials: Sequence[rpc.SelfTestTrial]) -> None:
+    """Fail a node that has left the cluster, instead of the trials that it could not finish."""
+    node["status"], node["detail"] = "failed", "it left the cluster during the test"
+    for trial in trials:
+        if node["node"] in trial["nodes"] and trial["status"] != "ok" and "tokens_per_second" not in trial:
+            trial["status"], trial["detail"] = "skipped", f"{node['node']} left the cluster"
 
 
 async def _run_job(*arguments: str, environment: Mapping[str, str]) -> Any:
