@@ -299,7 +299,11 @@ def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
 
 
 def _find_norm_dtype(layer: Any) -> mx.Dtype | None:
-    """Return the dtype of a layer's norms, which is that of its activations, or None if there is no single one."""
-    norms = (child for child in layer.values() if "Norm" in type(child).__name__ and "weight" in child)
-    dtypes = {norm.weight.dtype for norm in norms}
-    return dtypes.pop() if len(dtypes) == 1 else None
+    """Return the dtype of a layer's norms, which is that of its activations, or None if there is no single one.
+
+    Norms inside its blocks count only if it has none of its own, as with hyper-connections.
+    """
+    for modules in (layer.values(), layer.modules()):
+        if dtypes := {each.weight.dtype for each in modules if "Norm" in type(each).__name__ and "weight" in each}:
+            return dtypes.pop() if len(dtypes) == 1 else None
+    return None
