@@ -51,11 +51,11 @@ def measure_row(name: str, model: RandomModel, rounds: int, tokens: int) -> Iter
     with RunnerProcess(module="tests.support.forced_drafts", env=environment) as runner:
         runner.make_ready(model=model.folder, threads=usable_cpu_count(), draft="lookup", **instance)
         for streams, length, target in ((1, tokens, TARGETS.get(name)), (STREAMS, tokens // 4, _MIN_STREAMS_RATIO)):
-            runs = [
-                [generate(runner, streams, length, speculates=mode) for mode in (False, True)]
-                for _ in range(rounds + 1)
-            ]
-            plain, drafted = ([decode_rate(usages) for usages in side] for side in zip(*runs[1:], strict=True))
+            rates: list[list[float]] = [[], []]
+            for index in range(rounds + 1):  # The first round is the source of the drafts.
+                for mode in (True, False) if index % 2 else (False, True):
+                    rates[mode].append(decode_rate(generate(runner, streams, length, speculates=mode)))
+            plain, drafted = (side[1:] for side in rates)
             label = f"{name}, {streams} stream{'s' * (streams > 1)}"
             yield Measurement(f"{label}, plain", statistics.median(plain), unit="tok/s")
             yield Measurement(
