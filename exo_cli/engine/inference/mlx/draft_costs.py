@@ -13,8 +13,8 @@ _DRAFT_LENGTHS = (1, 3, MAX_DRAFT_TOKENS)
 _UNMEASURED_COST = 1.1
 _MIN_SAMPLES, _MAX_SAMPLES = 2, 5
 """The first pass of a shape may compile its kernels, so one sample says nothing."""
-_EXPIRY_PASSES = 1024
-"""A draft length that has not been timed for this long gets another chance."""
+_EXPIRY_PASSES, _COPY_EXPIRY_PASSES = 1024, 64
+"""A draft length that has not been timed for this long gets another chance; the longest sooner during a copy."""
 _MAX_CONTEXT_RATIO, _CONTEXT_OFFSET_TOKENS = 1.5, 2048
 """Measurements hold until the context changes by this ratio. The offset stands for the cost of the weights."""
 _INITIAL_BUDGET, _BUDGET_PER_TOKEN, _MAX_DEBT = 2.0, 0.01, 8.0
@@ -40,7 +40,7 @@ class DraftCosts:
         self._step_seconds: deque[float] = deque(maxlen=_MAX_SAMPLES)
         self._token_costs: deque[float] = deque(maxlen=_MAX_SAMPLES)
         self._windows: dict[int, deque[WindowCost]] = {}
-        self._expiry: dict[int, int] = {}
+        self._last_timed: dict[int, int] = {}
         self._n_passes = 0
 
     def start_request(self) -> None:
@@ -66,7 +66,7 @@ class DraftCosts:
         step_seconds = min(median_low(self._step_seconds), seconds)
         samples = self._windows.setdefault(length, deque(maxlen=_MAX_SAMPLES))
         samples.append(WindowCost(seconds / step_seconds, min(seconds, stage_seconds) / step_seconds))
-        self._expiry[length] = self._n_passes + _EXPIRY_PASSES
+        self._last_timed[length] = self._n_passes
         self._count_pass()
         return (
             median_low(each.latency for each in samples)
@@ -89,6 +89,8 @@ class DraftCosts:
         """
         if len(self._step_seconds) < _MIN_SAMPLES:
             return {}
+        if explore and self.budget > 0:  # A busy moment may have made every length look too slow.
+            self._expire(MAX_DRAFT_TOKENS, _COPY_EXPIRY_PASSES)
         measured = {
             length: WindowCost(*map(median_low, zip(*samples, strict=True)))
             for length, samples in self._windows.items()
@@ -109,6 +111,9 @@ class DraftCosts:
 
     def _count_pass(self) -> None:
         self._n_passes += 1
-        self._windows = {
-            length: each for length, each in self._windows.items() if self._expiry[length] > self._n_passes
-        }
+        for length in _DRAFT_LENGTHS:
+            self._expire(length, _EXPIRY_PASSES)
+
+    def _expire(self, length: int, n_passes: int) -> None:
+        if self._n_passes - self._last_timed.get(length, 0) >= n_passes:
+            self._windows.pop(length, None)

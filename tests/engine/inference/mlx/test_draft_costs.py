@@ -64,6 +64,16 @@ def test_speculation_resumes_after_a_period_of_slow_verification(measure_speedup
     assert measure_speedup(copy_runs(2000, 2000), DEVICES["bound by memory"], costs) > 1.5
 
 
+def test_copy_is_drafted_soon_after_a_busy_moment(measure_speedup):
+    costs = DraftCosts()
+    costs.advance(len(PROMPT), 0)
+    for _ in range(5):
+        costs.record_step(1)
+        for length in (1, 3, 7):
+            costs.record_window(length, 2 * DEVICES["experts"](length), math.inf)
+    assert measure_speedup(copy_runs(300, 300), DEVICES["experts"], costs) > 1.25
+
+
 @pytest.mark.parametrize("device", ["bound by memory", "experts"])
 def test_steps_timed_during_a_slow_period_do_not_make_rejected_drafts_pay(measure_speedup, device):
     costs = DraftCosts()
