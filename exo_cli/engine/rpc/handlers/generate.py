@@ -134,6 +134,7 @@ class _Generation:
         if self._min_context is not None and not isinstance(cast("object", self._min_context), int):
             raise UsageError("placement.context_tokens must be an integer")
         self._migration: Migration | None = None
+        self._interruption: ExoError | None = None
         self._sequence = itertools.count()
 
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
@@ -207,6 +208,9 @@ class _Generation:
         """Return the route for the next attempt, or raise the error that ends the request."""
         if error.code in CAUSE_BY_ERROR_CODE:
             policy.interrupt(error.code, trio.current_time())
+            if policy.cause is not None:
+                self._interruption = error
+            error = self._interruption or error  # An attempt that was not admitted must not hide the cause.
         elif error.code != "context_overflow":
             raise error
         elif response.n_tokens:

@@ -15,9 +15,11 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import RunnerReady
+from exo_cli.engine.core.scheduler.request_migration import Abort
 from exo_cli.engine.core.state import PendingPlacement
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
 from exo_cli.engine.rpc.server import discard_event
 from tests.support.builders import make_card, make_instance, make_record, make_state
 
@@ -162,6 +164,23 @@ async def test_plugin_engine_is_retried_only_before_its_first_output(output, cod
     events, error_code = await run_chat(node)
     assert (events.count("chunk"), error_code) == (1, code)
     assert node.params == ChatParams(messages=CHAT_PARAMS["messages"])
+
+
+async def test_refused_attempt_does_not_hide_the_lost_node(monkeypatch):
+    """A restarted node's instance may still look ready, so the request tries it before it gives up."""
+    lost, refused = (
+        Finish(task_id="t", sequence=0, reason="error", error=c, code=c) for c in ("node_lost", "not_ready")
+    )
+    node = FakeNode("Ready", streams=[[lost], [refused]])
+    outcomes = [Route(node.state.instances["i"], None), Abort("needs more memory")]
+
+    async def reroute(*_):
+        return outcomes.pop(0)
+
+    monkeypatch.setattr(RequestRouter, "reroute", reroute)
+    with pytest.raises(BadStateError, match="node_lost\nnot resumed: needs more memory") as raised:
+        await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)
+    assert (raised.value.code, node.admitted) == ("node_lost", ["i", "i"])
 
 
 async def test_deferred_download_suggests_starting_it():
