@@ -215,7 +215,7 @@ class Home:
         name: str = "",
         core: int | None = None,
     ) -> Item:
-        """Start the node, wait until it has a master and it and `peer` list each other, and return its node info.
+        """Start the node, wait until it has a master and both it and `peer` list both nodes, and return its node info.
 
         On Linux, `core` pins the node to one CPU so that runner threads do not stall each other on a busy machine.
         """
@@ -232,11 +232,12 @@ class Home:
         assert not self._has_exited(), self.node.wait(0)
         node = wait_until(lambda: (item := self.show()) and item.get("master_address") and item, "a master", 15.0)
         if peer is not None:
-            wait_until(lambda: self._lists(peer) and peer._lists(self), "the node and its peer to list each other", 60)
+            ids = {node["node_id"], peer.call("node")["item"]["node_id"]}
+            wait_until(lambda: ids <= self._list_node_ids() & peer._list_node_ids(), "the node to join", 60)
         return node
 
-    def _lists(self, other: "Home") -> bool:
-        return other.call("node")["item"]["node_id"] in {node["node_id"] for node in self.nodes()}
+    def _list_node_ids(self) -> set[str]:
+        return {node["node_id"] for node in self.nodes()}
 
     def _is_responding(self) -> bool:
         assert self.node is not None
