@@ -15,7 +15,7 @@ def compute_draft_logits(folder):
     """Return the head's logits for the token that follows each chunk."""
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, attn_implementation="eager")
     config = model.config
-    # transformers looks for the head at the published model's index, and needs to be told its kind of layer.
+    # transformers looks for the head at the published model's index, and takes its layer type from the config.
     model._keys_to_ignore_on_load_unexpected = [rf"model\.layers\.{config.num_hidden_layers}.*"]
     config.num_mtp_layers, config.mtp_layer_types, config.mtp_mlp_layer_types = 1, ["full_attention"], ["sparse"]
     rows = []
