@@ -16,7 +16,7 @@ from exo_cli.engine.core.consensus.handlers import PeerRequestHandler
 from exo_cli.engine.core.consensus.identity import IdentityGuard
 from exo_cli.engine.core.consensus.routes import RouteTable
 from exo_cli.engine.core.events import By
-from exo_cli.engine.core.protocol.commands import CordonNode, Submission, UncordonNode
+from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, Submission, UncordonNode
 from exo_cli.engine.core.protocol.messages import (
     ErrorResponse,
     GetLogTail,
@@ -196,6 +196,24 @@ def omit_command_ids_from_the_log(patch):
     patch.setattr(master_role, "_needs_deduplication", lambda submission: False)
 
 
+def commands_during_a_leadership_transfer_do_not_undo_it():
+    for n_nodes in (2, 3):
+        cluster = Cluster(n_nodes)
+        cluster.world.delay_seconds, results = 0.2, []
+        master, successor, *_ = cluster.nodes
+        commands = [PromoteNode(node_id="n1"), *[CordonNode(node_id="n0"), UncordonNode(node_id="n0")] * 5]
+        for number, command in enumerate(commands):
+            master.submit(Submission(command_id=f"c{number}", by=By(node="n0"), command=command), results.append)
+            cluster.run(0.3)
+        cluster.run(3)
+        assert successor.replica.is_master
+        assert [result.status for result in results] == ["committed"] * len(commands)
+
+
+def append_between_the_voting_rounds(patch):
+    patch.setattr(Election, "_hands_over_at_pre_vote", lambda self: False)
+
+
 MUTATIONS = {
     voter_ignores_heartbeat_of_earlier_master: follow_earlier_masters,
     voter_ignores_records_of_earlier_master: follow_earlier_masters,
@@ -212,6 +230,7 @@ MUTATIONS = {
     test_rejoin.test_node_rejoins_a_master_that_took_its_address_while_it_was_off: treat_logged_addresses_as_own,
     command_accepted_by_a_deposed_master_and_its_successor_takes_effect_once: skip_replication_wait,
     retry_after_a_failover_does_not_undo_a_later_command: omit_command_ids_from_the_log,
+    commands_during_a_leadership_transfer_do_not_undo_it: append_between_the_voting_rounds,
 }
 
 

@@ -4,7 +4,8 @@ Elections follow Raft: one vote per term, persisted before it is sent, and only 
 voter's. Pre-vote keeps a partitioned node from disrupting the cluster when it returns.
 
 For a leadership transfer, the log names a `successor`, which campaigns immediately. Voters whose logs name the same
-successor vote for it even though a master is alive, and that master steps down.
+successor vote for it even though a master is alive. The successor waits for that master's pre-vote, with which the
+master steps down: a record appended between the two rounds would make the successor lose a term that it has started.
 
 Unlike Raft, the cluster stays available without a quorum, because laptops sleep. After a timeout, the master or else
 the node with the most up-to-date log starts a new epoch. A strict cluster waits instead. A partition can therefore have
@@ -136,7 +137,7 @@ class Election:
     def handle_vote_request(
         self, request: RequestReceived, body: VoteRequest, now: Now, effects: Effects
     ) -> VoteResponse:
-        """Grant or deny a vote or pre-vote. A master that grants a real vote steps down."""
+        """Grant or deny a vote or pre-vote. A master that grants either steps down."""
         candidate, state = request.envelope.source, self._context.state
         granted = (
             (candidate == state.successor or not self.has_master(now.seconds))
@@ -147,9 +148,12 @@ class Election:
         if granted and not body.trial:
             self._persist_vote(body.term, candidate, effects)
             self._current_campaign = None
-            if self._context.is_master:
-                self._transitions.step_down("", now, effects)
+        if granted and self._context.is_master and (not body.trial or self._hands_over_at_pre_vote()):
+            self._transitions.step_down("", now, effects)
         return VoteResponse(term=body.term, trial=body.trial, granted=granted, taken=self.term)
+
+    def _hands_over_at_pre_vote(self) -> bool:
+        return self._context.protocol_version >= 4
 
     def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
         self._highest_voter_term = max(self._highest_voter_term, body.taken)
@@ -161,6 +165,9 @@ class Election:
     def _tally_votes(self, now: Now, effects: Effects) -> None:
         campaign, voters = self._current_campaign, self._context.state.voters
         if campaign is None or self._context.is_master or 2 * len(campaign.votes & set(voters)) <= len(voters):
+            return
+        is_master_pending = self.has_master(now.seconds) and self._context.state.master not in campaign.votes
+        if campaign.pre_vote and is_master_pending and self._hands_over_at_pre_vote():
             return
         self._current_campaign = None
         if campaign.term <= self._context.log.term:

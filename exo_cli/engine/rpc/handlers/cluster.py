@@ -260,6 +260,9 @@ class LeadershipHandlers:
             (item,) = [member for member in node_items(self._node) if member["node_id"] == node_id]
             return {"revision": self._node.state.index, "item": {**item, "changed": changed}}
         master = self._node.state.master
+        if self._node.state.successor != node_id:
+            message = f"node {node_id} did not take over within {timeout:g} s; the master is {master}"
+            raise WaitTimeoutError(message, f"exo cluster promote {node_id}  # try again")
         raise WaitTimeoutError(
             f"node {master} is still the master after {timeout:g} s; the transfer to {node_id} remains pending",
             f"exo cluster promote {master}  # cancel the transfer",

@@ -235,16 +235,29 @@ def test_successor_campaigns_immediately_despite_live_master():
     assert (node.replica.state.master, node.replica.state.successor) == ("b", "")
 
 
+@pytest.mark.parametrize("protocol", [3, 4])
 @pytest.mark.parametrize(("candidate", "granted"), [("b", True), ("c", False)])
-def test_master_votes_and_steps_down_only_for_successor(candidate, granted):
+def test_master_votes_and_steps_down_only_for_successor(candidate, granted, protocol):
     node = elect_master(followers=("b", "c"))
+    node.replica.context.set_facts(make_node_facts("a", protocol=protocol))
     node.submit(PromoteNode(node_id="b"))
     state = node.replica.state
     request = {"term": 5, "last_term": state.term, "last_index": state.index, "source": candidate}
     assert request_vote(node, pre_vote=True, **request) == granted
-    assert node.replica.is_master
+    assert node.replica.is_master != (granted and protocol == 4)
     assert request_vote(node, **request) == granted
     assert node.replica.is_master != granted
+
+
+def test_successor_waits_for_the_pre_vote_of_a_live_master():
+    node = ReplicaHarness("b", (), make_state_with_successor(master="a")).start()
+    node.replica.context.set_facts(make_node_facts("b", protocol=4))
+    node.replica.follower.link.phase = "following"
+    node.replica.context.record_master_contact(node.seconds)
+    node.tick()
+    assert not get_vote_requests(grant_vote(node, "c"))
+    node.tick(1.5)  # the campaign times out and is repeated
+    assert {request.trial for request in get_vote_requests(grant_vote(node, "a"))} == {False}
 
 
 def test_transfer_blocks_other_candidates_until_timeout_or_successor_loss():

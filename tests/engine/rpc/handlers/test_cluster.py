@@ -12,10 +12,14 @@ from tests.support.builders import make_node_facts, make_state
 
 
 @pytest.mark.parametrize(
-    ("is_lost", "error", "message"),
-    [(True, UnavailableError, "node b was lost"), (False, WaitTimeoutError, "the transfer to b remains pending")],
+    ("is_lost", "successor", "error", "message"),
+    [
+        (True, "b", UnavailableError, "node b was lost"),
+        (False, "b", WaitTimeoutError, "the transfer to b remains pending"),
+        (False, "", WaitTimeoutError, "node b did not take over"),
+    ],
 )
-async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is_lost, error, message):
+async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is_lost, successor, error, message):
     """A target that cannot write its log stays alive but never sees the transfer record."""
     state = make_state(nodes={"a": make_node_facts("a"), "b": make_node_facts("b")})
 
@@ -25,6 +29,7 @@ async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is
             state.nodes.pop("b", None)
 
     async def submit(_command, _params):
+        state.successor = successor
         await trio.lowlevel.checkpoint()
 
     async def emit(_event):
