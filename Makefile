@@ -78,7 +78,7 @@ test-long: llamacpp
 	@$(PYTEST_PARALLEL) -n 4 -m "(system or long) and not accept"
 
 test-models: llamacpp
-	@.venv/bin/pytest tests/models -q -rfEs --tb=short $(if $(MODELS),--models="$(MODELS)") \
+	@.venv/bin/pytest tests/models -q --tb=short $(if $(MODELS),--models="$(MODELS)") \
 		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)") $(if $(SAMPLE),-m "not accept")
 
 KERNEL_TESTS = $(patsubst %,tests/engine/inference/mlx/cpu/test_%.py,\

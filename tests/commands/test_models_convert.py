@@ -38,7 +38,7 @@ def test_convert_saves_quantized_model_under_new_name(models, program):
 
 def test_interrupted_conversion_leaves_no_files(models, start_program):
     process = start_program("models", "convert", "org/tiny")
-    wait_until(lambda: list(models.glob(".*.draft-*")), "a temporary directory", 20)
+    wait_until(lambda: list(models.glob(".*.draft-*")), "a temporary directory")
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=20)
     assert (process.returncode, err.decode().splitlines()[-1]) == (

@@ -18,7 +18,7 @@ def test_interrupted_pull_resumes(home, program, start_program, monkeypatch):
         monkeypatch.setenv("HF_ENDPOINT", hub.url)
         monkeypatch.setenv("EXO_SKIP_MODEL_CHECK", "1")
         process = start_program("models", "pull", "org/tiny")
-        wait_until(lambda: partial.exists() and partial.stat().st_size == 300_000, "300 kB", 20)
+        wait_until(lambda: partial.exists() and partial.stat().st_size == 300_000, "300 kB")
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=10)
         assert (process.returncode, out) == (-signal.SIGINT, b"")

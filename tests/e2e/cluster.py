@@ -32,6 +32,8 @@ from tests.support.fast_clock import FAST_SIGNAL, NORMAL_SIGNAL
 PROGRAM = fork_server.PROGRAM
 UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
 """Options that keep a chat generating until the test interrupts it."""
+TIMEOUT_SECONDS = 100.0
+"""The default limit of a wait, which only catches a hang. Other tests can leave a process a tenth of a core."""
 Item = dict[str, Any]
 
 # Stay below the ephemeral port range, and offset by PID so that parallel test runs rarely overlap.
@@ -56,7 +58,7 @@ def shared_kernel_cache() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name == KERNEL_CACHE_VARIABLE}
 
 
-def wait_until(probe: Callable[[], Any], description: str, seconds: float = 10.0) -> Any:
+def wait_until(probe: Callable[[], Any], description: str, seconds: float = TIMEOUT_SECONDS) -> Any:
     """Poll `probe` and return its first truthy result, or fail after `seconds`."""
     deadline = time.monotonic() + seconds
     while not (result := probe()):
@@ -130,12 +132,12 @@ class RunningCommand:
         """Stderr written so far."""
         return self._err.read_text(errors="replace")
 
-    def wait_for_output(self, text: str, seconds: float = 15.0) -> None:
+    def wait_for_output(self, text: str, seconds: float = TIMEOUT_SECONDS) -> None:
         """Wait until `text` appears on stdout."""
         wait_until(lambda: text in self.out or self.process.poll() is not None, f"{text!r} from {self.argv}", seconds)
         assert text in self.out, self.wait(0)
 
-    def wait(self, seconds: float = 30.0) -> CommandResult:
+    def wait(self, seconds: float = TIMEOUT_SECONDS) -> CommandResult:
         """Wait for the command to exit. On timeout, kill it and fail."""
         try:
             code = self.process.wait(seconds)
@@ -190,11 +192,13 @@ class Home:
         path = f"{self.program.parent}:{self.environment['PATH']}"
         return self._spawn(("bash", "-c", script), None, {"PATH": path})
 
-    def shell(self, script: str, seconds: float = 30.0) -> CommandResult:
+    def shell(self, script: str, seconds: float = TIMEOUT_SECONDS) -> CommandResult:
         """Run a bash script to completion with `exo` on PATH."""
         return self.spawn_shell(script).wait(seconds)
 
-    def exo(self, *argv: object, stdin: str | None = None, seconds: float = 30.0, **environment: str) -> CommandResult:
+    def exo(
+        self, *argv: object, stdin: str | None = None, seconds: float = TIMEOUT_SECONDS, **environment: str
+    ) -> CommandResult:
         """Run an `exo` command to completion."""
         return self.spawn(*argv, stdin=stdin, **environment).wait(seconds)
 
@@ -228,12 +232,12 @@ class Home:
         if core is not None and sys.platform == "linux":
             cores = sorted(os.sched_getaffinity(0))
             os.sched_setaffinity(self.pid, {cores[core % len(cores)]})
-        wait_until(lambda: self._is_responding() or self._has_exited(), f"a node in {self.path}", 30.0)
+        wait_until(lambda: self._is_responding() or self._has_exited(), f"a node in {self.path}")
         assert not self._has_exited(), self.node.wait(0)
-        node = wait_until(lambda: (item := self.show()) and item.get("master_address") and item, "a master", 15.0)
+        node = wait_until(lambda: (item := self.show()) and item.get("master_address") and item, "a master")
         if peer is not None:
             ids = {node["node_id"], peer.call("node")["item"]["node_id"]}
-            wait_until(lambda: ids <= self._list_node_ids() & peer._list_node_ids(), "the node to join", 60)
+            wait_until(lambda: ids <= self._list_node_ids() & peer._list_node_ids(), "the node to join")
         return node
 
     def _list_node_ids(self) -> set[str]:
@@ -266,7 +270,7 @@ class Home:
         """Run `exo node stop` and return the result of the node process."""
         self.exo("node", "stop").ok()
         assert self.node is not None
-        return self.node.wait(5)
+        return self.node.wait()
 
     @contextmanager
     def fast_forward(self) -> Iterator[None]:
@@ -287,6 +291,11 @@ class Home:
     def running_pids(self) -> set[int]:
         """Return the process IDs of the commands that have not exited."""
         return {command.process.pid for command in self._commands if command.process.poll() is None}
+
+    def recent_errors(self) -> str:
+        """Return the last lines that the node and the latest command wrote to stderr."""
+        commands = dict.fromkeys(filter(None, (self.node, *self._commands[-1:])))
+        return "\n".join(f"{each.argv[1]}: {line}" for each in commands for line in each.err.splitlines()[-4:])
 
     def children(self) -> list[psutil.Process]:
         """Return the node's live descendants, including previously seen orphans."""
@@ -346,21 +355,23 @@ class Home:
 
     def place(self, model: str, script: Path, **params: Any) -> str:
         """Place a scripted model, wait until it is ready, and return the instance ID."""
-        with self.client() as client:
-            instance = client.call("place", model=model, engine=f"scripted:{script}", new=True, **params)["item"]
-            updates = client.stream("wait", instance_id=instance["instance_id"], timeout_seconds=30, **{"for": "ready"})
-            for _ in updates:
-                pass
+        instance = self.call("place", model=model, engine=f"scripted:{script}", new=True, **params)["item"]
+        self.wait_for(instance["instance_id"], "ready")
         return str(instance["instance_id"])
+
+    def wait_for(self, instance_id: str, condition: str) -> None:
+        """Wait until an instance is "ready" or "deleted"."""
+        params = {"instance_id": instance_id, "for": condition, "timeout_seconds": TIMEOUT_SECONDS}
+        with self.client() as client:
+            for _ in client.stream("wait", **params):
+                pass
 
     def delete(self, *instance_ids: str) -> None:
         """Delete instances and wait for their runners to exit. Ignore missing instances."""
-        with self.client() as client:
-            for instance_id in instance_ids:
-                with suppress(ExoError):
-                    client.call("delete", instance_id=instance_id)
-                for _ in client.stream("wait", instance_id=instance_id, timeout_seconds=30, **{"for": "deleted"}):
-                    pass
+        for instance_id in instance_ids:
+            with suppress(ExoError):
+                self.call("delete", instance_id=instance_id)
+            self.wait_for(instance_id, "deleted")
 
     def clear(self) -> None:
         """Delete all instances."""
@@ -380,6 +391,10 @@ class Home:
         """Read all event records from the log, except one that is still being written."""
         lines = [line for file in sorted(self.paths.log.glob("*.log")) for line in file.read_text().split("\n")[:-1]]
         return [record for line in lines if "event" in (record := json.loads(line))]
+
+    def events(self, kind: str) -> list[Item]:
+        """Return the logged events of one type. A task or a peer's report is logged after its client has the result."""
+        return [record["event"] for record in self.records() if record["event"]["type"] == kind]
 
     def record_counts(self) -> Counter[str]:
         """Count log records by event type."""

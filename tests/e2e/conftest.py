@@ -8,6 +8,16 @@ import pytest
 from tests.e2e.cluster import Home
 
 _IDS = count()
+_OPEN_HOMES = []
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Show the stderr of the newest homes with a failure. A timeout alone rarely explains it."""
+    report = yield
+    if report.failed:
+        report.sections += [(f"stderr in {home.path.name}", home.recent_errors()) for home in _OPEN_HOMES[-3:]]
+    return report
 
 
 @pytest.fixture(scope="session")
@@ -24,18 +34,17 @@ def forks():
 @pytest.fixture(scope="module")
 def new_home(homes_root, cache, forks):
     """Factory for homes. Their processes are terminated when the test module finishes."""
-    created_homes = []
 
     def make(name="", **options):
         number = next(_IDS)
         path = homes_root / (name or f"e{number}")
         home = Home(path, homes_root / f"s{number}", options.get("cache", cache), forks=options.get("forks", forks))
-        created_homes.append(home)
+        _OPEN_HOMES.append(home)
         return home
 
     yield make
-    for home in reversed(created_homes):
-        home.close()
+    while _OPEN_HOMES:
+        _OPEN_HOMES.pop().close()
 
 
 @pytest.fixture(scope="session")

@@ -29,8 +29,8 @@ def test_split_models_answer_like_one_node_and_unsupported_splits_download_nothi
     for name, split in (("qwen3_5_moe", ("--layers", "first=2,second=4")), ("deepseek_v3", ("--strategy", "tensor"))):
         folder, answers = write_tiny_model(tmp_path / name, name, quantized=True), []
         for options in (split, ("--nodes", "first")):
-            instance = first.exo("place", folder, *options, "-o", "json", seconds=90).ok().item
-            answers.append(second.exo(*CHAT_ARGS, seconds=60).ok().out)
+            instance = first.exo("place", folder, *options, "-o", "json").ok().item
+            answers.append(second.exo(*CHAT_ARGS).ok().out)
             first.exo("delete", instance["instance_id"]).ok()
         assert answers[0].strip()
         assert answers[0] == answers[1]

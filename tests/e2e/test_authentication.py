@@ -66,7 +66,7 @@ def test_rank_is_reached_at_advertised_address(new_home, pair, secret):
     assert third.exo("chat", "hello", "--max-tokens", 3).ok().out == "w0 w1 w2 \n"
     pair[0].clear()
     third.stop()
-    wait_until(lambda: len(pair[0].nodes()) == 2, "two nodes", 20)
+    wait_until(lambda: len(pair[0].nodes()) == 2, "two nodes")
 
 
 @pytest.mark.parametrize("peer_secret", [None, Secret(bytes(32))])

@@ -72,6 +72,7 @@ def test_split_model_ignores_eos_and_times_its_ranks(home, nodes, tmp_path, arch
     is_timed = strategy == "pipeline" or sys.platform == "linux"
     model = write_tiny_model(tmp_path / "model", architecture, quantized=True, eos_token_id=list(range(256)))
     home.exo("place", model, "--strategy", strategy, "--min-nodes", 2, seconds=120).ok()
+    nodes[1].exo("wait", model).ok()
     items = bench(nodes[1], model)
     assert [item["output_tokens"] for item in items] == [1, 5, 15, 5, 5]
     assert [(item["test"], item["draft"]) for item in items[2:]] == [

@@ -35,10 +35,10 @@ def test_image_command_places_generates_and_cancels(new_home, tmp_path):
 
     def start_long_request():
         command = home.spawn("image", "a", "--size", "256x256", "--steps", 200, "--count", 10, *out)
-        wait_until(lambda: "generating image 1 of 10" in command.err, "progress", 60)
+        wait_until(lambda: "generating image 1 of 10" in command.err, "progress")
         return command
 
     start_long_request().process.send_signal(signal.SIGINT)
     command = start_long_request()  # The engine has one seat, so this starts only after the cancellation.
-    home.exo("delete", MODEL, seconds=60).ok()
+    home.exo("delete", MODEL).ok()
     command.wait().failed(ExitCode.BAD_STATE, "deleted")

@@ -45,7 +45,7 @@ def test_nodes_sharing_secret_discover_each_other_and_ignore_forged_beacons(new_
     outsider = install_secret(new_home(), generate_secret())
     for home in (first, outsider, second):
         home.start()
-    wait_until(lambda: is_one_cluster(first, second), "one cluster", 20)
+    wait_until(lambda: is_one_cluster(first, second), "one cluster")
     assert is_one_cluster(outsider)
     before = first.show()
     now = time_ns() / 1e9
@@ -71,7 +71,7 @@ def test_discovery_is_disabled_without_secret_or_with_no_beacon(new_home):
     homes[1].start("--no-beacon")
     homes[2].start()
     assert [home.show()["beacon"]["off"] for home in homes] == ["this node has no secret", "--no-beacon", ""]
-    wait_until(lambda: "no peers found" in homes[2].node.err, "the no-peers warning", 15)
+    wait_until(lambda: "no peers found" in homes[2].node.err, "the no-peers warning")
     assert homes[2].node.err.count("no peers found") == 1
     assert "beacon disabled: --no-beacon" in homes[1].show()["alone"]
     assert homes[0].show()["alone"] is None
@@ -86,15 +86,15 @@ def test_separated_nodes_rejoin_through_known_peers_after_restart(new_home):
     second.start(peer=first)
     wait_until(lambda: is_one_cluster(first, second), "one cluster")
     second.stop()
-    wait_until(lambda: len(first.nodes()) == 1, "the second node to time out", 20)
+    wait_until(lambda: len(first.nodes()) == 1, "the second node to time out")
     wait_until(lambda: second.address in peers_file(first.paths).read_text(), "an address on disk")
     first.stop()
     second.start()
-    wait_until(lambda: len(second.nodes()) == 1, "the first node to time out", 30)
+    wait_until(lambda: len(second.nodes()) == 1, "the first node to time out")
     second.stop()
     first.start()
     second.start()
-    wait_until(lambda: is_one_cluster(first, second), "one cluster again", 20)
+    wait_until(lambda: is_one_cluster(first, second), "one cluster again")
 
 
 @pytest.mark.long

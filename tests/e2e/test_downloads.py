@@ -32,7 +32,7 @@ def test_download_resumes_after_cancellation_and_node_crash(new_home):
         def wait_for_bytes(min_bytes):
             description = f"{min_bytes} bytes"
             return wait_until(
-                lambda: partial.exists() and (size := partial.stat().st_size) >= min_bytes and size, description, 20
+                lambda: partial.exists() and (size := partial.stat().st_size) >= min_bytes and size, description
             )
 
         def find_downloaders():
@@ -54,7 +54,7 @@ def test_download_resumes_after_cancellation_and_node_crash(new_home):
 
         resume_offset, record_count = partial.stat().st_size, len(home.records())
         home.start()
-        wait_until(lambda: (model_dir / WEIGHTS_FILE).exists(), "the model", 30)
+        wait_until(lambda: (model_dir / WEIGHTS_FILE).exists(), "the model")
         assert hub.requested_ranges()[-1] == f"bytes={resume_offset}-"
         assert {name: (model_dir / name).read_bytes() for name in REQUIRED_FILES} == REQUIRED_FILES
         downloads = extract_download_progress(home.records())
@@ -79,7 +79,7 @@ def test_active_download_is_listed_with_progress(new_home):
             items = home.call("cluster_models")["items"]
             return [entry for entry in items if entry["status"] == "downloading" and entry["here_bytes"]]
 
-        [item] = wait_until(list_active_downloads, "a download in the list", 20)
+        [item] = wait_until(list_active_downloads, "a download in the list")
         assert item["model"] == "org/tiny"
         assert item["progress"] == f"{100 * item['here_bytes'] // item['total_bytes']} %"
         home.clear()
@@ -136,12 +136,12 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
             home.start(**options)
         wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
 
-        placement = first.exo("place", "org/tiny", "--min-nodes", 2, "-o", "json", seconds=90).ok()
+        placement = first.exo("place", "org/tiny", "--min-nodes", 2, "-o", "json").ok()
         assert placement.item["status"] == "ready"
         percentages = [int(match) for match in re.findall(r"downloading (\d+) %", placement.err)]
         assert percentages, placement.err
         assert not re.search(r"\bn-[a-z0-9]{12}|(\w+ing), \1", placement.err), "host names, and no repeated words"
-        assert first.exo("chat", "--max-tokens", 3, "hello", seconds=60).ok().out
+        assert first.exo("chat", "--max-tokens", 3, "hello").ok().out
         for home in (first, second):
             path = Path(home.exo("models", "path", "org/tiny").ok().out.strip())
             assert path == home.paths.models / "org--tiny"
@@ -151,7 +151,7 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
 
         # Files deleted after placement are downloaded again on the next load.
         (first.paths.models / "org--tiny" / WEIGHTS_FILE).unlink()
-        first.exo("runners", "restart", placement.item["instance_id"], seconds=90).ok()
+        first.exo("runners", "restart", placement.item["instance_id"]).ok()
         assert (first.paths.models / "org--tiny" / WEIGHTS_FILE).read_bytes() == files[WEIGHTS_FILE]
         assert [item["failures"] for item in first.runners()] == [0, 0]
         assert hub.served_bytes == len(files[WEIGHTS_FILE]), "other copies came from the peer"
@@ -169,7 +169,7 @@ def test_interrupted_pull_stops_download_and_next_pull_resumes(new_home):
         home.start()
         partial = home.paths.models / "org--tiny" / f".{WEIGHTS_FILE}.partial"
         pull = home.spawn("models", "pull", "org/tiny")
-        wait_until(lambda: partial.exists() and partial.stat().st_size > 100_000, "some bytes", 20)
+        wait_until(lambda: partial.exists() and partial.stat().st_size > 100_000, "some bytes")
         pull.process.send_signal(signal.SIGINT)
         assert pull.wait(5).code == -signal.SIGINT
         wait_until(

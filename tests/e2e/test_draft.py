@@ -46,7 +46,7 @@ def test_llamacpp_prompt_lookup(new_home, homes_root):
     home = new_home(cache=homes_root / "cache-with-llamacpp")
     home.environment |= require_llamacpp_env()
     home.start()
-    home.exo("place", "smollm2", "--engine", "llamacpp", "--draft", "lookup", "--context", 256, seconds=100).ok()
+    home.exo("place", "smollm2", "--engine", "llamacpp", "--draft", "lookup", "--context", 256).ok()
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
     usage = home.exo("chat", "--temperature", 0, "--max-tokens", 40, "-o", "json", prompt).ok().item["usage"]
     assert 0 < usage["accepted_draft_tokens"] <= usage["draft_tokens"]

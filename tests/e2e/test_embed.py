@@ -16,7 +16,7 @@ def home(new_home):
     home = new_home()
     home.start()
     home.exo("models", "import", DATA / "bert", "tiny").ok()
-    home.exo("embed", "-m", "tiny", "a", seconds=100).ok()
+    home.exo("embed", "-m", "tiny", "a").ok()
     return home
 
 

@@ -22,21 +22,21 @@ def list_runner_engines(home):
 
 
 def test_gguf_defaults_to_llamacpp_unless_engine_is_specified(home):
-    home.exo("place", "smollm2", seconds=100).ok()
+    home.exo("place", "smollm2").ok()
     assert list_runner_engines(home) == ["llamacpp"]
     assert "llamacpp" in home.exo("runners").ok().out
-    result = home.exo("chat", "--temperature", 0, "--", QUESTION, seconds=100).ok()
+    result = home.exo("chat", "--temperature", 0, "--", QUESTION).ok()
     assert "Paris" in result.out
-    home.exo("place", "smollm2", seconds=100).ok()
+    home.exo("place", "smollm2").ok()
     assert list_runner_engines(home) == ["llamacpp"], "the existing instance is reused"
-    home.exo("place", "smollm2", "--engine", "mlx", seconds=100).ok()
+    home.exo("place", "smollm2", "--engine", "mlx").ok()
     assert list_runner_engines(home) == ["llamacpp", "mlx"]
 
 
 def test_llamacpp_reservation_matches_rss(home):
     """The reservation also covers the empty prompt cache, and a copy of the embedding that only some CPUs need."""
-    home.exo("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, seconds=100).ok()
+    home.exo("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024).ok()
     [process] = home.runner_processes()[-1:]
-    home.exo("chat", "--", "word " * 300, seconds=100)
+    home.exo("chat", "--", "word " * 300)
     plan = home.exo("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, "--dry-run", "-o", "json")
     assert 0.8 < process.memory_info().rss / plan.ok().item["needed_bytes"] <= 1

@@ -42,9 +42,7 @@ def replay_states(home):
 @pytest.mark.parametrize("n_chats", [4, pytest.param(30, marks=pytest.mark.accept)])
 def test_models_that_do_not_fit_together_evict_each_other(home, models, n_chats):
     for number in range(n_chats):
-        result = home.exo(
-            "chat", "-m", models[number % 3], "--max-tokens", 2, f"number {number}", "-o", "json", seconds=100
-        )
+        result = home.exo("chat", "-m", models[number % 3], "--max-tokens", 2, f"number {number}", "-o", "json")
         assert result.ok().item["model"] == models[number % 3].name
     loads = 0
     for record, state in replay_states(home):
@@ -66,8 +64,8 @@ def test_busy_instance_is_not_evicted(home, models):
     chat.process.terminate()
     chat.wait(10)
     runner.resume()
-    wait_until(lambda: home.record_counts()["TaskDeleted"] > n_ended, "the end of the task", 30)
-    placement = home.exo("place", green, "--evict", seconds=100).ok()
+    wait_until(lambda: home.record_counts()["TaskDeleted"] > n_ended, "the end of the task")
+    placement = home.exo("place", green, "--evict").ok()
     assert "evicting idle instance i-" in placement.err
     assert [item["model"] for item in home.runners()] == ["green"]
 
@@ -76,7 +74,7 @@ def start_suspended_chat(home, model):
     """Start a chat and suspend its runner mid-response, before the context fills. Return the chat and the runner."""
     while True:
         chat = home.spawn("chat", "-m", model, "count", *UNLIMITED_TOKENS)
-        wait_until(lambda chat=chat: chat.out, "the first token", 60)
+        wait_until(lambda chat=chat: chat.out, "the first token")
         [runner] = home.runner_processes()
         runner.suspend()
         if home.call("tasks")["items"]:
@@ -91,18 +89,18 @@ def test_chat_queues_until_busy_instance_can_be_evicted(home, models):
         6, "could not place ", "within 2 s: memory is in use by i-"
     )
     chat = home.spawn("chat", "-m", green, "hello", "--max-tokens", 2)
-    wait_until(lambda: "waiting to place " in chat.err and "in use by i-" in chat.err, "the queue message", 20)
+    wait_until(lambda: "waiting to place " in chat.err and "in use by i-" in chat.err, "the queue message")
     runner.resume()
     blocking_chat.process.terminate()
-    chat.wait(100).ok()
+    chat.wait().ok()
     assert [item["model"] for item in home.runners()] == ["green"]
 
 
 def test_idle_instance_is_unloaded_after_keep_alive(home):
-    home.exo("place", "smollm2", "--keep-alive", "3s", seconds=100).ok()
+    home.exo("place", "smollm2", "--keep-alive", "3s", "--no-wait").ok()
     home.exo("chat", "hello", "--max-tokens", 2).ok()
-    wait_until(lambda: not home.call("instances")["items"], "the instance to expire", 20)
-    [deleted] = [item["event"] for item in home.records() if item["event"]["type"] == "InstanceDeleted"]
+    wait_until(lambda: not home.call("instances")["items"], "the instance to expire")
+    [deleted] = home.events("InstanceDeleted")
     assert deleted["reason"] == "idle"
     assert home.exo("chat", "hello", "--max-tokens", 2).ok().out, "the next chat reloads the model"
     assert [item["keep_alive_seconds"] for item in home.call("instances")["items"]] == [3], "keep-alive is preserved"
@@ -119,8 +117,8 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     wait_until(lambda: "waiting for i-" in chat.err and "waiting for i-" in no_place_chat.err, "both chats to queue")
     second.kill()
     with first.fast_forward():
-        wait_until(lambda: len(first.nodes()) == 1, "the node to time out", 30)
-    assert chat.wait(60).ok().out == "here\n"
+        wait_until(lambda: len(first.nodes()) == 1, "the node to time out")
+    assert chat.wait().ok().out == "here\n"
     no_place_chat.wait(10).failed(3, "m is not placed")
     [placement] = first.call("instances")["items"]
     assert (placement["nodes"], placement["keep_alive_seconds"]) == ([first.show()["node_id"]], 3600)
@@ -129,19 +127,19 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
 def test_chat_on_follower_extends_keep_alive(new_home, script):
     """Tasks reach the log after one second; until then the master relies on the follower's activity reports."""
     first, second = new_home(), new_home()
-    engine = script("rate 20", 'repeat 60 token "w{n} "')
+    engine = script("on load sleep 2", "rate 20", 'repeat 60 token "w{n} "')
     first.start(engine=engine, name="first")
     second.start("--keep-alive", "1s", engine=engine, name="second", peer=first)
-    placement = second.exo("place", "m", "--nodes", "second", "-o", "json").ok().item
+    placement = second.exo("place", "m", "--nodes", "second", "--no-wait", "-o", "json").ok().item
     assert placement["keep_alive_seconds"] == 1
-    result = first.exo("chat", "-m", "m", "count").ok()
+    result = first.exo("chat", "-m", "m", "--no-place", "count").ok()
     assert result.out.split()[-1] == "w59"
-    wait_until(lambda: not first.call("instances")["items"], "the instance to expire", 10)
+    wait_until(lambda: not first.call("instances")["items"], "the instance to expire")
     pinned = second.exo("place", "m", "--nodes", "second", "--keep-alive", "forever", "-o", "json").ok().item
     assert pinned["keep_alive_seconds"] is None
     changed = first.exo("place", "m", "--keep-alive", "1h", "-o", "json").ok().item
     assert changed["changed"] == "changed"
     assert first.exo("place", "m", "--keep-alive", "1h", "-o", "value=.changed").ok().out == "unchanged\n"
     assert (changed["instance_id"], changed["keep_alive_seconds"]) == (pinned["instance_id"], 3600)
-    [event] = [item["event"] for item in first.records() if item["event"]["type"] == "KeepAliveChanged"]
+    [event] = first.events("KeepAliveChanged")
     assert event == {"type": "KeepAliveChanged", "instance_id": pinned["instance_id"], "keep_alive_seconds": 3600}

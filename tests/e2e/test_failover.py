@@ -20,8 +20,8 @@ def start_cluster(new_home, script):
         for number, home in enumerate(homes):
             home.start(engine=engine, name=f"n{number}", **({"peer": homes[0]} if number else {}))
         voters = 3 if count >= 3 else 1
-        wait_until(lambda: all(len(get_status(home)["voters"]) == voters for home in homes), "voters", 20)
-        wait_until(lambda: all(len(home.nodes()) == count for home in homes), "nodes", 20)
+        wait_until(lambda: all(len(get_status(home)["voters"]) == voters for home in homes), "voters")
+        wait_until(lambda: all(len(home.nodes()) == count for home in homes), "nodes")
         return homes
 
     return start
@@ -92,6 +92,6 @@ def test_minority_takes_over_and_state_converges_when_majority_resumes(start_clu
     finally:
         for home in homes[:2]:
             home.node.process.send_signal(signal.SIGCONT)
-    wait_until(lambda: find_agreed_master(homes), "one master", 30)
+    wait_until(lambda: find_agreed_master(homes), "one master")
     # If the majority wins, it restores the placement under a new instance ID.
     wait_until(lambda: all(get_placement_ids(home) == {placement_id} for home in homes), "the placement everywhere")

@@ -7,6 +7,7 @@ import pytest
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
+from tests.support.fork_server import override_stall_timeouts
 
 pytestmark = pytest.mark.long
 
@@ -77,7 +78,7 @@ def test_chat_survives_one_runner_crash_but_not_two(home, scripts):
 
 def test_suspended_runner_times_out_and_restarts(new_home, scripts):
     home = new_home()
-    home.environment |= {"EXO_STALL_SECONDS": "5"}
+    home.environment |= override_stall_timeouts(decoding=5)
     home.start()
     home.place("m", scripts["endless"])
     [process] = home.runner_processes()
@@ -102,11 +103,13 @@ def test_delete_cancels_only_chats_on_deleted_instance(home, scripts):
     wait_until(lambda: {runner["instance_id"] for runner in home.runners()} == {other}, "the instance to be deleted", 5)
     assert len(home.runner_processes()) == 1
     assert other_chat.wait(20).ok().out == "".join(f"w{n} " for n in range(120)) + "end\n"
-    final_events = [
-        record["event"] for record in home.records()[-20:] if record["event"]["type"] == "TaskStatusUpdated"
-        and record["event"]["task_status"] not in {"Running", "Pending"}
-    ]  # fmt: skip
-    assert sorted(event["task_status"] for event in final_events[-2:]) == ["Cancelled", "Complete"]
+
+    def read_final_statuses():
+        tasks = [event["task"] for event in home.events("TaskCreated")]
+        statuses = {event["task_id"]: event["task_status"] for event in home.events("TaskStatusUpdated")}
+        return {task["instance_id"]: statuses.get(task["task_id"]) for task in tasks}.items()
+
+    wait_until(lambda: read_final_statuses() >= {doomed: "Cancelled", other: "Complete"}.items(), "both tasks to end")
 
 
 def test_failed_request_does_not_affect_runner(home, scripts):
@@ -158,7 +161,7 @@ def test_waiting_chat_fails_when_instance_is_deleted(home, scripts):
 def test_load_failure_reports_reason_with_bounded_log_growth(home):
     before, counts = home.log_bytes(), home.record_counts()
     with home.fast_forward():
-        placement = home.exo("place", "broken", seconds=60).failed(7, "tensor 7 is missing")
+        placement = home.exo("place", "broken").failed(7, "tensor 7 is missing")
     instance = placement.out.strip()
     assert f"hint: exo delete {instance}" in placement.err
     [runner] = home.runners()
@@ -180,9 +183,8 @@ def test_load_failure_reports_reason_with_bounded_log_growth(home):
 def test_download_failure_reports_reason_with_bounded_log_growth(home):
     before, counts = home.log_bytes(), home.record_counts()
     instance = home.call("place", model="org/tiny", engine="mlx")["item"]["instance_id"]
-    with pytest.raises(BadStateError, match="org/tiny"), home.client() as client:
-        for _ in client.stream("wait", instance_id=instance, timeout_seconds=30, **{"for": "ready"}):
-            pass
+    with pytest.raises(BadStateError, match="org/tiny"):
+        home.wait_for(instance, "ready")
     [item] = home.call("instances")["items"]
     assert item["status"] == "failed"
     settled_bytes = home.log_bytes()
@@ -209,9 +211,7 @@ def test_killed_node_leaves_no_orphans_and_recovers_from_log(home, scripts):
     home.start()
     assert home.show()["node_id"] == node_id
     assert [item["instance_id"] for item in home.call("instances")["items"]] == [instance]
-    with home.client() as client:
-        for _ in client.stream("wait", instance_id=instance, timeout_seconds=30, **{"for": "ready"}):
-            pass
+    home.wait_for(instance, "ready")
     assert len(home.runner_processes()) == 1
     assert home.exo("chat", "again", "--max-tokens", 2).ok().out == "w0 w1 \n"
     records = home.records()

@@ -26,7 +26,7 @@ def served(new_home, tmp_path_factory, script):
     server = home.spawn("serve", "--listen", "127.0.0.1:0")
     model = home.exo("place", folder, "-o", "json", seconds=300).ok().item["model"]
     home.place("smollm2", script("echo"))
-    url = wait_until(lambda: server.err.partition("serving ")[2].partition("\n")[0], "the URL", 60)
+    url = wait_until(lambda: server.err.partition("serving ")[2].partition("\n")[0], "the URL")
     return home, url.removesuffix("/v1"), model
 
 

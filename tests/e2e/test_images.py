@@ -81,7 +81,7 @@ def test_images_stream_in_order_and_are_not_persisted(home, connection, script):
     ]
     assert (item["finish_reason"], item["seed"], item["model"]) == ("stop", 7, "m")
     wait_until(lambda: read_final_statuses(home, 1) == ["Complete"], "the task to be logged")
-    assert [event["task"]["type"] for event in read_events(home, "TaskCreated")] == ["ImageEdits"]
+    assert [event["task"]["type"] for event in home.events("TaskCreated")] == ["ImageEdits"]
     for secret in (b"SECRET", FINAL_IMAGE.encode(), EDIT["image"].encode()):
         assert home.find_files_containing(secret) == []
 
@@ -143,12 +143,8 @@ def test_disconnect_cancels_image_request(home, connection, script):
 
 def read_final_statuses(home, count):
     """Return the final statuses of the last `count` logged tasks."""
-    statuses = [event["task_status"] for event in read_events(home, "TaskStatusUpdated")]
+    statuses = [event["task_status"] for event in home.events("TaskStatusUpdated")]
     return [status for status in statuses if status != "Running"][-count:]
-
-
-def read_events(home, kind):
-    return [record["event"] for record in home.records() if record["event"]["type"] == kind]
 
 
 @pytest.mark.parametrize(

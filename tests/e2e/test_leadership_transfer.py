@@ -36,6 +36,6 @@ def test_non_voter_transfers_leadership_and_cannot_be_promoted(new_home):
     laptop, desk = new_home(), new_home()
     laptop.start("--no-vote", name="laptop")
     desk.start(name="desk", peer=laptop)
-    wait_until(lambda: get_master_ids([desk, laptop]) == {desk.show()["node_id"]}, "the voter to become master", 20)
-    wait_until(lambda: [item["name"] for item in laptop.nodes() if item["voter"]] == ["desk"], "one voter", 20)
+    wait_until(lambda: get_master_ids([desk, laptop]) == {desk.show()["node_id"]}, "the voter to become master")
+    wait_until(lambda: [item["name"] for item in laptop.nodes() if item["voter"]] == ["desk"], "one voter")
     desk.exo("cluster", "promote", "laptop").failed(11, "--no-vote")

@@ -16,4 +16,4 @@ def test_place_and_chat_warn_about_a_suspect_import(new_home):
     (folder / "config.json").write_text(json.dumps(config))
     home.start()
     for command in (("place", "old", "--dry-run"), ("place", "old"), ("chat", "hi", "--max-tokens", 1)):
-        assert home.exo(*command, seconds=100).ok().err.count("warning: old may be corrupt") == 1
+        assert home.exo(*command).ok().err.count("warning: old may be corrupt") == 1

@@ -17,18 +17,18 @@ def test_unloadable_model_is_refused_or_fails_once(new_home, tmp_path):
     home = new_home()
     home.start()
     for options in ((), ("--dry-run",)):
-        home.exo("place", folder, *options, seconds=90).failed(12, "do not match its config.json")
+        home.exo("place", folder, *options).failed(12, "do not match its config.json")
     assert home.call("instances")["items"] == []
     home.stop()
 
     home.environment |= SKIP_MODEL_CHECK
     home.start()
-    result = home.exo("place", folder, seconds=90)
+    result = home.exo("place", folder)
     result.failed(7, "do not match its config.json")
     assert "hint: exo delete" in result.err
     statuses = [record["event"].get("runner_status", {}) for record in home.records()]
     assert [status.get("is_permanent") for status in statuses if status.get("type") == "RunnerFailed"] == [True]
     (folder / "config.json").write_text(config)
     [instance] = home.call("instances")["items"]
-    home.exo("runners", "restart", instance["instance_id"], seconds=90).ok()
-    home.exo("chat", "hello", "--max-tokens", 2, seconds=90).ok()
+    home.exo("runners", "restart", instance["instance_id"]).ok()
+    home.exo("chat", "hello", "--max-tokens", 2).ok()

@@ -94,7 +94,7 @@ def test_unresponsive_peer_is_reported(new_home):
     first.node.process.send_signal(signal.SIGSTOP)
     try:
         with second.fast_forward():
-            peer_errors = wait_until(lambda: second.show()["tried"], "a peer error", 20)
+            peer_errors = wait_until(lambda: second.show()["tried"], "a peer error")
     finally:
         first.node.process.send_signal(signal.SIGCONT)
     assert peer_errors == {first.address: "no response"}

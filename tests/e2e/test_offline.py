@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 STRACE = ("strace", "-f", "-qq", "-e", "trace=connect,sendto", "-e", "signal=none")
 LOCAL_ADDRESS = re.compile(r'AF_UNIX|AF_NETLINK|AF_UNSPEC|inet_addr\("127\.|"::1"|"::ffff:127\.')
 SESSION = """

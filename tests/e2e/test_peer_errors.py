@@ -50,7 +50,7 @@ def test_clone_replaces_suspended_original(master, new_home, script):
     (runner,) = original.runner_processes()
     os.kill(original.pid, signal.SIGSTOP)
     try:
-        wait_until(lambda: len(master.nodes()) == 1, "the original to time out", 30)
+        wait_until(lambda: len(master.nodes()) == 1, "the original to time out")
         clone = clone_home(original, new_home)
         clone.start(peer=master)
     finally:
@@ -74,7 +74,7 @@ def test_unreachable_peer_is_reported_and_retried(new_home):
     late_peer = new_home()
     late_peer.port = port
     late_peer.start()
-    wait_until(lambda: home.show()["phase"] == "following", "the node to join", 20)
+    wait_until(lambda: home.show()["phase"] == "following", "the node to join")
     assert home.show()["tried"] == {}
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.e2e.cluster import wait_until
 from tests.engine.store.test_locations import write_model
 
 pytestmark = pytest.mark.long
@@ -20,9 +21,8 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
     assert (placement["model"], placement["context_tokens"]) == ("org/tiny", 64)
     result = ann.exo("chat", "-m", "brief", "--no-place", "--top-k", 3, "hello").ok()
     assert result.out == "yes\n"
-    ann.wait_idle()
-    [task] = [item["event"]["task"] for item in ann.records() if item["event"]["type"] == "TaskCreated"]
-    assert (task["sampling"]["temperature"], task["sampling"]["top_k"]) == (0.25, 3)
+    [event] = wait_until(lambda: ann.events("TaskCreated"), "the task to be logged")
+    assert (event["task"]["sampling"]["temperature"], event["task"]["sampling"]["top_k"]) == (0.25, 3)
 
     ann.clear()
     assert ann.exo("chat", "-m", "brief", "hello").ok().out == "yes\n", "the preset is placed on demand"

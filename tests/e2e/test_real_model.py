@@ -20,19 +20,19 @@ def pair(new_home):
     first, second = new_home(), new_home()
     first.start(name="first", core=0)
     second.start(name="second", peer=first, core=1)
-    first.exo("place", "smollm2", "--nodes", "first", seconds=100).ok()
+    first.exo("place", "smollm2", "--nodes", "first").ok()
     return first, second
 
 
 def run_chat(home, *argv):
     """Run a chat and return its JSON result."""
-    return home.exo("chat", "-o", "json", *argv, seconds=100).ok().item
+    return home.exo("chat", "-o", "json", *argv).ok().item
 
 
 @pytest.mark.long
 def test_standalone_chat_answers_correctly(new_home):
     home = new_home()
-    response = home.exo("chat", *GREEDY, "--no-stdin", "--", QUESTION, seconds=100).ok()
+    response = home.exo("chat", *GREEDY, "--no-stdin", "--", QUESTION).ok()
     assert "Paris" in response.out
     assert "loading" in response.err
     wait_until(lambda: not find_home_processes(home), "no process left", 5)
@@ -90,7 +90,7 @@ def test_pipeline_output_matches_single_node(pair):
     ]
     first.clear()
     placement = first.exo(
-        "place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline", "-o", "json", seconds=100
+        "place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline", "-o", "json"
     ).ok()  # fmt: skip
     layers = sorted(runner["layers"] for runner in second.runners())
     assert layers[0][0] == 0

@@ -68,7 +68,7 @@ def test_recordings_across_two_node_restarts_rerun_cleanly(new_home, script):
     second.start("--record", second.path / "r2", engine=engine, name="second", peer=first)
     first.kill()
     first.start("--record", first.path / "r2", engine=engine, name="first")
-    wait_until(lambda: second.show()["phase"] == "following", "the follower to reconnect", 30.0)
+    wait_until(lambda: second.show()["phase"] == "following", "the follower to reconnect")
     first.exo("delete", instance_id).ok()
     second.stop()
     first.stop()

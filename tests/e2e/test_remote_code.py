@@ -23,7 +23,7 @@ def test_remote_code_runs_only_on_trusting_nodes(new_home, model_dir):
     trusting.exo("place", model_dir, "--nodes", "untrusting").failed(
         9, f"only on a node started with {TRUST_REMOTE_CODE_FLAG}"
     )
-    instance = trusting.exo("place", model_dir, "-o", "json", seconds=100).ok().item
+    instance = trusting.exo("place", model_dir, "-o", "json").ok().item
     assert [runner["node_id"] for runner in trusting.runners()] == [trusting.show()["node_id"]]
     result = untrusting.exo("chat", "hello", "--max-tokens", 5, "--temperature", 0).ok()
     assert result.out == "XXXXX\n"

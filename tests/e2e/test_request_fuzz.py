@@ -131,7 +131,7 @@ def cluster(new_home, script):
     owner.start(engine=engine)
     owner.place("m", engine)
     forwarder.start(engine=engine, peer=owner)
-    wait_until(forwarder.runners, "the instance on the second node", 30)
+    wait_until(forwarder.runners, "the instance on the second node")
     return owner, forwarder
 
 

@@ -32,7 +32,7 @@ def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
         ("tensor", (), 1),
         ("tensor", ("--transport", "tcp"), 3),
     ):
-        item = home.exo(*split, "--strategy", strategy, *transport, "-o", "json", seconds=100).ok().item
+        item = home.exo(*split, "--strategy", strategy, *transport, "-o", "json").ok().item
         assert item["encrypted"] is (not transport)
         [runner] = home.runner_processes()
         connections = runner.net_connections("tcp")

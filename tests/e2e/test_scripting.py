@@ -36,7 +36,7 @@ def desk(new_home, script):
 @pytest.fixture
 def run_example(desk, tmp_path):
     """Return a function that runs an example in a temporary directory."""
-    return lambda text: desk.shell(SCRIPT_TEMPLATE.format(tmp_path, text), 60).ok()
+    return lambda text: desk.shell(SCRIPT_TEMPLATE.format(tmp_path, text)).ok()
 
 
 def list_placed_models(home):
@@ -81,7 +81,7 @@ def test_log_check_passes_and_watch_examples_report_changes(desk, run_example, s
         desk.exo("delete", deleted[-1]).ok()
         return not set(deleted).isdisjoint(events.out.split())
 
-    wait_until(delete_and_check_event, "a deletion event", 30)
+    wait_until(delete_and_check_event, "a deletion event")
 
 
 def test_commands_in_tables_exist():

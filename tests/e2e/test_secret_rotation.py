@@ -18,7 +18,7 @@ def nodes(new_home, script):
     for number, home in enumerate(homes):
         write_secret(home.paths.secret, secret)
         home.start(engine=engine, name=f"n{number}", **({"peer": homes[0]} if number else {}))
-    wait_until(lambda: all(len(home.nodes()) == 3 for home in homes), "three connected nodes", 20)
+    wait_until(lambda: all(len(home.nodes()) == 3 for home in homes), "three connected nodes")
     return homes
 
 
@@ -79,9 +79,9 @@ def test_interrupted_rotation_completes_without_coordinator(nodes):
         home.call("keep_secret", secret=secret.text, by="n-gone")
     nodes[2].kill()
     nodes[0].call("take_secret", fingerprint=secret.fingerprint)
-    wait_until(lambda: get_fingerprints(nodes[:2]) == {secret.fingerprint}, "both live nodes to switch", 15)
+    wait_until(lambda: get_fingerprints(nodes[:2]) == {secret.fingerprint}, "both live nodes to switch")
     nodes[2].start(name="n2")
-    wait_until(lambda: is_converged(nodes), "three nodes with the new secret", 30)
+    wait_until(lambda: is_converged(nodes), "three nodes with the new secret")
     assert get_fingerprints(nodes) == {secret.fingerprint}
 
 
@@ -90,7 +90,7 @@ def test_locking_out_unreachable_node_requires_confirmation(nodes):
     nodes[2].kill()
     wait_until(lambda: "suspect" in {node["state"] for node in nodes[0].nodes()}, "a suspect node")
     nodes[0].exo("cluster", "rotate").failed(11, "n2 (", "hint: exo cluster rotate --yes")
-    wait_until(lambda: len(nodes[0].nodes()) == 2, "the dead node to time out", 30)
+    wait_until(lambda: len(nodes[0].nodes()) == 2, "the dead node to time out")
     nodes[1].exo("cluster", "rotate").failed(11, "n2 (", "leave and rejoin")
     assert get_fingerprints(nodes[:2]) == before
     item = nodes[0].exo("cluster", "rotate", "--yes", "-o", "json").ok().item
@@ -100,6 +100,6 @@ def test_locking_out_unreachable_node_requires_confirmation(nodes):
         assert home.exo("cluster", "rotate", "-o", "json").ok().item["outside"] == [], "already confirmed"
     nodes[2].exo("node", "start", "--detach", "--listen", nodes[2].address).ok()
     try:
-        wait_until(lambda: "exo cluster leave" in (nodes[2].show()["alone"] or ""), "the rejoin hint", 30)
+        wait_until(lambda: "exo cluster leave" in (nodes[2].show()["alone"] or ""), "the rejoin hint")
     finally:
         nodes[2].exo("node", "stop").ok()

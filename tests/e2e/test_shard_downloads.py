@@ -31,9 +31,9 @@ def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, file
             home.start(name=name, **options)
         wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
 
-        instance = first.exo("place", "org/tiny", "--layers", "first=3,second=3", "-o", "json", seconds=90).ok().item
+        instance = first.exo("place", "org/tiny", "--layers", "first=3,second=3", "-o", "json").ok().item
         assert (list_weight_file_numbers(first), list_weight_file_numbers(second)) == ([1, 2, 4], [2, 3])
-        sharded_output = first.exo(*CHAT_ARGS, seconds=60).ok().out
+        sharded_output = first.exo(*CHAT_ARGS).ok().out
         [local_model] = [
             item for item in second.exo("models", "list", "-o", "json").ok().items if item["model"] == "org/tiny"
         ]
@@ -42,9 +42,9 @@ def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, file
         assert "only some layers are downloaded" in second.exo("models", "verify", "org/tiny").ok().err
 
         first.exo("delete", instance["instance_id"]).ok()
-        second.exo("place", "org/tiny", "--nodes", "second", seconds=90).ok()
+        second.exo("place", "org/tiny", "--nodes", "second").ok()
         assert (list_weight_file_numbers(first), list_weight_file_numbers(second)) == ([1, 2, 4], [1, 2, 3, 4])
-        assert second.exo(*CHAT_ARGS, seconds=60).ok().out == sharded_output
+        assert second.exo(*CHAT_ARGS).ok().out == sharded_output
         assert second.exo("models", "verify", "org/tiny", "-o", "json").ok().item["missing"] == []
         request_counts = Counter(
             item.file for item in hub.requests if item.file.endswith(".safetensors") and not item.byte_range

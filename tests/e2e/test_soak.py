@@ -4,7 +4,7 @@ import pytest
 
 from tests.soak import run_soak
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 
 def test_cluster_survives_random_faults(homes_root):

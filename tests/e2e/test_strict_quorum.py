@@ -15,12 +15,12 @@ def test_strict_cluster_rejects_writes_until_quorum_returns(new_home, script):
     assert "strict" in second.exo("status").ok().out
     first.kill()
     wait_until(lambda: second.call("status")["item"]["health"] != "ok", "degraded health")
-    rejected = wait_until(lambda: (result := second.exo("place", "other")).code == 5 and result, "a rejection", 20)
+    rejected = wait_until(lambda: (result := second.exo("place", "other")).code == 5 and result, "a rejection")
     rejected.failed(5, "--strict", "no quorum (unreachable voters:")
     assert second.exo("chat", "hello", "--no-place").ok().out == "hello\n", "chats need no master"
     wait_until(lambda: "no quorum (unreachable voters:" in second.exo("status").ok().out, "the reason")
     first.start(name="first")
-    wait_until(lambda: second.exo("place", "other", "--new").code == 0, "writes to resume", 20)
+    wait_until(lambda: second.exo("place", "other", "--new").code == 0, "writes to resume")
     assert second.call("status")["item"]["strict"] is True
     assert len({record["term"] >> 16 for record in second.records()}) == 1, "the epoch is unchanged"
     second.exo("node", "start", "--strict", "--peer", first.address).failed(

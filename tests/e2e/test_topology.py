@@ -12,7 +12,7 @@ def test_loopback_links_are_measured_on_request(new_home):
     first.start(name="desk")
     second.start(peer=first, name="mini")
     assert [link["state"] for link in second.call("topology")["items"]] == ["unmeasured"] * 2
-    result = second.exo("cluster", "topology", "--measure", "-o", "json", seconds=90).ok()
+    result = second.exo("cluster", "topology", "--measure", "-o", "json").ok()
     links = validate_output(result.out)["items"]
     assert {(link["source_name"], link["address"], link["state"], link["selected"]) for link in links} == {
         ("desk", second.address, "up", True),

@@ -149,10 +149,7 @@ def test_killed_follower_times_out_and_rejoins(pair):
         "instance deletion",
         2,
     )
-    deletions = [
-        record["event"] for record in first.records() if record["event"]["type"] == "InstanceDeleted"
-        and record["event"]["instance_id"] == sharded_id
-    ]  # fmt: skip
+    deletions = [event for event in first.events("InstanceDeleted") if event["instance_id"] == sharded_id]
     assert [event["reason"] for event in deletions] == ["node_lost"]
     wait_until(lambda: "paused for up to" in chat.err, "the chat to pause")
     assert len(first.runner_processes()) == 2
@@ -194,25 +191,18 @@ def test_master_restart_restores_instances_without_interrupting_chats(pair, scri
     assert active_chat.wait(10).ok().out == "".join(f"w{n} " for n in range(160)) + "\n"
 
     first.start(engine=engine, name="first", peer=second)
-    wait_until(lambda: is_converged(first, second), "two nodes again", 20)
+    wait_until(lambda: is_converged(first, second), "two nodes again")
     assert get_node_ids(pair) == ids
-    with second.client() as client:
-        for _ in client.stream("wait", instance_id=instance, timeout_seconds=30, **{"for": "ready"}):
-            pass
+    second.wait_for(instance, "ready")
     assert second.exo("chat", "hello", "-m", "m", "--max-tokens", 1).ok().out == "w0 \n"
     assert {runner["instance_id"] for runner in first.runners()} == {instance, other}
     wait_until(lambda: len({home.show()["state_hash"] for home in pair}) == 1, "matching state hashes", 5)
     # Tasks that ran during the outage are logged afterwards, exactly once.
-    task_ids = [
-        record["event"]["task_id"] for record in first.records() if record["event"]["type"] == "TaskDeleted"
-    ]  # fmt: skip
+    task_ids = [event["task_id"] for event in first.events("TaskDeleted")]
     assert len(task_ids) == len(set(task_ids))
-    wait_until(lambda: count_logged_tasks(first, other) >= 2, "both tasks in the log", 10)
+    wait_until(lambda: count_logged_tasks(first, other) >= 2, "both tasks in the log")
 
 
 def count_logged_tasks(home, instance_id):
     """Count an instance's TaskCreated records in a node's log."""
-    return sum(
-        record["event"]["type"] == "TaskCreated" and record["event"]["task"]["instance_id"] == instance_id
-        for record in home.records()
-    )
+    return sum(event["task"]["instance_id"] == instance_id for event in home.events("TaskCreated"))

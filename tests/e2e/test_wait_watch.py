@@ -30,7 +30,7 @@ def test_wait_fails_fast_with_reason_when_instance_fails(home, script):
     waiter = home.spawn("wait", f"instance/{instance_id}", "--for", "ready", "--timeout", "5m")
     home.exo("wait", instance_id, "--timeout", 0).failed(8, f"instance/{instance_id} is ")
     home.exo("wait", instance_id, "--timeout", 0.1).failed(6, "not ready after 0.1 s", f"instance/{instance_id} is ")
-    waiter.wait(60).failed(7, f"instance {instance_id} failed: ", "tensor 7 is missing")
+    waiter.wait().failed(7, f"instance {instance_id} failed: ", "tensor 7 is missing")
     assert home.exo("wait", instance_id).failed(7, "tensor 7 is missing").seconds < 5
     home.exo("delete", "--all", "--yes").ok()
     assert home.exo("wait", instance_id, "--for", "deleted", "--timeout", 0).ok().out.split()[-3:-1] == [

@@ -5,8 +5,9 @@ import re
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
+from tests.support.fork_server import override_stall_timeouts
 
-# Twice the slowest step of a healthy startup on two busy cores.
+# Twice the slowest step of a scripted runner's startup on two busy cores.
 STALL_SECONDS = 6
 
 
@@ -27,7 +28,7 @@ def read_task_errors(home):
 
 
 def read_runner_errors(home):
-    events = [record["event"] for record in home.records() if record["event"]["type"] == "RunnerStatusUpdated"]
+    events = home.events("RunnerStatusUpdated")
     return "\n".join(f"{event['runner_id']}: {event['runner_status'].get('error_message')}" for event in events)
 
 
@@ -38,9 +39,9 @@ def test_runner_stalled_in_prefill_is_reported_and_restarted(new_watchdog_home, 
     hang_once = script(f"once {tmp_path / 'was-here'} block hard", 'repeat 3 token "w{n} "')
     home.place("m", hang_once)
     [process] = home.runner_processes()
-    assert home.exo("chat", "hello", seconds=60).ok().out == "w0 w1 w2 \n"
+    assert home.exo("chat", "hello").ok().out == "w0 w1 w2 \n"
     assert not filter_alive([process])
-    assert f"no progress for {STALL_SECONDS} s while prefilling" in read_task_errors(home)
+    wait_until(lambda: f"no progress for {STALL_SECONDS} s while prefilling" in read_task_errors(home), "the reason")
 
 
 @pytest.mark.long
@@ -50,8 +51,9 @@ def test_runner_suspended_while_idle_is_detected_on_next_request(new_watchdog_ho
     home.place("m", script('repeat 3 token "w{n} "'))
     [process] = home.runner_processes()
     process.suspend()
-    assert home.exo("chat", "hello", seconds=60).ok().out == "w0 w1 w2 \n"
-    assert f"no progress for {STALL_SECONDS} s while accepting a request" in read_task_errors(home)
+    assert home.exo("chat", "hello").ok().out == "w0 w1 w2 \n"
+    reason = f"no progress for {STALL_SECONDS} s while accepting a request"
+    wait_until(lambda: reason in read_task_errors(home), "the reason")
 
 
 @pytest.mark.long
@@ -61,14 +63,13 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
     home.place("m", script("rate 10", 'repeat 90 token "w{n} "'))
     [process] = home.runner_processes()
     chats = [home.spawn("chat", "hello") for _ in range(2)]
-    results = [chat.wait(40).ok() for chat in chats]
+    results = [chat.wait().ok() for chat in chats]
     assert max(result.seconds for result in results) > 2 * STALL_SECONDS
     assert home.runner_processes() == [process]
 
 
 @pytest.mark.long
 @pytest.mark.model
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("rank", "pattern"),
     [
@@ -78,20 +79,22 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
     ],
     ids=["rank0", "rank1"],
 )
-def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_watchdog_home, rank, pattern):
-    homes = new_watchdog_home(), new_watchdog_home()
+def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_home, rank, pattern):
+    homes = new_home(), new_home()
+    for home in homes:
+        home.environment |= override_stall_timeouts(decoding=STALL_SECONDS)
     homes[0].start(name="first", core=0)
     homes[1].start(name="second", peer=homes[0], core=1)
-    homes[0].exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline", seconds=100).ok()
+    homes[0].exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline").ok()
     [suspended] = [runner for runner in homes[0].runners() if runner["rank"] == rank]
     [process] = next(home for home in homes if home.show()["node_id"] == suspended["node_id"]).runner_processes()
     old_pids = [runner.pid for home in homes for runner in home.runner_processes()]
     # The greedy response is long. A sampled one could finish before the rank is suspended.
     chat = homes[0].spawn("chat", "Tell a long story about a dragon.", "--temperature", 0, *UNLIMITED_TOKENS)
-    chat.wait_for_output("dragon", 60)
+    chat.wait_for_output("dragon")
     process.suspend()
-    wait_until(lambda: re.search(pattern, read_runner_errors(homes[0])), "the runner failure", 30)
+    wait_until(lambda: re.search(pattern, read_runner_errors(homes[0])), "the runner failure")
     length = len(chat.out)
-    wait_until(lambda: len(chat.out) > length + 10, "more output", 100)
+    wait_until(lambda: len(chat.out) > length + 10, "more output")
     chat.process.terminate()
     assert not {runner.pid for home in homes for runner in home.runner_processes()} & set(old_pids)

@@ -42,7 +42,7 @@ def home(homes_root):
 def server(home):
     """An `exo serve` subprocess and a handle to it."""
     command = home.spawn("serve", "--listen", "127.0.0.1:0")
-    url = wait_until(lambda: command.err.partition("http://")[2].partition("\n")[0], "the server URL", 30)
+    url = wait_until(lambda: command.err.partition("http://")[2].partition("\n")[0], "the server URL")
     return command, ServerHandle(int(url.partition(":")[2].partition("/")[0]), None, None)
 
 
@@ -116,10 +116,9 @@ def delete_after_admission(home, instance_id):
     """Delete the doomed instance once it has all its requests. A later one would rightly get a 404."""
 
     def count_admitted():
-        tasks = (record["event"]["task"] for record in home.records() if record["event"]["type"] == "TaskCreated")
-        return sum(task["instance_id"] == instance_id for task in tasks)
+        return sum(event["task"]["instance_id"] == instance_id for event in home.events("TaskCreated"))
 
-    wait_until(lambda: count_admitted() == MODELS.count("doomed"), "all requests to arrive", 60)
+    wait_until(lambda: count_admitted() == MODELS.count("doomed"), "all requests to arrive")
     home.call("delete", instance_id=instance_id)
 
 

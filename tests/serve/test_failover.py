@@ -52,7 +52,7 @@ async def test_master_failure_interrupts_only_streams_running_on_master(pair, co
         with trio.fail_after(60):
             complete = (await follower_client.read_response()).events
             with pair[1].fast_forward():
-                wait_until(lambda: len(pair[1].nodes()) == 1, "the master to time out", 30)
+                wait_until(lambda: len(pair[1].nodes()) == 1, "the master to time out")
             pair[0].start("--max-memory", "1MiB")  # Its model no longer fits, which ends the pause.
             interrupted = (await master_client.read_response()).events
     assert interrupted[-1]["error"]["code"] == "node_lost"

@@ -80,7 +80,7 @@ def is_idle(home):
 @pytest.fixture(autouse=True)
 def idle_node(home):
     """Wait for the previous test's requests to finish, so that stream counts are exact."""
-    wait_until(lambda: count_open_streams(home) == 0 and is_idle(home), "an idle node", 30)
+    wait_until(lambda: count_open_streams(home) == 0 and is_idle(home), "an idle node")
 
 
 async def wait_for_open_streams(home, count):

@@ -25,6 +25,7 @@ from pathlib import Path
 
 import trio
 
+from exo_cli.engine.runner.watchdog import StallTimeouts
 from tests.support.fast_clock import FastForwardClock
 
 PROGRAM = Path(sys.executable).with_name("exo")
@@ -32,6 +33,7 @@ _NOT_PRELOADED = {"__main__", "child", "hub", "inference"}
 """Entry points, and packages with native libraries that start threads or read the environment on import."""
 _STARTUP_PREFIXES = ("PYTHON", "LANG", "LC_", "LD_", "DYLD_", "TZ")
 _SERVER_ENVIRONMENT = dict(os.environ)
+_STALL_TIMEOUTS_VARIABLE = "TEST_STALL_TIMEOUTS"
 _STREAMS = ("stdin", "stdout", "stderr")
 _LOCK = threading.Lock()
 
@@ -54,6 +56,14 @@ def run(argv, *, input=None, timeout=None, env=None):  # noqa: A002 - as in subp
     finally:
         process.kill()
     return subprocess.CompletedProcess(argv, process.returncode, out, err)
+
+
+def override_stall_timeouts(**seconds):
+    """Return the environment that sets single fields of a forked node's `StallTimeouts`.
+
+    A short EXO_STALL_SECONDS also limits loading and warm-up, which can take longer than that on a busy machine.
+    """
+    return {_STALL_TIMEOUTS_VARIABLE: json.dumps(seconds)}
 
 
 def _parse_command(argv):
@@ -234,6 +244,8 @@ def main():
     if start_new_session:
         os.setsid()
     trio.run = partial(trio.run, clock=FastForwardClock())
+    if timeouts := os.environ.get(_STALL_TIMEOUTS_VARIABLE):
+        StallTimeouts.from_environment = partial(StallTimeouts, **json.loads(timeouts))
     try:
         runpy.run_module(module, run_name="__main__", alter_sys=module != "exo_cli")
         codes.append(0)

@@ -43,7 +43,7 @@ class Chat:
 
     def press(self, keys, ending):
         self.type(keys)
-        wait_until(lambda: self.read_screen().endswith(ending), f"the screen to end with {ending!r}", 60)
+        wait_until(lambda: self.read_screen().endswith(ending), f"the screen to end with {ending!r}")
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def test_paste_during_a_response_is_one_message(chat, node):
     requests = node(chat=reply_after_paste).requests
     session = chat()
     session.type("hi\r")
-    wait_until(lambda: session.read_screen() and requests, "the request", 60)
+    wait_until(lambda: session.read_screen() and requests, "the request")
     session.paste("one\ntwo")
     pasted.set()
     session.press("", "> hi\nHello.\n> one\n  two")

@@ -100,7 +100,7 @@ def test_rank_is_not_connected_until_the_whole_ring_is(own, monkeypatch):
 
     def give_up_on_last_rank(link, seconds):
         wait_connected(own(link), seconds)
-        wait_until(lambda: previous._outgoing.pipes, "the connection", 60)
+        wait_until(lambda: previous._outgoing.pipes, "the connection")
         interrupted.append(True)
 
     monkeypatch.setattr(RingLink, "wait_connected", give_up_on_last_rank)
@@ -116,7 +116,7 @@ def test_host_without_the_key_cannot_take_the_place_of_a_rank(key, own):
         own(pynng.Pair0()).dial(f"tcp://127.0.0.1:{addresses[0][1]}", block=False)
     else:
         own(RingLink(addresses[2], addresses[0], (key, key), 1))
-    wait_until(lambda: count_rejections(first._incoming).total(), "a rejected connection", 60)
+    wait_until(lambda: count_rejections(first._incoming).total(), "a rejected connection")
     assert not first._incoming.pipes
     second = own(RingLink(addresses[1], addresses[0], (KEY, KEY), 1))
     for link in (first, second):
@@ -128,7 +128,7 @@ def test_host_without_the_key_cannot_take_the_place_of_a_rank(key, own):
 def test_redial_that_reaches_the_wrong_rank_is_rejected(own):
     _, links = connect_tls(3, own)
     links[0]._url, links[0]._REDIAL_SECONDS = links[1]._url, -1.0  # as if two hosts had swapped addresses
-    wait_until(lambda: count_rejections(links[2]._incoming).total(), "a rejected connection", 20)
+    wait_until(lambda: count_rejections(links[2]._incoming).total(), "a rejected connection")
     links[1].send(b"from rank 1")
     assert links[2].receive() == b"from rank 1"
 
