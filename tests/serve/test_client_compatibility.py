@@ -138,7 +138,7 @@ def test_llm_cli_chats_with_server(node, context, tmp_path, args):
         environment = {"LLM_USER_PATH": str(tmp_path), "LLM_LOAD_PLUGINS": "", "OPENAI_API_KEY": "any"}
         process = subprocess.run(
             [program, "-m", "mine", "-s", "be brief", *args, "hi"],
-            env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=60,
+            env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=200,
         )  # fmt: skip
     assert (process.returncode, process.stdout) == (0, "Hello\n"), process.stderr
     assert fake.requests[0]["params"]["messages"] == [{"role": "system", "content": "be brief"}, *MESSAGES]

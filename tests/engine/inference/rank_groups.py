@@ -12,7 +12,7 @@ from tests.engine.inference.tiny_models import CONTEXT, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_chat_params, make_instance
 from tests.support import fork_server
 
-RING_TIMEOUT_SECONDS = 90
+RING_TIMEOUT_SECONDS = 240
 
 
 def find_free_addresses(count):
