@@ -4,8 +4,8 @@ Elections follow Raft: one vote per term, persisted before it is sent, and only 
 voter's. Pre-vote keeps a partitioned node from disrupting the cluster when it returns.
 
 For a leadership transfer, the log names a `successor`, which campaigns immediately. Voters whose logs name the same
-successor vote for it even though a master is alive. The successor waits for that master's pre-vote, with which the
-master steps down: a record appended between the two rounds would make the successor lose a term that it has started.
+successor vote for it even though a master is alive. That master is asked last for its pre-vote, and steps down when it
+grants it: a record appended between the two rounds would make the successor lose a term that it has already started.
 
 Unlike Raft, the cluster stays available without a quorum, because laptops sleep. After a timeout, the master or else
 the node with the most up-to-date log starts a new epoch. A strict cluster waits instead. A partition can therefore have
@@ -13,6 +13,7 @@ a master on each side. When it heals, the master with more followers (on a tie, 
 above both. The other steps down and reports the acknowledged commands that were rolled back.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
@@ -42,11 +43,15 @@ def has_slept(before: Now, after: Now) -> bool:
 
 @dataclass(slots=True)
 class _Campaign:
-    """One round of voting or pre-voting. The node may campaign again after `deadline`."""
+    """One round of voting or pre-voting. The node may campaign again after `deadline`.
+
+    In a successor's pre-vote, `master` is the live master, whose vote is required and is requested last.
+    """
 
     term: int
     pre_vote: bool
     deadline: float
+    master: str | None
     votes: set[str] = field(default_factory=set[str])
 
 
@@ -122,14 +127,21 @@ class Election:
         context, state = self._context, self._context.state
         is_same_epoch = term_epoch(self._highest_voter_term) == term_epoch(self.term)
         term = max(self.term, self._highest_voter_term if is_same_epoch else -1) + 1
-        self._current_campaign = _Campaign(term, pre_vote, now.seconds + CAMPAIGN_TIMEOUT_SECONDS, {context.node_id})
+        is_transfer = state.successor == context.node_id and self.has_master(now.seconds)
+        master = state.master if pre_vote and is_transfer and self._hands_over_at_pre_vote() else None
+        deadline = now.seconds + CAMPAIGN_TIMEOUT_SECONDS
+        self._current_campaign = _Campaign(term, pre_vote, deadline, master, {context.node_id})
         if not pre_vote:
             self._persist_vote(term, context.node_id, effects)
-        for node_id, address in context.membership.peer_addresses(state, context.node_id).items():
-            if node_id in state.voters:
-                request = VoteRequest(term=term, last_term=state.term, last_index=state.index, trial=pre_vote)
-                context.follower.send_request(address, request, effects)
+        self._request_votes(self._current_campaign, set(state.voters) - {master}, effects)
         self._tally_votes(now, effects)
+
+    def _request_votes(self, campaign: _Campaign, voters: Collection[str], effects: Effects) -> None:
+        context, state = self._context, self._context.state
+        request = VoteRequest(term=campaign.term, last_term=state.term, last_index=state.index, trial=campaign.pre_vote)
+        for node_id, address in context.membership.peer_addresses(state, context.node_id).items():
+            if node_id in voters:
+                context.follower.send_request(address, request, effects)
 
     def _persist_vote(self, term: int, candidate: str, effects: Effects) -> None:
         self.last_vote = effects.vote = Vote(term=term, candidate=candidate)
@@ -164,10 +176,12 @@ class Election:
 
     def _tally_votes(self, now: Now, effects: Effects) -> None:
         campaign, voters = self._current_campaign, self._context.state.voters
-        if campaign is None or self._context.is_master or 2 * len(campaign.votes & set(voters)) <= len(voters):
+        if campaign is None or self._context.is_master:
             return
-        is_master_pending = self.has_master(now.seconds) and self._context.state.master not in campaign.votes
-        if campaign.pre_vote and is_master_pending and self._hands_over_at_pre_vote():
+        if 2 * len({*campaign.votes, campaign.master} & set(voters)) <= len(voters):
+            return
+        if campaign.master is not None and campaign.master not in campaign.votes:
+            self._request_votes(campaign, [campaign.master], effects)
             return
         self._current_campaign = None
         if campaign.term <= self._context.log.term:

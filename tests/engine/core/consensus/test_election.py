@@ -249,14 +249,20 @@ def test_master_votes_and_steps_down_only_for_successor(candidate, granted, prot
     assert node.replica.is_master != granted
 
 
-def test_successor_waits_for_the_pre_vote_of_a_live_master():
-    node = ReplicaHarness("b", (), make_state_with_successor(master="a")).start()
+@pytest.mark.parametrize(("voters", "first_asked"), [(("a", "b", "c"), ["c", "a"]), (("a", "c", "d"), ["c"])])
+def test_successor_needs_the_pre_vote_of_a_live_master_and_asks_for_it_last(voters, first_asked):
+    """The master must not step down for a successor that cannot get a majority."""
+    node = ReplicaHarness("b", (), make_state_with_successor(voters=voters, master="a")).start()
     node.replica.context.set_facts(make_node_facts("b", protocol=4))
     node.replica.follower.link.phase = "following"
     node.replica.context.record_master_contact(node.seconds)
-    node.tick()
-    assert not get_vote_requests(grant_vote(node, "c"))
-    node.tick(1.5)  # the campaign times out and is repeated
+
+    def list_asked(effects):
+        sends = [send for send in effects.messages if isinstance(send, SendRequest)]
+        return [send.address[0] for send in sends if isinstance(send.message, VoteRequest) and send.message.trial]
+
+    assert list_asked(node.tick()) == first_asked
+    assert list_asked(grant_vote(node, "c")) == ["a"]
     assert {request.trial for request in get_vote_requests(grant_vote(node, "a"))} == {False}
 
 
