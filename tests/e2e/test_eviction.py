@@ -99,7 +99,7 @@ def test_chat_queues_until_busy_instance_can_be_evicted(home, models):
 def test_idle_instance_is_unloaded_after_keep_alive(home):
     home.exo("place", "smollm2", "--keep-alive", "3s", "--no-wait").ok()
     home.exo("chat", "hello", "--max-tokens", 2).ok()
-    wait_until(lambda: not home.call("instances")["items"], "the instance to expire")
+    wait_until(lambda: not home.call("instances")["items"], "the instance to expire", 20)
     [deleted] = home.events("InstanceDeleted")
     assert deleted["reason"] == "idle"
     assert home.exo("chat", "hello", "--max-tokens", 2).ok().out, "the next chat reloads the model"
@@ -134,7 +134,7 @@ def test_chat_on_follower_extends_keep_alive(new_home, script):
     assert placement["keep_alive_seconds"] == 1
     result = first.exo("chat", "-m", "m", "--no-place", "count").ok()
     assert result.out.split()[-1] == "w59"
-    wait_until(lambda: not first.call("instances")["items"], "the instance to expire")
+    wait_until(lambda: not first.call("instances")["items"], "the instance to expire", 10)
     pinned = second.exo("place", "m", "--nodes", "second", "--keep-alive", "forever", "-o", "json").ok().item
     assert pinned["keep_alive_seconds"] is None
     changed = first.exo("place", "m", "--keep-alive", "1h", "-o", "json").ok().item

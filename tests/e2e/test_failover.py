@@ -53,7 +53,7 @@ def test_master_election_does_not_interrupt_chat(start_cluster):
     chat = homes[2].spawn("chat", "hello", *UNLIMITED_TOKENS)
     chat.wait_for_output("w3 ")
     homes[0].kill()
-    master = wait_until(lambda: find_agreed_master(homes[1:]), "another master")
+    master = wait_until(lambda: find_agreed_master(homes[1:]), "another master", 10)
     instance = master.exo("place", "other", "--new", "-o", "json").ok().item
     assert instance["status"] == "ready", "placement avoids the dead node"
     token_count = len(read_tokens(chat))
