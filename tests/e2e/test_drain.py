@@ -43,7 +43,7 @@ def test_drain_migrates_instance_without_interrupting_chat(nodes):
     (instance,) = desk.call("instances")["items"]
     assert instance["instance_id"] != instance_id
     assert instance["nodes"] == [desk.show()["node_id"]]
-    wait_until(lambda: not laptop.runner_processes(), "the runner to exit")
+    assert laptop.runner_processes() == []
     assert get_cordon_state(desk, "laptop") == "drained"
     assert "alive,drained" in desk.exo("node", "list").ok().out
     desk.exo("node", "drain", "laptop").ok()
@@ -70,7 +70,7 @@ def test_interrupted_drain_leaves_node_cordoned(nodes):
     assert get_cordon_state(desk, "laptop") == "draining"
     desk.exo("node", "drain", "laptop", "--timeout", 0.5).failed(6, "is cordoned but not drained", "m", "--force")
     desk.exo("node", "drain", "laptop", "--timeout", 0, "--force").ok()
-    wait_until(lambda: not laptop.runner_processes(), "the runner to exit")
+    assert laptop.runner_processes() == []
     chat.wait_for_output(f"w{len(chat.out.split()) + 20} ")
     chat.process.terminate()
 

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, cast
 import trio
 
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UnavailableError, WaitTimeoutError
-from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, ReportNodeLost, UncordonNode
 from exo_cli.engine.core.protocol.invitation import ClusterCredentials
@@ -75,17 +74,12 @@ class DrainHandlers:
 
     async def _wait_drained(self, node_id: str, emit: rpc.Emit[rpc.ProgressEvent], *, force: bool) -> None:
         """Emit progress until the node has no runners. Without `force`, fail if none can migrate."""
-        blocking_ids, last_progress = set[str](), list[rpc.ProgressItem]()
-        index = -1
+        index, last_progress = -1, list[rpc.ProgressItem]()
         while True:
             state = self._node.state
             if index != state.index:
                 index, blockers = state.index, find_drain_blockers(state, node_id)
-                blocking_ids |= {blocker.instance.instance_id for blocker in blockers}
-                deleted_ids = blocking_ids - state.instances.keys()
-                if not blockers and not any(
-                    instance_id_from_runner_id(runner_id) in deleted_ids for runner_id in state.runners
-                ):
+                if not blockers and node_id not in map(state.node_of_runner, state.runners):
                     return
                 if blockers and all(blocker.is_permanent for blocker in blockers) and not force:
                     raise _drain_blocked_error(node_id, blockers)
@@ -250,7 +244,7 @@ class LeadershipHandlers:
         query, timeout = params.get("node_id") or "", params.get("timeout_seconds", 15.0)
         item = resolve_node(query, node_items(self._node))
         node_id, changed = item["node_id"], "unchanged" if item["master"] else "changed"
-        await self._commands.submit(PromoteNode(node_id=node_id), params)
+        result = await self._commands.submit(PromoteNode(node_id=node_id), params)
         await emit({"type": "progress", "item": {"model": item["name"], "status": "takes over"}})
         with trio.move_on_after(timeout):
             while self._node.state.master != node_id:
@@ -259,8 +253,9 @@ class LeadershipHandlers:
                 await self._node.wait_changed(0.5)
             (item,) = [member for member in node_items(self._node) if member["node_id"] == node_id]
             return {"revision": self._node.state.index, "item": {**item, "changed": changed}}
-        master = self._node.state.master
-        if self._node.state.successor != node_id:
+        state = self._node.state
+        master = state.master
+        if state.index >= (result.index or 0) and state.successor != node_id:
             message = f"node {node_id} did not take over within {timeout:g} s; the master is {master}"
             raise WaitTimeoutError(message, f"exo cluster promote {node_id}  # try again")
         raise WaitTimeoutError(

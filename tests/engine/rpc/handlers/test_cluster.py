@@ -1,4 +1,4 @@
-"""Leadership transfer through the `promote` method."""
+"""The `drain` and `promote` methods."""
 
 from types import SimpleNamespace
 
@@ -7,19 +7,22 @@ import trio
 
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError, WaitTimeoutError
-from exo_cli.engine.rpc.handlers.cluster import LeadershipHandlers
-from tests.support.builders import make_node_facts, make_state
+from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, RunnerStatusUpdated
+from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers
+from tests.support.builders import make_instance, make_node_facts, make_record, make_state, make_status
 
 
 @pytest.mark.parametrize(
-    ("is_lost", "successor", "error", "message"),
+    ("is_lost", "successor", "lag", "error", "message"),
     [
-        (True, "b", UnavailableError, "node b was lost"),
-        (False, "b", WaitTimeoutError, "the transfer to b remains pending"),
-        (False, "", WaitTimeoutError, "node b did not take over"),
+        (True, "b", 0, UnavailableError, "node b was lost"),
+        (False, "b", 0, WaitTimeoutError, "the transfer to b remains pending"),
+        (False, "", 1, WaitTimeoutError, "the transfer to b remains pending"),
+        (False, "", 0, WaitTimeoutError, "node b did not take over"),
     ],
 )
-async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is_lost, successor, error, message):
+async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is_lost, successor, lag, error, message):
     """A target that cannot write its log stays alive but never sees the transfer record."""
     state = make_state(nodes={"a": make_node_facts("a"), "b": make_node_facts("b")})
 
@@ -29,8 +32,9 @@ async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is
             state.nodes.pop("b", None)
 
     async def submit(_command, _params):
-        state.successor = successor
         await trio.lowlevel.checkpoint()
+        state.successor, state.index = successor, 5
+        return SimpleNamespace(index=5 + lag)
 
     async def emit(_event):
         await trio.lowlevel.checkpoint()
@@ -39,3 +43,27 @@ async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is
     node = SimpleNamespace(node_id="a", state=state, replica=replica, wait_changed=wait_changed)
     with pytest.raises(error, match=message):
         await LeadershipHandlers(node, SimpleNamespace(submit=submit)).promote({"node_id": "b"}, emit)
+
+
+async def test_drain_waits_for_the_runner_of_an_instance_that_is_already_deleted(autojump_clock):
+    state = make_state(nodes={"a": make_node_facts("a"), "b": make_node_facts("b")})
+
+    def log(event):
+        apply(state, make_record(event, state.index + 1))
+
+    async def wait_changed(seconds):
+        await trio.sleep(seconds)
+        log(RunnerStatusUpdated(runner_id="i-0", runner_status=make_status("Shutdown")))
+
+    async def succeed(*_):
+        await trio.lowlevel.checkpoint()
+        return SimpleNamespace(changed="changed")
+
+    log(InstanceCreated(instance=make_instance("i", ("b",))))
+    log(RunnerStatusUpdated(runner_id="i-0", runner_status=make_status("Ready")))
+    log(InstanceDeleted(instance_id="i"))
+    assert list(state.runners) == ["i-0"]
+    replica = SimpleNamespace(membership=FailureDetector())
+    node = SimpleNamespace(node_id="a", state=state, replica=replica, wait_changed=wait_changed)
+    await DrainHandlers(node, SimpleNamespace(submit=succeed, wait_applied=succeed)).drain({"node_id": "b"}, succeed)
+    assert not state.runners
