@@ -21,10 +21,10 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done, Step
 from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
-from tests.e2e.cluster import free_port
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
+from tests.support.ports import free_port
 
 ROUNDS, TOKENS, BATCH_SIZE, CONTEXT = 5, 32, 8, 8192
 BASELINE_TOKENS, BASELINE_PROMPT_WORDS = 12, 48

@@ -28,9 +28,10 @@ from bench.measure import Measurement, median_ratio, relative_spread
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
-from tests.e2e.cluster import PROGRAM, Home, free_port, wait_until
+from tests.e2e.cluster import PROGRAM, Home, wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.engine.inference.smollm import gguf_file
+from tests.support.ports import free_port
 
 ROUNDS, TOKENS, TOKEN = 20, 2000, "word"
 MESSAGES = [{"role": "user", "content": "hi"}]

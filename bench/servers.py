@@ -19,9 +19,10 @@ from bench.measure import pin_to_core
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 from exo_cli.engine.system.cluster_files import write_secret
 from exo_cli.engine.system.resources import usable_cpu_count
-from tests.e2e.cluster import free_port, wait_until
+from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.models.nodes import Node, peak_rss_bytes
+from tests.support.ports import free_port
 
 EXO = Path(sys.executable).with_name("exo")
 CONTEXT_TOKENS, STREAMS = 8192, 8

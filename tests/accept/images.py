@@ -14,7 +14,8 @@ import openai
 import pytest
 
 from exo_cli.engine.runner.blas import blas_environment
-from tests.e2e.cluster import free_port, wait_until
+from tests.e2e.cluster import wait_until
+from tests.support.ports import free_port
 from tests.support.tiny_diffusion import pixels, write_source_image, write_z_image
 
 pytestmark = pytest.mark.timeout(900)

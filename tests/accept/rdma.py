@@ -5,8 +5,9 @@ import json
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode
-from tests.e2e.cluster import free_port, wait_until
+from tests.e2e.cluster import wait_until
 from tests.support.fake_macs import tool_outputs
+from tests.support.ports import free_port
 from tests.support.tiny_architectures import write_tiny_model
 
 SITE_CUSTOMIZE = """

@@ -6,7 +6,6 @@ In-memory tests use an autojumping clock. nng needs the real clock, so condition
 import collections
 import functools
 import itertools
-import os
 import random
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,16 +16,12 @@ import trio
 from trio.testing import MockClock
 
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.net.addresses import find_free_base_port
 from exo_cli.engine.net.chaos import FaultyTransport
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.faults import NetworkFaults
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.net.transport import NngTransport
-
-# Avoid the default node ports and the ephemeral range. The PID offset separates concurrent test runs.
-_FIRST_PORT = 10001 + os.getpid() % 2000 * 3
-_base_ports = itertools.cycle(range(_FIRST_PORT, _FIRST_PORT + 3000, 3))
+from tests.support.ports import free_port
 
 
 async def echo(request: bytes) -> bytes:
@@ -89,7 +84,7 @@ class NngRig(Rig):
     secret: Secret | None = None
 
     def address(self) -> str:
-        return f"127.0.0.1:{find_free_base_port(candidates=tuple(itertools.islice(_base_ports, 40)))}"
+        return f"127.0.0.1:{free_port()}"
 
     async def make(self, address: str) -> Transport:
         host, _, port = address.rpartition(":")

@@ -6,7 +6,6 @@ Every wait has a timeout and a description. The harness only signals processes t
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -28,6 +27,7 @@ from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
 from tests.engine.inference import smollm
 from tests.support import fork_server
 from tests.support.fast_clock import FAST_SIGNAL, NORMAL_SIGNAL
+from tests.support.ports import free_port
 
 PROGRAM = fork_server.PROGRAM
 UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
@@ -35,22 +35,6 @@ UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
 TIMEOUT_SECONDS = 100.0
 """The default limit of a wait, which only catches a hang. Other tests can leave a process a tenth of a core."""
 Item = dict[str, Any]
-
-# Stay below the ephemeral port range, and offset by PID so that parallel test runs rarely overlap.
-_PORT_BLOCKS = count(20000 + 4 * (os.getpid() * 1237 % 2500), 4)
-
-
-def free_port() -> int:
-    """Return the first of four consecutive free ports. Each call returns a different block."""
-    for port in _PORT_BLOCKS:
-        assert port < 32000, "no free ports"
-        with suppress(OSError):
-            for number in range(port, port + 4):
-                with socket.socket() as probe:
-                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    probe.bind(("127.0.0.1", number))
-            return port
-    raise AssertionError
 
 
 def shared_kernel_cache() -> dict[str, str]:

@@ -11,7 +11,8 @@ from exo_cli.engine.net.interfaces import list_interfaces
 from exo_cli.engine.net.multicast import Beacon
 from exo_cli.engine.system.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.known_peers import peers_file
-from tests.e2e.cluster import free_port, wait_until
+from tests.e2e.cluster import wait_until
+from tests.support.ports import free_port
 
 
 def install_secret(home, secret):

@@ -6,7 +6,8 @@ import signal
 
 import pytest
 
-from tests.e2e.cluster import filter_alive, find_home_processes, free_port, wait_until
+from tests.e2e.cluster import filter_alive, find_home_processes, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.long
 

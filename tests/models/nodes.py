@@ -12,7 +12,8 @@ from pathlib import Path
 
 import psutil
 
-from tests.e2e.cluster import free_port, shared_kernel_cache
+from tests.e2e.cluster import shared_kernel_cache
+from tests.support.ports import free_port
 
 _USER_SETTINGS = ("EXO_", "XDG_", "HF_HOME", "HF_HUB_CACHE", "PYTHONPATH")
 

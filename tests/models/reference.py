@@ -20,7 +20,8 @@ from mlx_lm.models import llama
 from mlx_lm.utils import load_config, load_model
 from transformers import AutoTokenizer
 
-from tests.e2e.cluster import free_port, wait_until
+from tests.e2e.cluster import wait_until
+from tests.support.ports import free_port
 
 TOP_K = 100
 

@@ -7,9 +7,10 @@ import subprocess
 
 import pytest
 
-from tests.e2e.cluster import Home, free_port, wait_until
+from tests.e2e.cluster import Home, wait_until
 from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import REPOS
+from tests.support.ports import free_port
 
 SECONDS = 400
 pytestmark = pytest.mark.timeout(2 * SECONDS)

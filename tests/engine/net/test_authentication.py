@@ -1,7 +1,5 @@
 """Cluster secret authentication: unauthenticated peers are rejected and counted without affecting members."""
 
-import itertools
-import os
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -18,7 +16,6 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import (
     choose_bind_host,
     default_route_ip,
-    find_free_base_port,
     is_loopback,
     parse_advertised_address,
     peer_requires_tls,
@@ -27,11 +24,10 @@ from exo_cli.engine.net.addresses import (
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
+from tests.support.ports import free_port
 
 ECDHE_PSK_WITH_CHACHA20_POLY1305_SHA256 = b"\xcc\xac"
 SECRET, OTHER_SECRET = Secret(bytes(range(32))), Secret(bytes(range(1, 33)))
-_FIRST_PORT = 21001 + os.getpid() % 2500 * 3
-_base_ports = itertools.cycle(range(_FIRST_PORT, _FIRST_PORT + 1200, 3))
 
 # A self-signed certificate and key, such as a man in the middle could present.
 CERTIFICATE = """\
@@ -53,10 +49,6 @@ KDvL7QIgFOuDNDCZNVkrA1f7I0k8Hmq93JTjKQxA2yWDU/SG4wQ=
 """
 
 
-def find_free_port() -> int:
-    return find_free_base_port(candidates=tuple(itertools.islice(_base_ports, 40)))
-
-
 def count_open_files() -> int:
     return sum(1 for _ in Path("/dev/fd").iterdir())
 
@@ -67,7 +59,7 @@ async def echo(request: bytes) -> bytes:
 
 @asynccontextmanager
 async def run_node(secret: Secret | None, **options: TransportLimits) -> AsyncIterator[NngTransport]:
-    node = await NngTransport.listen("127.0.0.1", find_free_port(), secret=secret, **options)
+    node = await NngTransport.listen("127.0.0.1", free_port(), secret=secret, **options)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         yield node
@@ -142,7 +134,7 @@ def tls_listener(tmp_path: Path) -> Iterator[socket.socket]:
     file.write_text(CERTIFICATE)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
-    plain = socket.create_server(("127.0.0.1", find_free_port()))
+    plain = socket.create_server(("127.0.0.1", free_port()))
     with context.wrap_socket(plain, server_side=True, do_handshake_on_connect=False) as listener:
         yield listener
 
@@ -205,7 +197,7 @@ async def test_oversized_request_is_rejected_and_counted(secret: Secret | None) 
 
 
 async def test_wildcard_bind_advertises_single_address() -> None:
-    port = find_free_port()
+    port = free_port()
     node = await NngTransport.listen("0.0.0.0", port, secret=SECRET)
     assert node.warning is None
     assert node.address == f"{default_route_ip()}:{port}"
@@ -230,7 +222,7 @@ async def test_cipher_suite_provides_forward_secrecy(nursery: trio.Nursery) -> N
                 captured.append(chunk)
                 await target.send_all(chunk)
 
-    port, proxy_port = find_free_port(), find_free_port()
+    port, proxy_port = free_port(), free_port()
     node = await NngTransport.listen("127.0.0.1", port, secret=SECRET)
     await nursery.start(node.serve, echo, echo)
     await nursery.start(trio.serve_tcp, proxy, proxy_port)
@@ -258,7 +250,7 @@ async def test_incompatible_pynng_fails_at_startup(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(pynng, "TLSConfig", IncompatibleTLSConfig)
     secret = Secret(b"incompatible pynng".ljust(32))  # TLS configs are cached per secret, so no other test may use it.
     with pytest.raises(FailedError, match=r"pynng .* is incompatible") as caught:
-        await NngTransport.listen("127.0.0.1", find_free_port(), secret=secret)
+        await NngTransport.listen("127.0.0.1", free_port(), secret=secret)
     assert caught.value.hints
 
 

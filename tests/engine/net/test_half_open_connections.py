@@ -7,8 +7,9 @@ import pytest
 import trio
 
 from exo_cli.engine.net import transport
-from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, find_free_base_port, join_address
-from tests.engine.net.test_nng import _BASE_PORTS, echo
+from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, join_address
+from tests.engine.net.test_nng import echo
+from tests.support.ports import free_port
 
 PUB_HANDSHAKE = b"\x00SP\x00\x00\x20\x00\x00"
 REP_HANDSHAKE = b"\x00SP\x00\x00\x31\x00\x00"
@@ -18,7 +19,7 @@ HEARTBEAT = b"gossip|heartbeat"
 @pytest.mark.parametrize("completes_handshake", [True, False])
 async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_handshake):
     monkeypatch.setattr(transport, "_IDLE_RECONNECT_SECONDS", 0.2)
-    port, connections = find_free_base_port(candidates=_BASE_PORTS), []
+    port, connections = free_port(), []
 
     async def publish_only_after_reconnect(stream):
         connections.append(stream)
@@ -32,9 +33,7 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_hand
                 await trio.sleep(0.02)
 
     await nursery.start(trio.serve_tcp, publish_only_after_reconnect, port + PUBLISH_PORT_OFFSET)
-    node = await transport.NngTransport.listen(
-        "127.0.0.1", find_free_base_port(candidates=_BASE_PORTS[_BASE_PORTS.index(port) + 1 :])
-    )
+    node = await transport.NngTransport.listen("127.0.0.1", free_port())
     await nursery.start(node.serve, echo, echo)
     node.subscribe(join_address("127.0.0.1", port), "gossip")
     with trio.fail_after(10):
@@ -48,8 +47,8 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_hand
 @pytest.mark.parametrize("trigger", ["timeout", "reconnect"])
 async def test_request_after_a_silent_connection_uses_a_new_one(nursery, monkeypatch, trigger):
     monkeypatch.setattr(transport, "_STALLED_SECONDS", 0.0)
-    node = await transport.NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS))
-    port, connections = find_free_base_port(candidates=_BASE_PORTS), []
+    node = await transport.NngTransport.listen("127.0.0.1", free_port())
+    port, connections = free_port(), []
 
     async def echo_only_after_reconnect(stream):
         connections.append(stream)

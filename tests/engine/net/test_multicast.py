@@ -5,7 +5,7 @@ import trio
 
 from exo_cli.engine.net.interfaces import is_loopback_address, list_interfaces
 from exo_cli.engine.net.multicast import Beacon, check_multicast_echo
-from tests.e2e.cluster import free_port
+from tests.support.ports import free_port
 
 
 def list_loopback_interfaces():

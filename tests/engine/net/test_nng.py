@@ -27,10 +27,7 @@ from exo_cli.engine.net.blocking import BlockingRequester
 from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.node.node import RING_PORTS
-
-# Offset by PID so that concurrent test runs use different ports.
-_FIRST_PORT = 20001 + os.getpid() % 3000 * 3
-_BASE_PORTS = tuple(range(_FIRST_PORT, _FIRST_PORT + 1200, 3))
+from tests.support.ports import free_port
 
 
 async def echo(request: bytes) -> bytes:
@@ -90,14 +87,14 @@ def test_free_port_search_skips_ports_in_use() -> None:
     assert DEFAULT_BASE_PORTS[:4] == (7101, 7104, 7107, 7130)
     assert DEFAULT_BASE_PORTS[-1] == 7187
     assert not {first + offset for first in DEFAULT_BASE_PORTS for offset in range(3)} & set(RING_PORTS)
-    start = find_free_base_port(candidates=_BASE_PORTS)
+    start = free_port()
     with open_listener(start + 2):
         after = find_free_base_port(candidates=tuple(range(start, start + 300, 3)))
         assert after > start
         with pytest.raises(ConflictError, match="no three consecutive ports") as caught:
             find_free_base_port(candidates=(start,))
         assert caught.value.hints
-    assert find_free_base_port("::1", candidates=_BASE_PORTS) in _BASE_PORTS
+    assert find_free_base_port("::1", candidates=(start,)) == start
 
 
 def test_port_reservation_is_exclusive_and_ignores_time_wait() -> None:
@@ -117,12 +114,12 @@ def test_port_reservation_is_exclusive_and_ignores_time_wait() -> None:
 def test_port_holder_names_listening_process() -> None:
     with open_listener() as server:
         assert describes_current_process(port_holder(server.getsockname()[1]))
-    assert port_holder(find_free_base_port(candidates=_BASE_PORTS)) is None
+    assert port_holder(free_port()) is None
 
 
 @pytest.mark.parametrize("offset", [0, 1, 2])
 async def test_port_conflict_names_holder_and_leaks_no_sockets(offset: int) -> None:
-    port = find_free_base_port(candidates=_BASE_PORTS)
+    port = free_port()
     with open_listener(port + offset):
         with pytest.raises(ConflictError) as caught:
             await NngTransport.listen("127.0.0.1", port)
@@ -148,7 +145,7 @@ async def test_out_of_range_base_port_is_rejected(port: int) -> None:
 
 @pytest.mark.parametrize("host", ["::1", "localhost"])
 async def test_transport_accepts_ipv6_loopback_and_localhost(host: str) -> None:
-    port = find_free_base_port("::1", tuple(p for p in _BASE_PORTS if p >= find_free_base_port(candidates=_BASE_PORTS)))
+    port = free_port()
     node = await NngTransport.listen(host, port)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
@@ -188,9 +185,7 @@ async def raise_not_a_socket(descriptor: int) -> None:
 async def test_receive_works_when_descriptor_polling_is_broken(
     wait_readable: Callable[[int], object], nursery: trio.Nursery
 ) -> None:
-    node = await NngTransport.listen(
-        "127.0.0.1", find_free_base_port(candidates=_BASE_PORTS), wait_readable=wait_readable
-    )
+    node = await NngTransport.listen("127.0.0.1", free_port(), wait_readable=wait_readable)
     assert node.warning
     node.subscribe(node.address, "events")
     node.subscribe(node.address, "gossip")
@@ -227,7 +222,7 @@ async def test_receive_works_when_descriptor_polling_is_broken(
 
 async def test_self_test_passes_quickly() -> None:
     before = trio.current_time()
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS))
+    node = await NngTransport.listen("127.0.0.1", free_port())
     assert node.warning is None
     assert trio.current_time() - before < 1
     await node.aclose()
@@ -235,7 +230,7 @@ async def test_self_test_passes_quickly() -> None:
 
 async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixture) -> None:
     limits = TransportLimits(message_bytes=1000, published_bytes=1000)
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS), limits=limits)
+    node = await NngTransport.listen("127.0.0.1", free_port(), limits=limits)
 
     async def echo_ten_times(request: bytes) -> bytes:
         return request * 10
@@ -278,11 +273,9 @@ async def run_frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> N
 
 async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: trio.Nursery, monkeypatch) -> None:
     monkeypatch.setattr("exo_cli.engine.net.transport._STALLED_SECONDS", float("inf"))  # keep one connection
-    port = find_free_base_port(candidates=_BASE_PORTS)
+    port = free_port()
     await nursery.start(run_frozen_node, port)
-    node = await NngTransport.listen(
-        "127.0.0.1", find_free_base_port(candidates=tuple(p for p in _BASE_PORTS if p > port))
-    )
+    node = await NngTransport.listen("127.0.0.1", free_port())
     payload = bytes(2_000_000)
 
     async def assert_times_out(timeout_seconds: float) -> None:
@@ -301,7 +294,7 @@ async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: 
 
 
 async def test_subprocess_can_start_while_sockets_are_open() -> None:
-    node = await NngTransport.listen("127.0.0.1", find_free_base_port(candidates=_BASE_PORTS))
+    node = await NngTransport.listen("127.0.0.1", free_port())
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         process = await trio.run_process([sys.executable, "-c", "print('child')"], capture_stdout=True)
@@ -351,7 +344,7 @@ class ThreadedNode:
 
 @pytest.fixture
 def requester() -> Iterator[BlockingRequester]:
-    client = BlockingRequester(f"127.0.0.1:{find_free_base_port(candidates=_BASE_PORTS)}")
+    client = BlockingRequester(f"127.0.0.1:{free_port()}")
     yield client
     client.close()
 

@@ -11,9 +11,9 @@ from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageErro
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.debug_modes import load_log
 from exo_cli.engine.replay.export import export_log
-from tests.e2e.cluster import free_port
 from tests.engine.replay.test_export import STRICT
 from tests.engine.replay.test_upstream_recordings import EXPECTED, final_state_path, load_events, summarize_findings
+from tests.support.ports import free_port
 
 
 @contextmanager

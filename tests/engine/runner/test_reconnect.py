@@ -6,9 +6,9 @@ import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.runner.protocol import Assign, Connect, Disconnect, Generate, Load, Warmup
-from tests.e2e.cluster import free_port
 from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.support.ports import free_port
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
 

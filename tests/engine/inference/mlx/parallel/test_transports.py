@@ -19,7 +19,8 @@ from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
 from exo_cli.engine.net.nng import count_rejections
 from exo_cli.engine.net.ring_link import RingLink
 from exo_cli.engine.system import ring_sockets
-from tests.e2e.cluster import free_port, wait_until
+from tests.e2e.cluster import wait_until
+from tests.support.ports import free_port
 
 SECRET = Secret(bytes(range(32)))
 KEY = SECRET.derive_ring_key("i-1")
