@@ -163,14 +163,17 @@ async def test_transport_accepts_ipv6_loopback_and_localhost(host: str) -> None:
     await node.aclose()
 
 
-async def publish_until_received(publisher: NngTransport, follower: NngTransport) -> list[tuple[str, bytes]]:
-    received: list[tuple[str, bytes]] = []
+async def subscribe_to_self(node: NngTransport, *topics: str) -> None:
+    """Return when every topic delivers. Each has its own connection, and earlier messages are dropped."""
+    for topic in topics:
+        node.subscribe(node.address, topic)
+    received: set[tuple[str, bytes]] = set()
     with trio.fail_after(10):
-        while not received:
-            publisher.publish("events", b"1")
+        while received != {(topic, b"1") for topic in topics}:
+            for topic in topics:
+                node.publish(topic, b"1")
             with trio.move_on_after(0.05):
-                received += await follower.receive()
-    return received
+                received.update(await node.receive())
 
 
 async def never_readable(descriptor: int) -> None:
@@ -187,9 +190,7 @@ async def test_receive_works_when_descriptor_polling_is_broken(
 ) -> None:
     node = await NngTransport.listen("127.0.0.1", free_port(), wait_readable=wait_readable)
     assert node.warning
-    node.subscribe(node.address, "events")
-    node.subscribe(node.address, "gossip")
-    assert set(await publish_until_received(node, node)) == {("events", b"1")}
+    await subscribe_to_self(node, "events", "gossip")
 
     received: list[int] = []
 
@@ -244,8 +245,7 @@ async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixtur
         assert await node.request(node.address, bytes(900), timeout_seconds=5, data=True) == bytes(900)
         assert await node.request(node.address, b"x", timeout_seconds=5) == b"x" * 10
         nursery.cancel_scope.cancel()
-    node.subscribe(node.address, "events")
-    await publish_until_received(node, node)
+    await subscribe_to_self(node, "events")
     node.publish("events", bytes(1000))
     node.publish("events", bytes(980))
     with trio.fail_after(5):
