@@ -34,7 +34,7 @@ def home(tmp_path_factory):
     with closing(Home(root / "home", root / "scratch")) as restored:
         restored.environment |= plugin_environment() | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
         restored.start("--record", restored.path / "recording")
-        wait_until(lambda: restored.exo("chat", "--no-place", "-m", "org/tiny", "hi").code == 0, "a response")
+        wait_until(lambda: restored.exo("chat", "--no-place", "-m", "org/tiny", "hi").code == 0, "a response", 90)
         yield restored
 
 
@@ -99,7 +99,7 @@ def test_doctor_checks(home):
 
 def test_http_routes_request_fields_and_metrics(home):
     server = home.spawn("serve", "--listen", "127.0.0.1:0")
-    address = wait_until(lambda: re.search(r"127\.0\.0\.1:\d+", server.err), "the server's address")[0]
+    address = wait_until(lambda: re.search(r"127\.0\.0\.1:\d+", server.err), "the server's address", 60)[0]
 
     def http_get(path):
         with closing(HTTPConnection(address, timeout=30)) as connection:

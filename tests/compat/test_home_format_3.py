@@ -36,13 +36,13 @@ def test_pending_placement_and_preset_keep_their_options(home):
 @pytest.mark.long
 def test_command_plugins(home):
     expected = {key: IDS[key] for key in ("node_id", "instance_id")}
-    assert home.exo("compat2list", "-o", "json").ok().items == [expected]
+    assert home.exo("compat2list", "-o", "json", seconds=90).ok().items == [expected]
     assert home.exo("compat2call", "text").ok().out.split() == ["NAME", "TEXT", "alpha", "text"]
 
 
 @pytest.mark.long
 def test_engine_plugin_chats_and_embeds(home):
-    request = json.loads(home.exo("chat", "-m", "brief", "hi").ok().out)
+    request = json.loads(home.exo("chat", "-m", "brief", "hi", seconds=90).ok().out)
     assert_superset("engine-request", json_entries(request), [V0_2])
     assert json.loads(home.exo("embed", "-m", "org/tiny", "abc").ok().out)["embedding"] == [3]
 

@@ -34,6 +34,6 @@ def test_first_request_hits_the_cache(tmp_path, release, folders):
             key = released_folder_key(model_dir, mode)
             shutil.copytree(release / "caches" / folder, home.path / "cache" / "prefixes" / key)
         home.start("--save-prefixes", "1GB")
-        chat = home.exo("chat", "-m", model_dir, "--max-tokens", 1, "-o", "json", "a shared prefix " * 6)
+        chat = home.exo("chat", "-m", model_dir, "--max-tokens", 1, "-o", "json", "a shared prefix " * 6, seconds=90)
     usage = chat.ok().item["usage"]
     assert usage["cached_tokens"] > usage["prompt_tokens"] // 2

@@ -33,7 +33,7 @@ PROGRAM = fork_server.PROGRAM
 UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
 """Options that keep a chat generating until the test interrupts it."""
 TIMEOUT_SECONDS = 100.0
-"""The default limit of a wait, which only catches a hang. Other tests can leave a process a tenth of a core."""
+"""The default limit of a wait, which only catches a hang. Parallel tests slow each other down severalfold."""
 Item = dict[str, Any]
 
 
