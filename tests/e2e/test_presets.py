@@ -21,6 +21,7 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
     assert (placement["model"], placement["context_tokens"]) == ("org/tiny", 64)
     result = ann.exo("chat", "-m", "brief", "--no-place", "--top-k", 3, "hello").ok()
     assert result.out == "yes\n"
+    ann.wait_idle()
     [event] = wait_until(lambda: ann.events("TaskCreated"), "the task to be logged")
     assert (event["task"]["sampling"]["temperature"], event["task"]["sampling"]["top_k"]) == (0.25, 3)
 
