@@ -97,7 +97,6 @@ def test_hub_adapter_is_shared_with_a_split_model(desktop, new_home, base):
     laptop = new_home()
     laptop.environment["EXO_OFFLINE"] = "1"
     laptop.start(name="offline", peer=desktop)
-    wait_until(lambda: "offline" in {node["name"] for node in desktop.nodes()}, "the second node")
     desktop.exo("place", "org/tiny").failed(3, "names no available base model", "--adapter org/tiny")
     desktop.exo("models", "add", "mine", "--from", base, "--adapter", "org/tiny").ok()
     desktop.exo("place", "mine", "--layers", "desktop=3,offline=3", seconds=120).ok()

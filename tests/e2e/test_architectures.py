@@ -3,7 +3,6 @@
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode
-from tests.e2e.cluster import wait_until
 from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.split_architectures import write_model
 from tests.support.tiny_architectures import write_tiny_model
@@ -19,7 +18,6 @@ def test_split_models_answer_like_one_node_and_unsupported_splits_download_nothi
         for name, home, options in (("first", first, {}), ("second", second, {"peer": first})):
             home.environment["HF_ENDPOINT"] = hub.url
             home.start(name=name, **options)
-        wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
         first.exo("place", "org/tiny", "--min-nodes", 2).failed(
             ExitCode.INFEASIBLE, "cannot be split by layer: it does not"
         )

@@ -134,7 +134,6 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
         for home, options in ((first, {"name": "a"}), (second, {"name": "b", "peer": first})):
             home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
             home.start(**options)
-        wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
 
         placement = first.exo("place", "org/tiny", "--min-nodes", 2, "-o", "json").ok()
         assert placement.item["status"] == "ready"

@@ -4,7 +4,6 @@ import shutil
 
 import pytest
 
-from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.mlx.test_mtp import write_mtp_model
 from tests.support.tiny_architectures import write_tiny_model
@@ -26,7 +25,6 @@ def test_draft_model_is_validated_reserved_and_loaded_on_a_peer(new_home, tmp_pa
     )
     assert drafted["needed_bytes"] > plain["needed_bytes"]
 
-    wait_until(lambda: len(home.nodes()) == 2, "both nodes")
     home.exo("models", "add", "fast", "--from", model, "--draft", draft).ok()
     assert (
         home.exo("place", "fast", "--nodes", peer.show()["node_id"], "-o", "json", seconds=200).ok().item["draft"]

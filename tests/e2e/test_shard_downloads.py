@@ -4,7 +4,6 @@ from collections import Counter
 
 import pytest
 
-from tests.e2e.cluster import wait_until
 from tests.engine.inference.tiny_models import split_weights, write_model
 from tests.support.fake_hub import FakeHub, serve_hub
 
@@ -29,7 +28,6 @@ def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, file
         for name, home, options in (("first", first, {}), ("second", second, {"peer": first})):
             home.environment["HF_ENDPOINT"] = hub.url
             home.start(name=name, **options)
-        wait_until(lambda: len(first.nodes()) == len(second.nodes()) == 2, "two nodes")
 
         instance = first.exo("place", "org/tiny", "--layers", "first=3,second=3", "-o", "json").ok().item
         assert (list_weight_file_numbers(first), list_weight_file_numbers(second)) == ([1, 2, 4], [2, 3])
