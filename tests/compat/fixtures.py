@@ -5,9 +5,13 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support import fork_server
 
-RELEASES = V0_1, V0_2 = [Path(__file__).parents[1] / "data" / "compat" / commit for commit in ("579156e", "f07effbc")]
+RELEASES = V0_1, V0_2, V0_3 = [
+    Path(__file__).parents[1] / "data" / "compat" / commit for commit in ("579156e", "f07effbc", "d938b0e8")
+]
 RELEASE = V0_1
 PROGRAMS = RELEASE / "programs"
 EXO = Path(sys.executable).with_name("exo")
@@ -73,3 +77,16 @@ def run_exo(*args, exit_code=0, **variables):
 
 def run_exo_json(*args, **options):
     return json.loads(run_exo(*args, "-o", "json", **options))
+
+
+def top_logprobs(home, model, prompt, count=20):
+    """Return the logprobs of the most likely first tokens, keyed by token ID as in JSON, and the request's usage."""
+    options = "--no-place", "--max-tokens", 1, "--temperature", 0, "--top-logprobs", count
+    item = home.exo("chat", "-m", model, *options, "-o", "json", prompt).ok().item
+    [first] = item["logprobs"]["content"]
+    return {str(each["token_id"]): each["logprob"] for each in first["top_logprobs"]}, item["usage"]
+
+
+def assert_same_logprobs(actual, released):
+    """The CPU kernels round activations to 8 bits, so processors differ slightly."""
+    assert {token: actual.get(token) for token in released} == pytest.approx(released, abs=0.05)

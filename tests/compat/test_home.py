@@ -15,7 +15,7 @@ import pytest
 from tests.compat.fixtures import (
     EXO,
     RELEASE,
-    V0_2,
+    RELEASES,
     assert_superset,
     json_entries,
     plugin_environment,
@@ -87,7 +87,7 @@ def run_chat_session(home, text):
         os.close(terminal)
 
 
-@pytest.mark.parametrize("release", [RELEASE, V0_2], ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 def test_saved_chat(home, tmp_path, release):
     run_chat_session(home, f"/load {release / 'chat.json'}\n/save {tmp_path / 'chat.json'}")
     assert json.loads((tmp_path / "chat.json").read_text()) == read_fixture("chat.json", release)
@@ -146,10 +146,8 @@ def test_rpc_methods(home):
     """Call every method. This must stay the last test of the module, because the last call stops the node."""
     greeting, unknown_method = rpc_frames(home, "no_such_method", {})
     entries = set(key_paths(greeting, "greeting", 2))
-    for method, params in (
-        *read_fixture("messages/rpc-requests.json", V0_2),
-        *read_fixture("messages/rpc-requests.json"),
-    ):
+    requests = [each for release in reversed(RELEASES) for each in read_fixture("messages/rpc-requests.json", release)]
+    for method, params in requests:
         *_, response = rpc_frames(home, method, params)
         assert json.dumps(response) != json.dumps(unknown_method).replace("no_such_method", method), method
         entries.update(key_paths(response, method, 3))

@@ -9,17 +9,17 @@ from contextlib import contextmanager
 import pytest
 
 from exo_cli.engine.system.hardware import install_fingerprint, probe_backends
-from tests.compat.fixtures import RELEASE, assert_superset, json_entries, read_fixture
+from tests.compat.fixtures import RELEASE, V0_3, assert_superset, json_entries, read_fixture
 from tests.support.fake_hub import FakeHub, serve_hub
 
 MODEL_DIR = RELEASE / "home" / "models" / "org--tiny"
 
 
 @contextmanager
-def spawn_module(role, *args, **variables):
+def spawn_module(role, *args, cwd=MODEL_DIR, **variables):
     command = [sys.executable, "-P", "-m", read_fixture("surface/subprocesses.json")[role], *map(str, args)]
     with subprocess.Popen(
-        command, env=os.environ | variables, cwd=MODEL_DIR, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        command, env=os.environ | variables, cwd=cwd, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:
         try:
             yield process
@@ -28,10 +28,13 @@ def spawn_module(role, *args, **variables):
 
 
 @pytest.mark.long
-def test_runner_accepts_released_flags_and_frames(tmp_path):
+@pytest.mark.parametrize(
+    ("release", "cwd"), [(RELEASE, MODEL_DIR), (V0_3, V0_3 / "home" / "models")], ids=["579156e", "d938b0e8"]
+)
+def test_runner_accepts_released_flags_and_frames(tmp_path, release, cwd):
     flags = ("--cache", tmp_path, "--prefixes", tmp_path, 1 << 30, "--cpu-dtype", "stored", "--trust-remote-code")
-    with spawn_module("runner", *flags) as runner:
-        runner.stdin.write((RELEASE / "messages" / "runner-session.jsonl").read_bytes())
+    with spawn_module("runner", *flags, cwd=cwd) as runner:
+        runner.stdin.write((release / "messages" / "runner-session.jsonl").read_bytes())
         runner.stdin.flush()
         result = next(frame for frame in map(json.loads, runner.stdout) if frame["type"] == "Done")
         runner.stdin.write(b'{"type":"Stop"}\n')
