@@ -89,4 +89,5 @@ def top_logprobs(home, model, prompt, count=20):
 
 def assert_same_logprobs(actual, released):
     """The CPU kernels round activations to 8 bits, so processors differ slightly."""
-    assert {token: actual.get(token) for token in released} == pytest.approx(released, abs=0.05)
+    compared = {token: actual.get(token) for token in released}
+    assert compared == pytest.approx(released, abs=0.05), f"logprobs {compared} differ from the released {released}"
