@@ -61,10 +61,10 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
     from exo_cli.engine.inference import TextDelta
     from exo_cli.engine.inference.mlx import device
     from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
-    from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
-    from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+    from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, SchedulerConfig
+    from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf_cached
+    from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
     from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, Stage, StageSpec
-    from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
     from exo_cli.engine.inference.text.tokenizer import load_tokenizer
     from tests.engine.inference.smollm import LAYERS, gguf_file
 

@@ -33,7 +33,7 @@ LONG_PROMPT_WORDS = 2000
 
 def make_model_without_eos(cache: Path) -> Path:
     """Copy the test model, replacing its EOS with a token that it never generates."""
-    from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
+    from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf_cached
 
     model_dir = cache / "endless"
     shutil.copytree(convert_gguf_cached(cache, gguf_file()), model_dir)

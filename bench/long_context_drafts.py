@@ -38,9 +38,9 @@ def run_worker(folder: Path, path: str, rounds: int) -> None:
     import mlx.core as mx
 
     from exo_cli.engine.inference.mlx.engine import MlxEngine
-    from exo_cli.engine.inference.mlx.request import Request
-    from exo_cli.engine.inference.mlx.sampling_ops import namespace
-    from exo_cli.engine.inference.mlx.speculation import SpeculationConfig
+    from exo_cli.engine.inference.mlx.generation.request import Request
+    from exo_cli.engine.inference.mlx.generation.sampling_ops import namespace
+    from exo_cli.engine.inference.mlx.spec_decode.speculation import SpeculationConfig
     from exo_cli.engine.store.inventory import card_from_folder
     from tests.engine.runner.child_harness import make_instance
     from tests.support.tiny_architectures import write_tiny_model

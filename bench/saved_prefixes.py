@@ -13,7 +13,7 @@ from pathlib import Path
 from bench.measure import Measurement
 from bench.servers import Completion, Server, exo_server
 from bench.throughput import PARITY_ROUNDS, PLAIN, compare, make_prompt
-from exo_cli.engine.inference.mlx.quantize import quantize_model
+from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 from tests.models.model_cache import ModelCache
 
 LINE_TOKENS, OUTPUT_TOKENS = 10, 24

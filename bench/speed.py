@@ -17,7 +17,7 @@ from bench.measure import Measurement, pin_to_core
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.inference.mlx.quantize import quantize_model
+from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan
 from tests.e2e.shaping import add_latency, limit_rate

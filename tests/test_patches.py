@@ -26,7 +26,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.model_check import STORED_DTYPES
+from exo_cli.engine.inference.mlx.loading.model_check import STORED_DTYPES
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.net import nng_patches
@@ -93,7 +93,7 @@ def test_cpu_ops():
     """A model that was imported before the patch calls every replacement."""
     run_python("""
 import mlx.core as mx
-from exo_cli.engine.inference.mlx.model_check import STORED_DTYPES
+from exo_cli.engine.inference.mlx.loading.model_check import STORED_DTYPES
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 llama = import_model_module("llama")
 from exo_cli.engine.inference.mlx.cpu import ops
@@ -250,7 +250,7 @@ def test_deferred_init():
     """Models import without transformers, and the package still works for other code."""
     run_python("""
 import sys
-from exo_cli.engine.inference.mlx.model_check import STORED_DTYPES
+from exo_cli.engine.inference.mlx.loading.model_check import STORED_DTYPES
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 import_model_module("llama")
 assert "transformers" not in sys.modules

@@ -41,12 +41,12 @@ PATCHES = {
     ),
     "attention_modules": Patch(
         "mlx-lm",
-        ".inference.mlx.latent_attention .inference.mlx.cpu.attention_layers",
+        ".inference.mlx.loading.latent_attention .inference.mlx.cpu.attention_layers",
         "Replaces attention that expands the whole latent cache, or stores all scores to apply a soft cap.",
     ),
     "kv_buffers": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.kv_buffers .inference.mlx.snapshots",
+        ".inference.mlx.cpu.kv_buffers .inference.mlx.caches.snapshots",
         "Wraps `make_cache` and `update_and_fetch` to store float16, and advances caches through their private fields.",
     ),
     "encoder_attention": Patch(
@@ -61,7 +61,7 @@ PATCHES = {
     ),
     "mtp_experts": Patch(
         "mlx-lm mlx-vlm",
-        ".inference.mlx.mtp",
+        ".inference.mlx.spec_decode.mtp",
         "Gives the experts of mlx-vlm's MTP heads mlx-lm's classes on a CPU.",
     ),
     "graph_capture": Patch(
@@ -91,17 +91,17 @@ PATCHES = {
     ),
     "quantized_cache": Patch(
         "mlx-lm",
-        ".inference.mlx.kv_cache",
+        ".inference.mlx.caches.kv_cache",
         "Replaces `make_cache`, because mlx-lm quantizes a cache only inside its own generation loop.",
     ),
     "stand_in_weights": Patch(
         "mlx",
-        ".inference.mlx.model_check",
+        ".inference.mlx.loading.model_check",
         "Replaces `load`, which rejects a file without its data, to check a model before it is downloaded.",
     ),
     "fp8_decoding": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.foreign_weights",
+        ".inference.mlx.loading.foreign_weights",
         "Wraps `sanitize`, because mlx-lm leaves FP8 weights as bytes in most architectures.",
     ),
     "vision_stub": Patch(

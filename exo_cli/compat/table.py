@@ -8,7 +8,42 @@ A key of `RENAMED` is the current module, and its entries take these forms:
     "Class.old": ("new", {"old_arg": "new_arg"})  a function or method with renamed keywords; `new` may equal `old`
 """
 
+_MLX = "exo_cli.engine.inference.mlx"
+_MOVED_IN_MLX = {
+    "batching_check": "generation.batching_check",
+    "checkpoint": "loading.checkpoint",
+    "decode_batch": "generation.decode_batch",
+    "draft_costs": "spec_decode.draft_costs",
+    "draft_model": "spec_decode.draft_model",
+    "foreign_weights": "loading.foreign_weights",
+    "gguf": "gguf_import.conversion",
+    "gguf_tokenizer": "gguf_import.tokenizer",
+    "gguf_weights": "gguf_import.weights",
+    "hidden_states": "spec_decode.hidden_states",
+    "kv_cache": "caches.kv_cache",
+    "kv_cache_manager": "caches.kv_cache_manager",
+    "latent_attention": "loading.latent_attention",
+    "loader": "loading.loader",
+    "model_check": "loading.model_check",
+    "mtp": "spec_decode.mtp",
+    "mtp_layer": "spec_decode.mtp_layer",
+    "partial_reads": "loading.partial_reads",
+    "prefix_cache": "caches.prefix_cache",
+    "quantize": "loading.quantize",
+    "rank_cache": "caches.rank_cache",
+    "rank_timer": "parallel.rank_timer",
+    "request": "generation.request",
+    "rollback": "spec_decode.rollback",
+    "sampler": "generation.sampler",
+    "sampling_ops": "generation.sampling_ops",
+    "scheduler": "generation.scheduler",
+    "shard_loader": "loading.shard_loader",
+    "snapshots": "caches.snapshots",
+    "speculation": "spec_decode.speculation",
+}
+
 MOVED_MODULES = {
+    **{f"{_MLX}.{old}": f"{_MLX}.{new}" for old, new in _MOVED_IN_MLX.items()},
     "exo_cli.columns": "exo_cli.compat.columns",
     "exo_cli.complete": "exo_cli.completion.candidates",
     "exo_cli.desired_state": "exo_cli.cmdutil.placement_file",

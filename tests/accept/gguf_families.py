@@ -15,7 +15,7 @@ import pytest
 
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.gguf_vocabulary import PRE_TOKENIZERS
-from exo_cli.engine.inference.mlx.gguf_tokenizer import VOCABULARY_KEYS, Vocabulary
+from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
 from tests.engine.inference.llamacpp_env import require_llamacpp_env

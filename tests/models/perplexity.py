@@ -8,7 +8,7 @@ import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu import linear, ops
 from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
-from exo_cli.engine.inference.mlx.loader import load_model, open_model_directory, select_precision
+from exo_cli.engine.inference.mlx.loading.loader import load_model, open_model_directory, select_precision
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.models.reference import mlx_lm_perplexity

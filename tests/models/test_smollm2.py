@@ -15,7 +15,7 @@ from statistics import fmean
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.inference.mlx.gguf import convert_gguf
+from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf
 from exo_cli.engine.runner.blas import blas_environment
 from tests.models import reference
 from tests.models.model_cache import REPOS

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.quantize import quantize_model
+from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 from tests.models.model_cache import REPOS
 from tests.models.test_smollm2 import check_perplexity, convert_model
 from tests.models.test_tool_calling import MESSAGES, TOOLS

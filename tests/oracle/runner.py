@@ -9,7 +9,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.core.cards import card_from_config
-from exo_cli.engine.inference.mlx import loader
+from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, Stage, StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.oracle import cases

@@ -12,12 +12,12 @@ from mlx.utils import tree_flatten
 from exo_cli.engine.core.models.gguf_architectures import GGUF_ARCHITECTURES
 from exo_cli.engine.core.models.gguf_mlx import converted_card, plan_conversion
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
-from exo_cli.engine.inference.mlx import loader
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion
-from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
-from exo_cli.engine.inference.mlx.gguf_tokenizer import VOCABULARY_KEYS, Vocabulary
+from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached
+from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
+from exo_cli.engine.inference.mlx.loading import loader
+from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 from exo_cli.engine.inference.mlx.model_runner import Stage, StageSpec
-from exo_cli.engine.inference.mlx.shard_loader import ShardLoader
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf

@@ -13,8 +13,8 @@ from exo_cli.engine.core.models.model_config import get_family, get_text_fields,
 from exo_cli.engine.core.models.settings_support import EXCEPTIONS, VERIFIED_FAMILIES, find_unsupported_setting
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
+from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, StageSpec
-from exo_cli.engine.inference.mlx.quantize import quantize_model
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.oracle import cases, runner

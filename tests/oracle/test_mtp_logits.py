@@ -7,9 +7,9 @@ from itertools import pairwise
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.inference.mlx.loader import open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import positions_to_rows
-from exo_cli.engine.inference.mlx.mtp import MtpDrafter, open_mtp_head
+from exo_cli.engine.inference.mlx.spec_decode.mtp import MtpDrafter, open_mtp_head
 from tests.oracle import cases, mtp_cases, runner
 from tests.support.tiers import sample
 

@@ -11,10 +11,11 @@ import runpy
 import signal
 from functools import partial
 
-from exo_cli.engine.inference.mlx import shard_loader, speculation
-from exo_cli.engine.inference.mlx.draft_costs import MAX_DRAFT_TOKENS, WindowCost
+from exo_cli.engine.inference.mlx.generation.request import Request
+from exo_cli.engine.inference.mlx.loading import shard_loader
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank
-from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.spec_decode import speculation
+from exo_cli.engine.inference.mlx.spec_decode.draft_costs import MAX_DRAFT_TOKENS, WindowCost
 from tests.engine.inference.fake_ring import FixedCosts
 
 ACCEPTANCE = float(os.environ["ACCEPTANCE"])

@@ -237,7 +237,7 @@ def quantize_model(folder):
     import mlx.core as mx
     from mlx.utils import tree_flatten
 
-    from exo_cli.engine.inference.mlx import loader
+    from exo_cli.engine.inference.mlx.loading import loader
     from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 
     model, config = loader.load_with_mlx_lm(loader.open_model_directory(folder, folder))

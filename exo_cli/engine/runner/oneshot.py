@@ -76,7 +76,7 @@ def run_check_model(model: str, n_layers: str, *flags: str) -> int:
     """
 
     def check() -> None:
-        from exo_cli.engine.inference.mlx.model_check import check_split, check_weights
+        from exo_cli.engine.inference.mlx.loading.model_check import check_split, check_weights
 
         lazy_model = check_weights(Path(model), int(n_layers), headers_only=HEADERS_ONLY_FLAG in flags)
         if "auto_map" not in load_optional_model_json(Path(model), "tokenizer_config.json"):
@@ -117,7 +117,7 @@ def _run_check(check: Callable[[], None]) -> int:
 
 def run_convert(source: str, target: str) -> int:
     """Convert a GGUF file to the mlx-lm directory `target` and return the exit code. Errors go to stderr."""
-    from exo_cli.engine.inference.mlx.gguf import convert_gguf
+    from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf
 
     return _run_model_job(lambda: convert_gguf(Path(source), Path(target)))
 
@@ -131,7 +131,7 @@ def run_quantize(source: str, target: str, bits: str) -> int:
     except EngineError as error:
         sys.stderr.write(f"{error}\n")
         return ExitCode.UNAVAILABLE
-    from exo_cli.engine.inference.mlx.quantize import quantize_model
+    from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 
     def report(done_bytes: int, total_bytes: int) -> None:
         sys.stdout.write(f"progress {done_bytes} {total_bytes}\n")

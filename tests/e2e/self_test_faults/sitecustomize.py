@@ -43,7 +43,7 @@ def break_matmul():
 
 
 def swap_batch_rows():
-    from exo_cli.engine.inference.mlx import decode_batch
+    from exo_cli.engine.inference.mlx.generation import decode_batch
 
     sample = decode_batch.sample_batch
     decode_batch.sample_batch = lambda requests, logits: sample(requests, logits[::-1] if len(requests) > 1 else logits)

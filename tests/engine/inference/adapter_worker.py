@@ -11,8 +11,9 @@ import mlx.core as mx
 
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.inference import EngineConfig, EngineError
-from exo_cli.engine.inference.mlx import device, loader
+from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.engine import MlxEngine
+from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.parallel.ring import Ring
 from tests.engine.runner.child_harness import make_instance
 from tests.oracle import cases

@@ -3,9 +3,9 @@
 import math
 from contextlib import nullcontext
 
-from exo_cli.engine.inference.mlx.draft_costs import DraftCosts, WindowCost
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.parallel.ring import Op
+from exo_cli.engine.inference.mlx.spec_decode.draft_costs import DraftCosts, WindowCost
 
 
 class FakeRing:

@@ -7,9 +7,9 @@ from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.placement.cuts import align_to_cuts
 from exo_cli.engine.core.strategies import pipeline
-from exo_cli.engine.inference.mlx import loader
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore
-from exo_cli.engine.inference.mlx.model_check import check_split, check_weights
+from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore
+from exo_cli.engine.inference.mlx.loading import loader
+from exo_cli.engine.inference.mlx.loading.model_check import check_split, check_weights
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, Stage, StageSpec
 from exo_cli.engine.inference.mlx.stages.split_check import verify_split
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module

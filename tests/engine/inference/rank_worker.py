@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from exo_cli.engine.core.strategies import STRATEGIES, load_strategy
-from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, ModelRunner, Stage, StageSpec
 from tests.engine.inference.tiny_models import LAYERS
 

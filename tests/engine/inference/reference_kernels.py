@@ -63,8 +63,8 @@ def install_spies(reached):
 def run_model(folder, kv_bits, reached):
     from exo_cli.engine.core.cards import card_from_config
     from exo_cli.engine.inference import EngineConfig, RunnerOptions
+    from exo_cli.engine.inference.mlx.caches.kv_cache import iter_leaf_caches
     from exo_cli.engine.inference.mlx.engine import MlxEngine
-    from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
     from tests.engine.inference.tiny_models import LAYERS
     from tests.engine.runner.child_harness import make_instance
 

@@ -8,7 +8,7 @@ from tokenizers.processors import TemplateProcessing
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import TextDelta
-from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 

@@ -8,7 +8,7 @@ import pytest
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.loader import open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import open_model_directory
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, add_remote_code, write_model
 

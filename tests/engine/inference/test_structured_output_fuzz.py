@@ -7,7 +7,7 @@ from random import Random
 import jsonschema_rs
 import pytest
 
-from exo_cli.engine.inference.mlx.loader import open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import open_model_directory
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.runner.protocol import Generate
 from tests.engine.inference.llamacpp_env import require_llamacpp_env

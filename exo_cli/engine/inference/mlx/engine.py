@@ -25,11 +25,11 @@ from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
 
 if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache
+    from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler
+    from exo_cli.engine.inference.mlx.loading.shard_loader import LeaderShard
     from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, LeaderRank, Ring
-    from exo_cli.engine.inference.mlx.rank_cache import RankCache
-    from exo_cli.engine.inference.mlx.scheduler import Scheduler
-    from exo_cli.engine.inference.mlx.shard_loader import LeaderShard
 
 _CPU_WARMUP_CHUNK_TOKENS = 2
 MAX_CONCURRENT_REQUESTS = 16
@@ -112,7 +112,7 @@ class MlxEngine:
         device.set_wired_limit()
         if not device.on_gpu():
             ops.install_cpu_ops()
-        from exo_cli.engine.inference.mlx.shard_loader import ShardLoader
+        from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 
         loader = ShardLoader(self._config, self._ring, model_path, on_progress, cancelled)
         if self._ring is not None and self._ring.rank > 0:
@@ -127,8 +127,8 @@ class MlxEngine:
         if self._config.shard.rank > 0:
             self.follow()
             return
-        from exo_cli.engine.inference.mlx.batching_check import decodes_batches_correctly
-        from exo_cli.engine.inference.mlx.scheduler import Scheduler, run_warmup
+        from exo_cli.engine.inference.mlx.generation.batching_check import decodes_batches_correctly
+        from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, run_warmup
 
         leader = self._loaded
         model_runner, limits = leader.model_runner, leader.scheduler_config

@@ -13,8 +13,8 @@ import mlx.core as mx
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state
-from exo_cli.engine.inference.mlx.rank_cache import RankCache, RankMethod
+from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache, cache_state
+from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache, RankMethod
 from exo_cli.engine.inference.mlx.stages.dataflow import get_dataflow
 from exo_cli.engine.inference.mlx.stages.frames import pack_frame, unpack_frame
 from exo_cli.engine.inference.mlx.stages.partial_pass import Arrays, PartialPass

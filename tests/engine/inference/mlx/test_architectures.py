@@ -8,8 +8,8 @@ import pytest
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.vision import VISION_FAMILIES
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
-from exo_cli.engine.inference.mlx.batching_check import decodes_batches_correctly
 from exo_cli.engine.inference.mlx.engine import MAX_CONCURRENT_REQUESTS, MlxEngine
+from exo_cli.engine.inference.mlx.generation.batching_check import decodes_batches_correctly
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference import leak_worker

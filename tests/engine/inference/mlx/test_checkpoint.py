@@ -8,7 +8,7 @@ import pytest
 from mlx.utils import tree_flatten
 
 from exo_cli.engine.core.models.weight_files import FileSelection, has_native_weights, layers_by_file
-from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_mlx_lm_full
 from tests.engine.inference.tiny_models import LAYERS, write_model

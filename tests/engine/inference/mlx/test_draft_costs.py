@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.inference.mlx import speculation
-from exo_cli.engine.inference.mlx.draft_costs import DraftCosts, WindowCost
-from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
+from exo_cli.engine.inference.mlx.spec_decode import speculation
+from exo_cli.engine.inference.mlx.spec_decode.draft_costs import DraftCosts, WindowCost
+from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
 
 PROMPT = random.Random(0).sample(range(10_000), 3000)
 DEVICES = {

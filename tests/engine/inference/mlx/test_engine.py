@@ -10,8 +10,8 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.gguf import convert_gguf
-from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf
+from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, Stage, StageSpec
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.runner.blas import blas_environment

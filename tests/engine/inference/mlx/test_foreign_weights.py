@@ -9,8 +9,8 @@ import pytest
 from mlx.utils import tree_flatten
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.loader import model_bytes, open_model, open_model_directory
-from exo_cli.engine.inference.mlx.model_check import check_weights
+from exo_cli.engine.inference.mlx.loading.loader import model_bytes, open_model, open_model_directory
+from exo_cli.engine.inference.mlx.loading.model_check import check_weights
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.mlx.test_checkpoint import PUBLISHED_LAYOUTS, load_layers, to_published_layout

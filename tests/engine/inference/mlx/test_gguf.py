@@ -9,7 +9,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
+from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
 from tests.engine.inference.tiny_models import write_gguf_model

@@ -17,7 +17,7 @@ from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, card_from_heade
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_engine
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes
-from exo_cli.engine.inference.mlx.gguf import convert_gguf, convert_gguf_cached
+from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from exo_cli.engine.rpc.handlers import instances
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf

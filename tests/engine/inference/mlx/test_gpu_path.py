@@ -5,8 +5,8 @@ import pytest
 
 from exo_cli.engine.inference.backend_probe import probe_capabilities
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.loader import load_with_mlx_lm, open_model_directory
-from exo_cli.engine.inference.mlx.speculation import Drafter
+from exo_cli.engine.inference.mlx.loading.loader import load_with_mlx_lm, open_model_directory
+from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from tests.engine.inference import device_waits
 from tests.engine.inference.device_waits import count_per_token, count_waits, measure_engine

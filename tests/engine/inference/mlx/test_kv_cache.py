@@ -3,7 +3,7 @@
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore
+from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 

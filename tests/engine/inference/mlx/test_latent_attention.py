@@ -6,7 +6,7 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
+from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference.reference_logits import TOLERANCE
 from tests.support.tiers import sample

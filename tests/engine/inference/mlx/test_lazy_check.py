@@ -5,7 +5,7 @@ import os
 import pytest
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.model_check import check_weights
+from exo_cli.engine.inference.mlx.loading.model_check import check_weights
 from exo_cli.engine.store.files import read_safetensors_header
 from tests.engine.inference.mlx.test_checkpoint import load_layers
 from tests.engine.inference.tiny_models import LAYERS

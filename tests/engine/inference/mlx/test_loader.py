@@ -11,7 +11,7 @@ from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import EngineConfig, EngineError, OperationCancelledError, RunnerOptions
-from exo_cli.engine.inference.mlx.loader import (
+from exo_cli.engine.inference.mlx.loading.loader import (
     Precision,
     compute_in_weight_dtype,
     load_model,
@@ -19,8 +19,8 @@ from exo_cli.engine.inference.mlx.loader import (
     open_model_directory,
     select_precision,
 )
+from exo_cli.engine.inference.mlx.loading.shard_loader import negotiate_precision, reserved_cache_budget
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
-from exo_cli.engine.inference.mlx.shard_loader import negotiate_precision, reserved_cache_budget
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS, split_weights, write_model
 from tests.engine.runner.child_harness import make_instance

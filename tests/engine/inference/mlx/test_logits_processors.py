@@ -5,7 +5,7 @@ import pytest
 
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.sampler import make_logits_processors
+from exo_cli.engine.inference.mlx.generation.sampler import make_logits_processors
 
 LOGITS = [4.0, 2.0, 0.0, -2.0]
 

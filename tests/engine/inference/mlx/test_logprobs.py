@@ -4,7 +4,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
+from exo_cli.engine.inference.mlx.generation.sampler import LogprobCollector, Sampler, make_logits_processors
 
 PROBS = [0.5, 0.25, 0.15, 0.1]
 LOGITS = mx.log(mx.array([PROBS])) + 3

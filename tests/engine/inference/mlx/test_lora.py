@@ -11,8 +11,8 @@ from mlx.utils import tree_flatten
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx import loader
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
+from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.lora.adapter import Adapter
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated, import_model_module

@@ -8,7 +8,7 @@ from mlx.utils import tree_flatten
 
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
-from exo_cli.engine.inference.mlx.kv_cache import quantize_kv_cache
+from exo_cli.engine.inference.mlx.caches.kv_cache import quantize_kv_cache
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from tests.engine.inference import tiny_models
 from tests.support import tiny_architectures

@@ -6,7 +6,7 @@ import pytest
 from mlx import nn
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx import partial_reads
+from exo_cli.engine.inference.mlx.loading import partial_reads
 
 
 def open_sliced(file, weight, axis, ranges):

@@ -6,7 +6,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.quantize import quantize_model
+from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 from tests.engine.inference.mlx.test_loader import FLOAT32, flatten_weights, load_shard
 from tests.engine.inference.tiny_models import write_model
 

@@ -1,6 +1,6 @@
 """Compute and wait accounting of one rank."""
 
-from exo_cli.engine.inference.mlx.rank_timer import RankTimer
+from exo_cli.engine.inference.mlx.parallel.rank_timer import RankTimer
 
 
 def test_waits_are_subtracted_and_a_stopped_timer_reads_no_clock():

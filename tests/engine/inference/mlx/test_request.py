@@ -12,7 +12,7 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
-from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.inference.text.tool_formats import detect_tool_format
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer

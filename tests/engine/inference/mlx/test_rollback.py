@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner
-from exo_cli.engine.inference.mlx.rollback import BatchRunner
+from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import ALL_CONFIGS, WINDOW, build_tiny_model

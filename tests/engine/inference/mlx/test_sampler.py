@@ -4,7 +4,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.inference.mlx.sampler import Sampler
+from exo_cli.engine.inference.mlx.generation.sampler import Sampler
 
 PROBS = [0.5, 0.25, 0.15, 0.06, 0.04]
 

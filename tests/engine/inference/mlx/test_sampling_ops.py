@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.inference.mlx import device, sampling_ops
-from exo_cli.engine.inference.mlx.sampler import Sampler, make_logits_processors
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.generation import sampling_ops
+from exo_cli.engine.inference.mlx.generation.sampler import Sampler, make_logits_processors
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMem
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
-from exo_cli.engine.inference.mlx import scheduler
-from exo_cli.engine.inference.mlx.loader import open_model_directory
+from exo_cli.engine.inference.mlx.generation import scheduler
+from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, SchedulerConfig
+from exo_cli.engine.inference.mlx.loading.loader import open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
-from exo_cli.engine.inference.mlx.scheduler import Scheduler, SchedulerConfig
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.fake_ring import MicrobatchRunner
 from tests.engine.inference.rank_worker import load_stage

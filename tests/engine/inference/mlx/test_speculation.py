@@ -9,10 +9,10 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
-from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
-from exo_cli.engine.inference.mlx.scheduler import Scheduler
-from exo_cli.engine.inference.mlx.speculation import Drafter, PromptLookup, SpeculationConfig
+from exo_cli.engine.inference.mlx.caches.kv_cache import iter_leaf_caches
+from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler
+from exo_cli.engine.inference.mlx.spec_decode.draft_model import DraftModel, has_same_vocabulary
+from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, PromptLookup, SpeculationConfig
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.fake_ring import FixedCosts

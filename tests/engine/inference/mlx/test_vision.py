@@ -16,7 +16,7 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams, PartialResponse
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta, mlx_vlm_imports
 from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
 from exo_cli.engine.inference.mlx.engine import MlxEngine
-from exo_cli.engine.inference.mlx.speculation import Drafter
+from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter
 from exo_cli.engine.inference.mlx.vision import encoder
 from exo_cli.engine.inference.mlx.vision.decoding import decode_image
 from exo_cli.engine.inference.text.chat_template import ChatTemplate

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.gguf import convert_gguf
+from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.tokenizer import StreamingDetokenizer, load_tokenizer
 from tests.engine.inference.smollm import gguf_file

@@ -25,7 +25,7 @@ from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, apply
 from exo_cli.engine.inference.mlx.cpu.thread_pool import build_tasks
 from exo_cli.engine.inference.mlx.parallel import tensor_channel
 from exo_cli.engine.inference.mlx.parallel.channels import derive_hop_keys, split_ring_address
-from exo_cli.engine.inference.mlx.rank_timer import rank_timer
+from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.system import ring_sockets
 
 _EXCHANGE_IR = f"""

@@ -13,9 +13,9 @@ import numpy as np
 
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
 from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.caches.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx.cpu.jit import Array
 from exo_cli.engine.inference.mlx.cpu.strided import describe_arrays
-from exo_cli.engine.inference.mlx.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 _CACHE_TYPES = ("KVCache", "BatchKVCache", "RotatingKVCache", "BatchRotatingKVCache", "ChunkedKVCache")

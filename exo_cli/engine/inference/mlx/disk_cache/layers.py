@@ -15,10 +15,10 @@ import mlx.core as mx
 import numpy as np
 from mlx.utils import tree_map
 
+from exo_cli.engine.inference.mlx.caches.kv_cache import cache_state, compact_checkpoint, keeps_all_positions
 from exo_cli.engine.inference.mlx.disk_cache.codec import HostArray, decode_tree, encode_tree, to_device
 from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache.keys import is_block, key_positions
-from exo_cli.engine.inference.mlx.kv_cache import cache_state, compact_checkpoint, keeps_all_positions
 
 Layers = Mapping[int, Any]
 """A rank's layer caches, by their index among the leaf caches of the full model."""

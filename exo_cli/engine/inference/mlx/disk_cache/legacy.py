@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_legacy_files
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 FAST_KERNELS_MODE = ", fast"

@@ -22,11 +22,12 @@ from exo_cli.engine.inference import (
     Progress,
     check_tokens,
 )
-from exo_cli.engine.inference.mlx import device, loader
+from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.cpu import ops
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
 from exo_cli.engine.inference.mlx.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
 from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer
+from exo_cli.engine.inference.mlx.loading import loader
 
 _BUFFER_CACHE_BYTES = 64 << 20
 """Batches vary in shape, so an unlimited MLX buffer cache would keep growing."""

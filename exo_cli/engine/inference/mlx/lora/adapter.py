@@ -16,11 +16,11 @@ from exo_cli.engine.core.models.adapter_config import (
 )
 from exo_cli.engine.core.models.weight_files import LAYER_PATTERN, is_unused_weight
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.loader import ModelDirectory
+from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory
+from exo_cli.engine.inference.mlx.loading.partial_reads import take_ranges
 from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_update, attach_update, is_adaptable
 from exo_cli.engine.inference.mlx.lora.weights import StoredUpdate, convert_layer, pad_rank, pair_factors, weight_shape
 from exo_cli.engine.inference.mlx.parallel.tensor_slicing import Cut
-from exo_cli.engine.inference.mlx.partial_reads import take_ranges
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.model_files import load_model_json, load_optional_model_json
 from exo_cli.engine.inference.text.tokenizer import read_chat_templates

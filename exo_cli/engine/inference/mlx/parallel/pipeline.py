@@ -14,7 +14,7 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, cache_state
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Op, Ring
 

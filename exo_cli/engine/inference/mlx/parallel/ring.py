@@ -29,11 +29,11 @@ from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache
+from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache
+from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache, RankMethod
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, positions_to_rows, release_prefill_buffers
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
-from exo_cli.engine.inference.mlx.rank_cache import RankCache, RankMethod
-from exo_cli.engine.inference.mlx.rank_timer import rank_timer
+from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.vision.inputs import SHARED_FIELDS, ImageInputs
 from exo_cli.engine.system.resources import usable_cpu_count
 

@@ -14,7 +14,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS
 from exo_cli.engine.inference import GroupLostError, patches
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, cache_state
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, cache_state
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Ring
 from exo_cli.engine.inference.mlx.parallel.tensor_channel import all_sum

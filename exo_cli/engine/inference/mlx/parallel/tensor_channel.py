@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, derive_hop_keys, join_error, split_ring_address
-from exo_cli.engine.inference.mlx.rank_timer import rank_timer
+from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.system import ring_sockets
 from exo_cli.engine.system.resources import is_cpu_throttled
 

@@ -14,7 +14,7 @@ import mlx.nn
 
 from exo_cli.engine.core.models.tensor_split import HeadRange, SplitDimension
 from exo_cli.engine.inference import EngineError, patches
-from exo_cli.engine.inference.mlx.partial_reads import slice_parameter
+from exo_cli.engine.inference.mlx.loading.partial_reads import slice_parameter
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
 

@@ -12,7 +12,7 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError, patches
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, iter_leaf_caches
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, iter_leaf_caches
 from exo_cli.engine.inference.mlx.stages.frames import Activation
 from exo_cli.engine.inference.mlx.stages.layer_hooks import Slot, find_layer_slots, hook_layers
 from exo_cli.engine.inference.mlx.stages.trees import Path, is_cache, iter_nodes

@@ -8,8 +8,8 @@ from mlx.utils import tree_flatten
 
 from exo_cli.engine.core.models.model_config import Config
 from exo_cli.engine.core.models.split_report import MeasuredLayer
-from exo_cli.engine.inference.mlx.kv_cache import is_recurrent, iter_leaf_caches
-from exo_cli.engine.inference.mlx.rank_cache import can_advance
+from exo_cli.engine.inference.mlx.caches.kv_cache import is_recurrent, iter_leaf_caches
+from exo_cli.engine.inference.mlx.caches.rank_cache import can_advance
 from exo_cli.engine.inference.mlx.stages.dataflow import PROBE_DTYPE, get_dataflow, probing
 
 _GROWTH_TOKENS = 256

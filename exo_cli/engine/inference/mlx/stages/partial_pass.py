@@ -7,8 +7,8 @@ from typing import Any
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, iter_leaf_caches
-from exo_cli.engine.inference.mlx.rank_cache import advance_placeholders, can_advance
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, iter_leaf_caches
+from exo_cli.engine.inference.mlx.caches.rank_cache import advance_placeholders, can_advance
 from exo_cli.engine.inference.mlx.stages.dataflow import RESULT, get_dataflow
 from exo_cli.engine.inference.mlx.stages.frames import Activation
 from exo_cli.engine.inference.mlx.stages.layer_hooks import hook_layers

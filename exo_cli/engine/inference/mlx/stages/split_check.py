@@ -17,8 +17,8 @@ from exo_cli.engine.core.models.model_config import Config
 from exo_cli.engine.core.models.shrinking import N_TOKENS
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.batching_check import decodes_batches_correctly
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, PromptCache, cache_state
+from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache, cache_state
+from exo_cli.engine.inference.mlx.generation.batching_check import decodes_batches_correctly
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage, StageSpec, prune_to_stage
 from exo_cli.engine.inference.mlx.stages.dataflow import get_dataflow
 from exo_cli.engine.inference.mlx.stages.partial_pass import Arrays, PartialPass

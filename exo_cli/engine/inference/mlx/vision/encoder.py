@@ -18,8 +18,8 @@ from exo_cli.engine.core.models.model_config import get_rope_parameters, get_tex
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES, has_bidirectional_images
 from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.checkpoint import open_vision_weights
-from exo_cli.engine.inference.mlx.loader import ModelDirectory, compute_in_float32, quantize_modules
+from exo_cli.engine.inference.mlx.loading.checkpoint import open_vision_weights
+from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory, compute_in_float32, quantize_modules
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 
 _MAX_CACHED_LAYOUTS = 256

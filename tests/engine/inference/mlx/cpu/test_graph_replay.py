@@ -10,13 +10,13 @@ import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, quantize_kv_cache
 from exo_cli.engine.inference.mlx.cpu import attention, matmul, prefill_attention, recurrence
 from exo_cli.engine.inference.mlx.cpu.graph import replay
 from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
-from exo_cli.engine.inference.mlx.kv_cache import KVCacheStore, quantize_kv_cache
-from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
+from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage, StageSpec, prune_to_stage
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module

@@ -19,7 +19,7 @@ import copy, json
 import mlx.core as mx
 import mlx.nn as nn
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-from exo_cli.engine.inference.mlx.loader import to_float32
+from exo_cli.engine.inference.mlx.loading.loader import to_float32
 from exo_cli.engine.inference.mlx.cpu import linear, matmul
 
 matmul._MIN_TASK_MULTIPLIES = 1 << 12  # Split even small matrices across threads.
@@ -113,7 +113,7 @@ ARCHITECTURES_SCRIPT = """
 import json, sys
 from pathlib import Path
 import mlx.core as mx
-from exo_cli.engine.inference.mlx.loader import Precision, load_model, open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS, write_model

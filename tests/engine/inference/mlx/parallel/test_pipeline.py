@@ -13,7 +13,7 @@ import pytest
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.tasks import ImageParams
 from exo_cli.engine.inference import EngineError, GroupLostError
-from exo_cli.engine.inference.mlx.loader import load_with_mlx_lm, open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import load_with_mlx_lm, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader
 from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op

@@ -10,11 +10,11 @@ import pytest
 
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, select_pipeline_chunk
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.mlx.parallel.pipeline import Follower, Leader
 from exo_cli.engine.inference.mlx.parallel.ring import Ring
-from exo_cli.engine.inference.mlx.scheduler import Scheduler, select_pipeline_chunk
-from exo_cli.engine.inference.mlx.speculation import MAX_WINDOWS, Drafter
+from exo_cli.engine.inference.mlx.spec_decode.speculation import MAX_WINDOWS, Drafter
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 from tests.engine.inference.mlx.test_checkpoints import Server, write_model
 from tests.engine.inference.mlx.test_checkpoints import chat as make_conversation

@@ -17,6 +17,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce, all_sum
 from exo_cli.engine.inference.mlx.cpu.attention import MAX_DECODE_POSITIONS
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
@@ -25,9 +26,8 @@ from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers,
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, trace
 from exo_cli.engine.inference.mlx.cpu.jit import converts_float16
 from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, numpy_view
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.model_runner import Stage
-from exo_cli.engine.inference.mlx.rank_timer import rank_timer
+from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 
 _MAX_PROGRAMS = 48

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import mlx.core as mx
 
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import set_states
 from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache
 
 KV_CACHE_TYPES = ("KVCache", "BatchKVCache", "RotatingKVCache", "BatchRotatingKVCache")
 

@@ -15,6 +15,7 @@ import numpy as np
 from mlx.nn.layers import distributed
 
 from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.cpu.cached_attention import cached_attention
 from exo_cli.engine.inference.mlx.cpu.graph.matmuls import record_lookup, record_matmul
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateSpec, describe, get_states
@@ -30,7 +31,6 @@ from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import (
 from exo_cli.engine.inference.mlx.cpu.linear import ModuleMatmul
 from exo_cli.engine.inference.mlx.cpu.operation import ArraySpec, CaptureError, Operation, apply, capture
 from exo_cli.engine.inference.mlx.cpu.ops import inverse_frequencies
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 Forward = Callable[[Sequence[Any], PromptCache], mx.array]

@@ -9,7 +9,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.models.quantization import ForeignQuantization, weight_schemes
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.checkpoint import Weights
+from exo_cli.engine.inference.mlx.loading.checkpoint import Weights
 
 _SCALE_SUFFIXES = ("_scale_inv", ".weight_scale")
 """Both multiply the weight. The second is vLLM's name for a scale per tensor."""

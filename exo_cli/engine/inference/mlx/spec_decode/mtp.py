@@ -14,9 +14,9 @@ import mlx.core as mx
 from exo_cli.engine.core.placement.draft import MTP_CONTEXT_TOKENS, MTP_LAYER_FAMILIES
 from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.hidden_states import HiddenStateLog
-from exo_cli.engine.inference.mlx.loader import ModelDirectory
-from exo_cli.engine.inference.mlx.prefix_cache import common_prefix_length
+from exo_cli.engine.inference.mlx.caches.prefix_cache import common_prefix_length
+from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory
+from exo_cli.engine.inference.mlx.spec_decode.hidden_states import HiddenStateLog
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 
@@ -45,7 +45,7 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
         raise EngineError(f"--draft mtp: {reason}", "bad_model")
     try:
         if is_layer:
-            from exo_cli.engine.inference.mlx.mtp_layer import load_mtp_layer
+            from exo_cli.engine.inference.mlx.spec_decode.mtp_layer import load_mtp_layer
 
             return load_mtp_layer(folder)
         head = splitter.load(folder.path, lazy=True, source_config=folder.config)

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Literal
 import mlx.core as mx
 from mlx.utils import tree_map
 
-from exo_cli.engine.inference.mlx.disk_cache.layers import Layers, find_files, load_layers, save_layers
-from exo_cli.engine.inference.mlx.kv_cache import (
+from exo_cli.engine.inference.mlx.caches.kv_cache import (
     KVCacheStore,
     PromptCache,
     is_recurrent,
     iter_leaf_caches,
     keeps_all_positions,
 )
+from exo_cli.engine.inference.mlx.disk_cache.layers import Layers, find_files, load_layers, save_layers
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles

@@ -10,7 +10,7 @@ import mlx.core as mx
 from mlx.utils import tree_flatten
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.loader import load_with_mlx_lm, open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import load_with_mlx_lm, open_model_directory
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.store.files import CONFIG, INDEX, MANIFEST, is_auxiliary_file
 from exo_cli.engine.system.files import create_once

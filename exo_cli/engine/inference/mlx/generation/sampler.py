@@ -17,8 +17,8 @@ from exo_cli.engine.core.limits import MIN_SAMPLING_VALUE
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
 from exo_cli.engine.core.tasks import Bias
 from exo_cli.engine.inference import check_tokens
-from exo_cli.engine.inference.mlx import sampling_ops
-from exo_cli.engine.inference.mlx.sampling_ops import Array, localize, namespace, to_mlx
+from exo_cli.engine.inference.mlx.generation import sampling_ops
+from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, localize, namespace, to_mlx
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 
 LogitsProcessor = Callable[[Array], Array]

@@ -17,12 +17,16 @@ from exo_cli.engine.core.models.quantization import read_foreign_quantization
 from exo_cli.engine.core.models.weight_files import has_native_weights, is_known_architecture
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import Cancelled, EngineError, OperationCancelledError, Progress, model_files
-from exo_cli.engine.inference.mlx.checkpoint import open_checkpoint
 from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu
-from exo_cli.engine.inference.mlx.foreign_weights import check_decoded, explain_foreign_failure, prepare_foreign_weights
-from exo_cli.engine.inference.mlx.gguf import convert_gguf_cached
+from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf_cached
+from exo_cli.engine.inference.mlx.loading.checkpoint import open_checkpoint
+from exo_cli.engine.inference.mlx.loading.foreign_weights import (
+    check_decoded,
+    explain_foreign_failure,
+    prepare_foreign_weights,
+)
+from exo_cli.engine.inference.mlx.loading.partial_reads import read_slices
 from exo_cli.engine.inference.mlx.model_runner import StageSpec, prune_to_stage
-from exo_cli.engine.inference.mlx.partial_reads import read_slices
 from exo_cli.engine.inference.mlx_lm_imports import (
     build_model,
     get_model_parts,

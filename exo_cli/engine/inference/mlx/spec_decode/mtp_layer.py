@@ -10,9 +10,9 @@ import mlx.core as mx
 import mlx.nn
 
 from exo_cli.engine.core.models.quantization import read_foreign_quantization
-from exo_cli.engine.inference.mlx.checkpoint import Weights, open_checkpoint
-from exo_cli.engine.inference.mlx.foreign_weights import check_decoded, prepare_foreign_weights
-from exo_cli.engine.inference.mlx.loader import ModelDirectory, quantize_modules
+from exo_cli.engine.inference.mlx.loading.checkpoint import Weights, open_checkpoint
+from exo_cli.engine.inference.mlx.loading.foreign_weights import check_decoded, prepare_foreign_weights
+from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory, quantize_modules
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 

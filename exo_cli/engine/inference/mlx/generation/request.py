@@ -16,8 +16,8 @@ from exo_cli.engine.inference import (
     TextDelta,
     check_tokens,
 )
-from exo_cli.engine.inference.mlx.sampler import LogprobCollector, Sampler, make_logits_processors
-from exo_cli.engine.inference.mlx.sampling_ops import to_mlx
+from exo_cli.engine.inference.mlx.generation.sampler import LogprobCollector, Sampler, make_logits_processors
+from exo_cli.engine.inference.mlx.generation.sampling_ops import to_mlx
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.partial_response import attach_tokens, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.prompt import prepare_prompt

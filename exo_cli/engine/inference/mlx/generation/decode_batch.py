@@ -10,11 +10,11 @@ import mlx.core as mx
 from exo_cli.engine.core.chunks import FinishReason
 from exo_cli.engine.inference import EngineError, EngineOutput
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.kv_cache_manager import KVCacheManager
+from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
+from exo_cli.engine.inference.mlx.generation.request import Request
+from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, concatenate, localize, to_mlx
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
-from exo_cli.engine.inference.mlx.request import Request
-from exo_cli.engine.inference.mlx.rollback import BatchRunner
-from exo_cli.engine.inference.mlx.sampling_ops import Array, concatenate, localize, to_mlx
+from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 
 SampledTokens = tuple[mx.array, mx.array]
 """Token IDs [B] and normalizers [B, 1]. A non-finite normalizer marks a row with invalid logits."""

@@ -15,7 +15,7 @@ from exo_cli.engine.core.models.weight_files import (
     parse_layer_index,
 )
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.partial_reads import load_lazily
+from exo_cli.engine.inference.mlx.loading.partial_reads import load_lazily
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.store.files import INDEX, weight_files

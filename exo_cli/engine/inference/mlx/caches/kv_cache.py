@@ -14,7 +14,7 @@ from typing import Any
 import mlx.core as mx
 from mlx.utils import tree_map
 
-from exo_cli.engine.inference.mlx.snapshots import SnapshotLog, are_windows
+from exo_cli.engine.inference.mlx.caches.snapshots import SnapshotLog, are_windows
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 PromptCache = list[Any]

@@ -9,7 +9,7 @@ import mlx.core as mx
 from exo_cli.engine.core.models.model_config import get_text_fields
 from exo_cli.engine.core.models.split_report import SplitReport
 from exo_cli.engine.inference import EngineError, patches
-from exo_cli.engine.inference.mlx.loader import open_model, open_model_directory
+from exo_cli.engine.inference.mlx.loading.loader import open_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.store.files import read_safetensors_header
 

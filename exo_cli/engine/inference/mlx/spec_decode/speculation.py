@@ -16,10 +16,10 @@ from typing import cast
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.draft_costs import MAX_DRAFT_TOKENS, DraftCosts, WindowCost
-from exo_cli.engine.inference.mlx.draft_model import DraftModel
-from exo_cli.engine.inference.mlx.mtp import MtpDrafter
-from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.generation.request import Request
+from exo_cli.engine.inference.mlx.spec_decode.draft_costs import MAX_DRAFT_TOKENS, DraftCosts, WindowCost
+from exo_cli.engine.inference.mlx.spec_decode.draft_model import DraftModel
+from exo_cli.engine.inference.mlx.spec_decode.mtp import MtpDrafter
 
 MAX_WINDOWS = 4
 _MIN_SPEEDUP = 1.12

@@ -14,7 +14,7 @@ from exo_cli.engine.core.models.gguf_mlx import ROPE_FREQS, Weight, plan_convers
 from exo_cli.engine.core.models.weight_files import is_needed_by, layers_by_file
 from exo_cli.engine.inference import EngineError, Progress
 from exo_cli.engine.inference.mlx.disk_cache.keys import inherit_legacy_identity
-from exo_cli.engine.inference.mlx.gguf_tokenizer import VOCABULARY_KEYS, Vocabulary
+from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.inference.model_files import load_model_json, read_gguf_headers
 from exo_cli.engine.store.files import CONFIG, INDEX
 from exo_cli.engine.store.gguf_cache import cache_names
@@ -135,7 +135,7 @@ class _Converter:
         file.write_text(text, "utf-8")
 
     def write_weights(self, weights: Sequence[Weight], file: Path) -> None:
-        from exo_cli.engine.inference.mlx.gguf_weights import TensorReader, write_safetensors
+        from exo_cli.engine.inference.mlx.gguf_import.weights import TensorReader, write_safetensors
 
         write_safetensors(TensorReader(self.headers), weights, file, self._report)
 
@@ -144,7 +144,7 @@ class _Converter:
         self._on_progress(self._done_bytes, self.total_bytes)
 
     def _read_rope_freqs(self) -> dict[str, Any] | None:
-        from exo_cli.engine.inference.mlx.gguf_weights import TensorReader
+        from exo_cli.engine.inference.mlx.gguf_import.weights import TensorReader
 
         tensors = (tensor for header in self.headers.values() for tensor in header.tensors)
         if (tensor := next((tensor for tensor in tensors if tensor.name == ROPE_FREQS), None)) is None:

@@ -8,8 +8,8 @@ from typing import cast
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.hidden_states import HiddenStateLog
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
+from exo_cli.engine.inference.mlx.spec_decode.hidden_states import HiddenStateLog
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 
 _MAX_MERGED_POSITIONS = 8

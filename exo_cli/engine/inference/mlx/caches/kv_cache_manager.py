@@ -5,10 +5,8 @@ from collections.abc import Callable, Iterable, Sequence
 from weakref import WeakKeyDictionary
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHECKPOINTS, CacheBudget
-from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache
-from exo_cli.engine.inference.mlx.model_runner import ModelRunner
-from exo_cli.engine.inference.mlx.prefix_cache import (
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
+from exo_cli.engine.inference.mlx.caches.prefix_cache import (
     MIN_PREFIX_TOKENS,
     Checkpoints,
     PrefixEntry,
@@ -16,7 +14,9 @@ from exo_cli.engine.inference.mlx.prefix_cache import (
     Trim,
     common_prefix_length,
 )
-from exo_cli.engine.inference.mlx.request import Request
+from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
+from exo_cli.engine.inference.mlx.generation.request import Request
+from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 
 _MAX_PREFIXES = 512
 """Lookups scan all entries, and Metal limits the number of buffers."""

@@ -17,13 +17,18 @@ from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, Cache
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
-from exo_cli.engine.inference.mlx import device, loader
+from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, quantize_kv_cache
 from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion, identify_files
 from exo_cli.engine.inference.mlx.disk_cache.legacy import FAST_KERNELS_MODE, read_legacy_prefixes
-from exo_cli.engine.inference.mlx.draft_model import DraftModel, has_same_vocabulary
-from exo_cli.engine.inference.mlx.kv_cache import PromptCache, quantize_kv_cache
-from exo_cli.engine.inference.mlx.latent_attention import absorb_latent_attention
+from exo_cli.engine.inference.mlx.generation.scheduler import (
+    INTERLEAVED_CHUNK_TOKENS,
+    SchedulerConfig,
+    estimate_forward_overhead,
+)
+from exo_cli.engine.inference.mlx.loading import loader
+from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.lora.adapter import Adapter
 from exo_cli.engine.inference.mlx.model_runner import (
     GenericModel,
@@ -33,10 +38,10 @@ from exo_cli.engine.inference.mlx.model_runner import (
     Stage,
     StageSpec,
 )
-from exo_cli.engine.inference.mlx.mtp import MtpDrafter, open_mtp_head
 from exo_cli.engine.inference.mlx.parallel.profiler import RankProfiler
-from exo_cli.engine.inference.mlx.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig, estimate_forward_overhead
-from exo_cli.engine.inference.mlx.speculation import SpeculationConfig
+from exo_cli.engine.inference.mlx.spec_decode.draft_model import DraftModel, has_same_vocabulary
+from exo_cli.engine.inference.mlx.spec_decode.mtp import MtpDrafter, open_mtp_head
+from exo_cli.engine.inference.mlx.spec_decode.speculation import SpeculationConfig
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer

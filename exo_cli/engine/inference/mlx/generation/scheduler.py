@@ -21,12 +21,17 @@ from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, Ca
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
-from exo_cli.engine.inference.mlx.decode_batch import DecodeBatch, SampledTokens, finish_request, sample_batch
-from exo_cli.engine.inference.mlx.kv_cache_manager import KVCacheManager
+from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
+from exo_cli.engine.inference.mlx.generation.decode_batch import (
+    DecodeBatch,
+    SampledTokens,
+    finish_request,
+    sample_batch,
+)
+from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
-from exo_cli.engine.inference.mlx.request import Request
-from exo_cli.engine.inference.mlx.rollback import BatchRunner
-from exo_cli.engine.inference.mlx.speculation import Drafter, SpeculationConfig
+from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
+from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries

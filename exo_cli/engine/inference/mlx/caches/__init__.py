@@ -1,0 +1,1 @@
+"""KV caches and the memory tier of the prefix cache."""

@@ -1,0 +1,1 @@
+"""Continuous batching and sampling, on rank 0."""

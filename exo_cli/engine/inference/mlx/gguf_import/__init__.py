@@ -1,0 +1,1 @@
+"""Convert GGUF files to model directories that mlx-lm can load."""

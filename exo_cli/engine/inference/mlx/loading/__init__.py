@@ -1,0 +1,1 @@
+"""Build a model from its files and prepare it for one rank."""

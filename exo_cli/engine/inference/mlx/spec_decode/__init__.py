@@ -1,0 +1,1 @@
+"""Speculative decoding: drafters, their costs, and the rollback of rejected tokens."""
