@@ -5,6 +5,7 @@
 #   GPU_PATH=1                   run the GPU code path on the CPU, in any target: make test GPU_PATH=1
 #   PROMPT="..."                 the prompt for "make chat"
 #   SUITE=replay                 which tests/accept/*.py "make accept" runs; "sweeps" runs the cases that CI only samples
+#   STAGES="sweeps sim"          which stages "make release-check" runs (default: all)
 #   TYPES="llama qwen3"          which architectures "make oracle" regenerates (default: all that have cases)
 #   CPUS="dotprod i8mm neon"     which CPUs "make test-arm" emulates (default: the first two)
 #   SEEDS=200                    how many seeds "make sim" runs
@@ -32,7 +33,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp ready chat test test-models test-long test-arm check size lock bench accept oracle docs sim soak clean
+.PHONY: help env llamacpp ready chat test test-models test-long test-arm check release-check size lock bench accept oracle docs sim soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -43,6 +44,7 @@ help:
 	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
 	@echo "make test-arm  run the kernel tests and a real model on emulated aarch64 CPUs"
 	@echo "make check    run all CI checks without installing system packages"
+	@echo "make release-check  run or resume the sweeps that CI samples: make release-check STAGES=sim"
 	@echo "make size     print the change in source lines per package: make size BASE=main"
 	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
 	@echo "make oracle   regenerate the expected logits with transformers: make oracle TYPES=llama"
@@ -90,6 +92,9 @@ test-arm: ready
 
 check:
 	@.ci/run --without-packages
+
+release-check: llamacpp
+	@.venv/bin/python -m tools.release_check $(STAGES)
 
 size: ready
 	@.venv/bin/python tools/size.py $(BASE)
