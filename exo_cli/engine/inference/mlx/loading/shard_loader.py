@@ -73,68 +73,112 @@ class ShardLoader:
     def __init__(
         self, config: EngineConfig, ring: "Ring | None", path: Path, on_progress: Progress, cancelled: Cancelled
     ) -> None:
-        self._config, self._ring = config, ring
-        instance, shard = config.instance, config.shard
-        is_tensor_parallel = bool(instance.shares)
+        self._config, self._ring, self._path = config, ring, path
+        self._is_gguf = path.is_file()
+        self._is_tensor_parallel = bool(config.instance.shares)
+        self._stage_spec = StageSpec(
+            config.shard.layers, is_first_rank=config.shard.rank == 0, is_split=ring is not None
+        )
+        self._open(on_progress)
+        self._negotiate()
+        self._load(on_progress, cancelled)
+        self._install()
+
+    # The steps of construction
+
+    def _open(self, on_progress: Progress) -> None:
+        """Read and check everything but the weights, so that a broken model fails quickly."""
+        config, shard = self._config, self._config.shard
 
         def report_conversion(done_bytes: int, total_bytes: int) -> None:
             # Converting takes far longer than loading, so it stands for all layers but the last.
             on_progress((len(shard.layers) - 1) * done_bytes // total_bytes, len(shard.layers))
 
         self._folder = folder = loader.open_model_directory(
-            path,
+            self._path,
             config.cache_folder,
             trusts_code=config.trusts_code,
             on_conversion=report_conversion,
             layers=shard.layers,
         )
-        self._identify_model = identify_conversion if path.is_file() else identify_files
         _check_layer_count(folder, shard.n_layers)
-        if ring and not (folder.is_native if is_tensor_parallel else is_splittable(folder.config)):
+        self._supports_batching = folder.supports_batching
+        if self._ring is not None:
+            self._check_split()
+        adapter_path = config.resources.adapter_path
+        self._adapter = Adapter(adapter_path, folder) if adapter_path else None
+        if shard.rank == 0:
+            tokenizer_path = self._adapter.tokenizer_path if self._adapter else folder.path
+            self._tokenizer = load_tokenizer(tokenizer_path, folder.config, trusts_code=config.trusts_code)
+            self._mtp_head = open_mtp_head(folder) if config.instance.draft == "mtp" else None
+
+    def _check_split(self) -> None:
+        """Raise EngineError unless the model can be split as the instance requires."""
+        folder = self._folder
+        is_supported = folder.is_native if self._is_tensor_parallel else is_splittable(folder.config)
+        if not is_supported:
             raise EngineError(
                 f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )
-        self._supports_batching = folder.supports_batching
-        if ring and not is_tensor_parallel and shard.rank == 0 and needs_split_check(folder.config["model_type"]):
-            self._supports_batching = _verify_split(folder, instance)
-        self._adapter = adapter = Adapter(files, folder) if (files := config.resources.adapter_path) else None
-        if shard.rank == 0:  # Before the weights, so that a broken tokenizer fails quickly.
-            tokenizer_path = adapter.tokenizer_path if adapter else folder.path
-            self._tokenizer = load_tokenizer(tokenizer_path, folder.config, trusts_code=config.trusts_code)
-            self._mtp_head = open_mtp_head(folder) if instance.draft == "mtp" else None
-        self._stage_spec = StageSpec(shard.layers, is_first_rank=shard.rank == 0, is_split=ring is not None)
-        self.precision = negotiate_precision(config, ring if is_tensor_parallel else None)
-        if path.is_file() and (types := list_requantized_types(list(read_gguf_headers(path).values()))):
-            note = f"{self.precision.note}; requantized from the GGUF file: {', '.join(types)}"
-            self.precision = replace(self.precision, note=note)
-        self._all_on_gpu = ring.all_agree(device.on_gpu()) if ring else device.on_gpu()
-        self._uses_disk = wants_disk = config.prefixes_folder is not None
-        if wants_disk and folder.config.get("model_type") in VLM_ARCHITECTURES:
-            note = f"{self.precision.note}; prefixes are not saved: this architecture's caches cannot be stored"
-            self._uses_disk, self.precision = False, replace(self.precision, note=note)
-        if ring and not ring.all_agree(wants_disk) and wants_disk:
-            note = f"{self.precision.note}; prefixes are not saved: --save-prefixes is not set on every node"
-            self._uses_disk, self.precision = False, replace(self.precision, note=note)
-        is_fast = device.on_gpu() or self.precision.fast_kernels
-        self._all_fast = ring.all_agree(is_fast) if ring else is_fast
+        is_pipeline_leader = not self._is_tensor_parallel and self._config.shard.rank == 0
+        if is_pipeline_leader and needs_split_check(folder.config["model_type"]):
+            self._supports_batching = _verify_split(folder, self._config.instance)
+
+    def _negotiate(self) -> None:
+        """Agree with the other ranks on precision, devices and the disk tier. All ranks must ask in the same order."""
+        self.precision = negotiate_precision(self._config, self._ring if self._is_tensor_parallel else None)
+        if self._is_gguf and (types := list_requantized_types(list(read_gguf_headers(self._path).values()))):
+            self._add_note(f"requantized from the GGUF file: {', '.join(types)}")
+        self._all_on_gpu = self._all_agree(device.on_gpu())
+        self._uses_disk = self._negotiate_disk_tier()
+        self._all_fast = self._all_agree(device.on_gpu() or self.precision.fast_kernels)
+
+    def _negotiate_disk_tier(self) -> bool:
+        """Return whether prefixes are saved. If this node asked for that in vain, the precision note says why."""
+        is_requested = self._config.prefixes_folder is not None
+        is_requested_by_all = self._all_agree(is_requested)
+        if not is_requested:
+            return False
+        is_storable = self._folder.config.get("model_type") not in VLM_ARCHITECTURES
+        if not is_storable:
+            self._add_note("prefixes are not saved: this architecture's caches cannot be stored")
+        if not is_requested_by_all:
+            self._add_note("prefixes are not saved: --save-prefixes is not set on every node")
+        return is_storable and is_requested_by_all
+
+    def _all_agree(self, is_true_here: bool) -> bool:
+        return self._ring.all_agree(is_true_here) if self._ring else is_true_here
+
+    def _add_note(self, note: str) -> None:
+        self.precision = replace(self.precision, note=f"{self.precision.note}; {note}")
+
+    def _load(self, on_progress: Progress, cancelled: Cancelled) -> None:
+        """Read this rank's weights at the negotiated precision."""
         self._model = loader.load_model(
-            folder, self._stage_spec, self.precision, on_progress, cancelled, self._prepare_weights
+            self._folder, self._stage_spec, self.precision, on_progress, cancelled, self._prepare_weights
         )
         # Tensor-parallel ranks must sum arrays of one type, and a CPU rank computes GGUF models in float32.
-        if path.is_file() and device.on_gpu() and not is_tensor_parallel:
+        if self._is_gguf and device.on_gpu() and not self._is_tensor_parallel:
             loader.compute_in_weight_dtype(self._model)
         self.model_bytes = loader.model_bytes(self._model)
-        self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model, adapter)
-        self.model_bytes += adapter.size_bytes if adapter else 0
+
+    def _install(self) -> None:
+        """Add the kernels, the adapter, the all-reduce and KV cache quantization to the loaded model."""
+        instance, precision = self._config.instance, self.precision
+        self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model, self._adapter)
+        if self._adapter is not None:
+            self.model_bytes += self._adapter.size_bytes
         self._all_reduce = None
-        if ring and is_tensor_parallel and self.precision.float32_activations:
-            self._all_reduce = ring.open_all_reduce(self.precision.fast_kernels, config.resources.ring_key)
+        if self._ring and self._is_tensor_parallel and precision.float32_activations:
+            self._all_reduce = self._ring.open_all_reduce(precision.fast_kernels, self._config.resources.ring_key)
         if instance.kv_bits:
             card = instance.model_card
             if card.layout is None or card.layout.kv_group_size is None:
                 raise EngineError(f"the KV cache of {card.model_id} cannot be quantized", "unsupported_model")
             quantize_kv_cache(self._model, instance.kv_bits, card.layout.kv_group_size)
             self._compute_mode += f", {instance.kv_bits}-bit KV cache"
+
+    # The roles of a loaded shard
 
     def create_follower(self, ring: "Ring") -> "FollowerRank":
         """Return the shard as a rank that executes rank 0's commands."""
@@ -199,7 +243,8 @@ class ShardLoader:
             mode += f", slice {config.shard.rank} of {len(shares)}"
         if len({*shares}) > 1:
             mode += f" in the ratio {shares}"
-        name = fingerprint_model(self._folder.path, mode, config.resources.adapter_path, self._identify_model)
+        identify = identify_conversion if self._is_gguf else identify_files
+        name = fingerprint_model(self._folder.path, mode, config.resources.adapter_path, identify)
         return CacheFiles(config.prefixes_folder / name, config.prefixes_bytes)
 
     def _load_draft_model(self, cancelled: Cancelled) -> DraftModel | None:
