@@ -66,7 +66,7 @@ PATCHES = {
     ),
     "graph_capture": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.graph.tracing .inference.mlx.cpu.graph.replay",
+        ".inference.mlx.cpu.graph.tracing .inference.mlx.cpu.graph.stand_ins .inference.mlx.cpu.graph.replay",
         "Traces with the experimental `export_function`, replacing norms, RoPE, attention and `all_sum` meanwhile.",
     ),
     "model_fixes": Patch(

@@ -3,10 +3,15 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import lru_cache
+from functools import cache, lru_cache, wraps
 from importlib.util import find_spec, module_from_spec
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
+
+Method = Callable[..., Any]
+"""A bound method."""
+Override = Callable[..., Any]
+"""A function `(self, inner, *args, **kwargs)` that runs in place of a method. `inner` is the `Method` beneath it."""
 
 _MODEL_PACKAGES = ("mlx_lm.", "mlx_vlm.")
 _originals: dict[tuple[object, str], Callable[..., Any]] = {}
@@ -56,6 +61,38 @@ def using_originals() -> Iterator[None]:
 def replace_class(module: object, new_class: type) -> None:
     """Give a loaded MLX module the methods of another class. It keeps its weights and its place in the model."""
     module.__class__ = new_class
+
+
+def override_method(instance: object, name: str, override: Override, *, innermost: bool = False) -> None:
+    """Make one object run `override` for a method, such as a layer's `__call__`. Other instances are unaffected.
+
+    Overrides stack: the latest runs first, and its `inner` is the one before it. With `innermost`, the override goes
+    beneath the earlier ones instead, and its `inner` is the library's method.
+
+    The object gets a subclass with the same name, so its weights and their paths stay as they are. Subclasses are
+    cached by `override`: pass a module-level function, and keep its settings in attributes of the object.
+    """
+    derive = _insert_innermost if innermost else _create_subclass
+    replace_class(instance, derive(instance.__class__, name, override))
+
+
+@cache
+def _create_subclass(base: type, name: str, override: Override) -> type:
+    @wraps(getattr(base, name))  # `inspect.signature` still shows the library's parameters.
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        inner = getattr(super(subclass, self), name)
+        return override(self, inner, *args, **kwargs)
+
+    members = {name: method, "__module__": base.__module__, "_exo_override": (name, override)}
+    subclass: Any = type(base.__name__, (base,), members)
+    return cast("type", subclass)
+
+
+def _insert_innermost(current: type, name: str, override: Override) -> type:
+    """Rebuild the stack of overrides that `current` has, with a new one at the bottom."""
+    if (outermost := vars(current).get("_exo_override")) is None:
+        return _create_subclass(current, name, override)
+    return _create_subclass(_insert_innermost(current.__bases__[0], name, override), *outermost)
 
 
 def defer_package_init(name: str) -> bool:

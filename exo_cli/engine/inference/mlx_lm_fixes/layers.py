@@ -1,7 +1,5 @@
 """Correct the attention windows, norms, activations and expert routing in which mlx-lm differs from transformers."""
 
-from collections.abc import Callable
-from functools import cache
 from importlib import import_module
 from typing import Any
 
@@ -61,22 +59,17 @@ def fix_tied_head(model: Any, model_type: str) -> None:
         _override_forward(model, _forward_tied)
 
 
-def _forward_tied(model: Any, inputs: mx.array, cache: Any = None) -> Any:
+def _forward_tied(model: Any, _inner: patches.Method, inputs: mx.array, cache: Any = None) -> Any:
     return model.model.embed_tokens.as_linear(model.model(inputs, cache))
 
 
-def _override_forward(module: Any, forward: Callable[..., Any], **attributes: object) -> None:
-    """Replace a module's `__call__`, keeping its parameter names. The original remains as `original_forward`."""
-    patches.replace_class(module, _create_subclass(module.__class__, forward))
+def _override_forward(module: Any, forward: patches.Override, **attributes: object) -> None:
+    """Override a module's `__call__`, and set the attributes that `forward` reads."""
+    patches.override_method(module, "__call__", forward)
     vars(module).update(attributes)
 
 
-@cache
-def _create_subclass(module_type: Any, forward: Callable[..., Any]) -> type:
-    return type(module_type.__name__, (module_type,), {"__call__": forward, "original_forward": module_type.__call__})
-
-
-def _attend_in_window(self: Any, x: mx.array, *args: Any, **kwargs: Any) -> Any:
+def _attend_in_window(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
     """Attend to the last `mask_window` positions. Every caller passes the mask and the cache last."""
     *others, mask, layer_cache = (*args, *kwargs.values())
     # A batch has an offset per row, and a quantized cache has no size. Graph capture hides both.
@@ -84,10 +77,10 @@ def _attend_in_window(self: Any, x: mx.array, *args: Any, **kwargs: Any) -> Any:
     length = offset if isinstance(offset, int) else getattr(layer_cache, "size", lambda: self.mask_window)()
     if length + x.shape[1] > self.mask_window:
         mask = import_module("mlx_lm.models.base").create_attention_mask(x, layer_cache, self.mask_window, True)
-    return self.original_forward(x, *others, mask, layer_cache)
+    return inner(x, *others, mask, layer_cache)
 
 
-def _normalize_in_groups(norm: Any, x: mx.array, gate: mx.array) -> Any:
+def _normalize_in_groups(norm: Any, _inner: patches.Method, x: mx.array, gate: mx.array) -> Any:
     """Apply Mamba-2's gated RMSNorm to each group of heads, instead of to all of them together."""
     gates_last = getattr(norm, "norm_before_gate", False)
     groups = (x if gates_last else x * nn.silu(gate)).reshape(*x.shape[:-1], norm.n_groups, -1)
@@ -95,10 +88,10 @@ def _normalize_in_groups(norm: Any, x: mx.array, gate: mx.array) -> Any:
     return normalized * nn.silu(gate) if gates_last else normalized
 
 
-_GELU_MLPS: dict[str, Callable[[Any, mx.array], Any]] = {
-    "gemma": lambda mlp, x: mlp.down_proj(nn.gelu_approx(mlp.gate_proj(x)) * mlp.up_proj(x)),
-    "gpt_neox": lambda mlp, x: mlp.dense_4h_to_h(nn.gelu(mlp.dense_h_to_4h(x))),
-    **dict.fromkeys(("gpt_bigcode", "starcoder2"), lambda mlp, x: mlp.c_proj(nn.gelu_approx(mlp.c_fc(x)))),
+_GELU_MLPS: dict[str, patches.Override] = {
+    "gemma": lambda mlp, _, x: mlp.down_proj(nn.gelu_approx(mlp.gate_proj(x)) * mlp.up_proj(x)),
+    "gpt_neox": lambda mlp, _, x: mlp.dense_4h_to_h(nn.gelu(mlp.dense_h_to_4h(x))),
+    **dict.fromkeys(("gpt_bigcode", "starcoder2"), lambda mlp, _, x: mlp.c_proj(nn.gelu_approx(mlp.c_fc(x)))),
 }
 """mlx-lm has the exact GELU where these were trained with the tanh approximation, or the reverse."""
 
@@ -112,7 +105,7 @@ def _mix_experts(moe: Any, x: mx.array, experts: mx.array, weights: mx.array) ->
     return (outputs * weights[..., None]).sum(axis=-2).astype(outputs.dtype)
 
 
-def _route_with_bias(moe: Any, x: mx.array) -> Any:
+def _route_with_bias(moe: Any, _inner: patches.Method, x: mx.array) -> Any:
     """Select ERNIE's experts with their load-balancing bias, which mlx-lm discards."""
     probs = moe.gate_act(moe.gate(x).astype(mx.float32))
     experts = _top_k(probs + moe.e_score_correction_bias, moe.k)
@@ -121,14 +114,14 @@ def _route_with_bias(moe: Any, x: mx.array) -> Any:
     return routed if moe.shared_experts is None else routed + moe.shared_experts(x)
 
 
-def _route_unnormalized(moe: Any, x: mx.array) -> mx.array:
+def _route_unnormalized(moe: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     """Weight Jamba's experts by a softmax over all of them, not over the selected ones."""
     probs = mx.softmax(moe.router(x), axis=-1, precise=True)
     experts = _top_k(probs, moe.num_experts_per_tok)
     return _mix_experts(moe, x, experts, mx.take_along_axis(probs, experts, axis=-1))
 
 
-def _route_sparse_mixer(moe: Any, x: mx.array) -> mx.array:
+def _route_sparse_mixer(moe: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     """Pick two experts in turn, each weighted only against its near ties (SparseMixer, arXiv:2409.12136)."""
     scores = moe.gate(x).astype(mx.float32)
     remaining, experts, weights = scores, [], []
@@ -163,6 +156,6 @@ def _share_indexers(layers: list[Any], indexer_types: list[str]) -> None:
             _override_forward(layer.self_attn.indexer, _select_and_share, selection=selection)
 
 
-def _select_and_share(indexer: Any, *args: Any, **kwargs: Any) -> Any:
-    indexer.selection.indices = indexer.original_forward(*args, **kwargs)
+def _select_and_share(indexer: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> Any:
+    indexer.selection.indices = inner(*args, **kwargs)
     return indexer.selection.indices

@@ -1,6 +1,5 @@
 """Attention for the layers that MLX's own operation cannot express: latent attention and soft caps."""
 
-from functools import cache
 from typing import Any
 
 import mlx.core as mx
@@ -41,17 +40,11 @@ def install_capped_attention(model: Any) -> None:
     """Switch attention modules with a soft cap to the kernels. MLX has no such operation, so they store all scores."""
     for module in model.modules():
         if set(module) == _CAPPED_MEMBERS and getattr(module, "attn_logit_softcapping", None):
-            patches.replace_class(module, _create_capped_subclass(module.__class__))
+            # A correction that adds a sliding window must still run first.
+            patches.override_method(module, "__call__", _forward_capped, innermost=True)
 
 
-@cache
-def _create_capped_subclass(module_type: Any) -> type:
-    # A correction that adds a sliding window wraps the method.
-    name = "original_forward" if hasattr(module_type, "original_forward") else "__call__"
-    return type(module_type.__name__, (module_type,), {name: _forward_capped})
-
-
-def _forward_capped(self: Any, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
+def _forward_capped(self: Any, _inner: patches.Method, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
     queries, keys, values = (
         projection(x).reshape(*x.shape[:2], -1, self.head_dim).swapaxes(1, 2)
         for projection in (self.q_proj, self.k_proj, self.v_proj)

@@ -41,8 +41,8 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
         if int8 and users[matrix.bases[0]] == 1:
             matrix.interleave(module)
         module.cpu_matmul = ModuleMatmul(matrix, fuser)
-        module_type: Any = type(module)
-        patches.replace_class(module, _create_kernel_subclass(module_type))
+        for name, override in _method_overrides()[type(module)].items():
+            patches.override_method(module, name, override)
     if precompile and cores > 1:  # Compile in the background, ahead of the first request.
         threading.Thread(target=precompile_kernels, args=[matrices], daemon=True).start()
     return bool(supported)
@@ -105,26 +105,28 @@ class ModuleMatmul:
         return mx.array(self.matrix.dequantize_rows(np.asarray(indices).reshape(-1)).reshape(*indices.shape, -1))
 
 
-def _linear_forward(self: Any, x: mx.array) -> mx.array:
+def _linear_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     out: mx.array = self.cpu_matmul(x)
     return out + self.bias if "bias" in self else out
 
 
-def _row_parallel_forward(self: Any, x: mx.array) -> mx.array:
+def _row_parallel_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     """Apply a linear layer whose input dimension is sharded, summing the partial results across ranks."""
     out = mx.distributed.all_sum(self.cpu_matmul(x), group=self.group)
     return out + self.bias if "bias" in self else out
 
 
-def _experts_forward(self: Any, x: mx.array, indices: mx.array, sorted_indices: bool = False) -> mx.array:
+def _experts_forward(
+    self: Any, _inner: patches.Method, x: mx.array, indices: mx.array, sorted_indices: bool = False
+) -> mx.array:
     out: mx.array = self.cpu_matmul.gather_matmul(x, indices)
     return out + mx.expand_dims(self.bias[indices], -2) if "bias" in self else out
 
 
-def _heads_forward(self: Any, x: mx.array, transpose: bool = True) -> mx.array:
+def _heads_forward(self: Any, inner: patches.Method, x: mx.array, transpose: bool = True) -> mx.array:
     """Apply latent attention's matrix per head to x [B, H or 1, L, I], treating each head as an expert."""
     if not transpose:
-        out: mx.array = self.reference_forward(x, transpose)
+        out: mx.array = inner(x, transpose)
         return out
     (batch_size, _, length, _), n_heads = x.shape, self.cpu_matmul.matrix.experts
     heads = mx.broadcast_to(mx.arange(n_heads, dtype=mx.uint32), (batch_size, length, n_heads))
@@ -132,14 +134,21 @@ def _heads_forward(self: Any, x: mx.array, transpose: bool = True) -> mx.array:
     return out.squeeze(-2).swapaxes(1, 2)
 
 
+def _embedding_forward(self: Any, _inner: patches.Method, indices: mx.array) -> mx.array:
+    out: mx.array = self.cpu_matmul.gather_rows(indices)
+    return out
+
+
+def _tied_head_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:
+    out: mx.array = self.cpu_matmul(x)
+    return out
+
+
 @cache
-def _method_overrides() -> dict[type, dict[str, Any]]:
+def _method_overrides() -> dict[type, dict[str, patches.Override]]:
     """Return the replacement methods for each supported module class."""
     switch_layers, mla = import_model_module("switch_layers"), import_model_module("mla")
-    embedding_methods = {
-        "__call__": lambda self, indices: self.cpu_matmul.gather_rows(indices),
-        "as_linear": lambda self, x: self.cpu_matmul(x),
-    }
+    embedding_methods: dict[str, patches.Override] = {"__call__": _embedding_forward, "as_linear": _tied_head_forward}
     return {
         module_type: methods
         for module_types, methods in (
@@ -151,9 +160,3 @@ def _method_overrides() -> dict[type, dict[str, Any]]:
         )
         for module_type in module_types
     }
-
-
-@cache
-def _create_kernel_subclass(module_type: type) -> type:
-    methods = {**_method_overrides()[module_type], "reference_forward": module_type.__call__}
-    return type(module_type.__name__, (module_type,), methods)

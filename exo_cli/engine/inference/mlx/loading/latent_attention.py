@@ -4,7 +4,7 @@ For more than one position, mlx-lm expands the whole latent cache into keys and 
 instead maps the queries into the latent space and the results out of it, so its cost follows the new positions.
 """
 
-from functools import cache
+import inspect
 from typing import Any
 
 import mlx.core as mx
@@ -20,23 +20,19 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
     for module in model.modules():
         # A variant with other members, such as an output gate, keeps its own code.
         if _MEMBERS <= set(module) <= _MEMBERS | _OPTIONAL_MEMBERS and hasattr(module, "q_head_dim"):
-            patches.replace_class(module, _create_subclass(module.__class__, has_kernels))
+            # Families order the arguments after the input differently.
+            argument_names = list(inspect.signature(module.__call__).parameters)[1:]
+            vars(module).update(argument_names=argument_names, has_kernels=has_kernels)
+            patches.override_method(module, "__call__", _select_form)
 
 
-@cache
-def _create_subclass(module_type: Any, has_kernels: bool) -> type:
-    code = module_type.__call__.__code__
-    names = code.co_varnames[2 : code.co_argcount]
-
-    def forward(self: Any, x: mx.array, *args: Any, **kwargs: Any) -> Any:
-        arguments = {**dict(zip(names, args, strict=False)), **kwargs}
-        # For one position, mlx-lm's sparse attention reads only the selected keys.
-        uses_kernels = has_kernels and (x.shape[1] > 1 or not hasattr(self, "indexer"))
-        if uses_kernels or _is_absorbed_cheaper(self, x.shape[1], arguments.get("cache")):
-            return _forward(self, x, has_kernels, **arguments)
-        return module_type.__call__(self, x, **arguments)
-
-    return type(module_type.__name__, (module_type,), {"__call__": forward})
+def _select_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
+    arguments = dict(zip(self.argument_names, args, strict=False)) | kwargs
+    # For one position, mlx-lm's sparse attention reads only the selected keys.
+    uses_kernels = self.has_kernels and (x.shape[1] > 1 or not hasattr(self, "indexer"))
+    if uses_kernels or _is_absorbed_cheaper(self, x.shape[1], arguments.get("cache")):
+        return _forward_absorbed(self, x, **arguments)
+    return inner(x, **arguments)
 
 
 def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
@@ -46,9 +42,7 @@ def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
     return length > 1 and length * rank * (expanded + 2 * kv_len) < kv_len * expanded * (rank + length)
 
 
-def _forward(
-    module: Any, x: mx.array, has_kernels: bool, mask: Any = None, cache: Any = None, attn_scale: Any = None
-) -> Any:
+def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = None, attn_scale: Any = None) -> Any:
     batch_size, length, _ = x.shape
     compressed_queries = module.q_a_layernorm(module.q_a_proj(x)) if "q_a_proj" in module else None
     queries = module.q_proj(x) if compressed_queries is None else module.q_b_proj(compressed_queries)
@@ -66,7 +60,7 @@ def _forward(
         offset = 0 if cache is None else cache.offset
         rope_queries, rope_keys = module.rope(rope_queries, offset), module.rope(rope_keys, offset)
     queries, latents = module.embed_q(queries), module.kv_a_layernorm(latents)
-    if has_kernels:
+    if module.has_kernels:
         from exo_cli.engine.inference.mlx.cpu.attention_layers import attend
 
         queries = mx.concatenate([queries, rope_queries], axis=-1)

@@ -18,7 +18,7 @@ from exo_cli.engine.core.models.weight_files import LAYER_PATTERN, is_unused_wei
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory
 from exo_cli.engine.inference.mlx.loading.partial_reads import take_ranges
-from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_update, attach_update, is_adaptable
+from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_updates, attach_update, is_adaptable
 from exo_cli.engine.inference.mlx.lora.weights import StoredUpdate, convert_layer, pad_rank, pair_factors, weight_shape
 from exo_cli.engine.inference.mlx.parallel.tensor_slicing import Cut
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
@@ -78,15 +78,17 @@ class Adapter:
         """Add the updates to the loaded model, and count them in `size_bytes`."""
         modules, parts = dict(model.named_modules()), get_model_parts(model)
         embedding = getattr(parts.backbone, parts.architecture.embedding_name)
-        if _UNTIED_HEAD in parts.backbone:
-            embedding.as_linear = parts.backbone[_UNTIED_HEAD].as_linear
         while self._updates:
             path, update = self._updates.popitem()
             attach_update(modules[path], update := _materialize(update))
             self.size_bytes += update.a.nbytes + update.b.nbytes
-        while self._tied_head_updates:
-            attach_head_update(embedding, update := _materialize(self._tied_head_updates.pop()))
-            self.size_bytes += update.a.nbytes + update.b.nbytes
+        head = parts.backbone.get(_UNTIED_HEAD, embedding)
+        if head_updates := [_materialize(update) for update in self._tied_head_updates]:
+            self._tied_head_updates.clear()
+            attach_head_updates(head, head_updates)
+            self.size_bytes += sum(update.a.nbytes + update.b.nbytes for update in head_updates)
+        if head is not embedding:
+            embedding.as_linear = head.as_linear
         mx.clear_cache()
 
     def _match_tensors(self, model: Any) -> None:

@@ -1,7 +1,6 @@
 """Add a low-rank update to a loaded module, whether it is quantized, sharded or on the CPU kernels."""
 
 from dataclasses import dataclass
-from functools import cache
 from typing import Any
 
 import mlx.core as mx
@@ -36,24 +35,24 @@ def is_adaptable(module: Any) -> bool:
 def attach_update(module: Any, update: LowRankUpdate) -> None:
     """Make calls to a module include `update`."""
     module.lora = update
-    patches.replace_class(module, _create_adapted_subclass(module.__class__))
+    patches.override_method(module, "__call__", _select_forward(type(module)))
 
 
-def attach_head_update(embedding: Any, update: LowRankUpdate) -> None:
-    """Add `update` to an embedding where it serves as the LM head."""
-    as_linear = embedding.as_linear
-    embedding.as_linear = lambda x: _add(as_linear(x), update(x))
+def attach_head_updates(embedding: Any, updates: list[LowRankUpdate]) -> None:
+    """Add `updates` to an embedding where it serves as the LM head."""
+    vars(embedding)["head_updates"] = updates  # MLX would take a list for parameters.
+    patches.override_method(embedding, "as_linear", _tied_head_forward)
 
 
 def _add(out: mx.array, delta: mx.array) -> mx.array:
     return out + delta.astype(out.dtype)
 
 
-def _linear_forward(self: Any, x: mx.array) -> mx.array:
-    return _add(self.unadapted(x), self.lora(x))
+def _linear_forward(self: Any, inner: patches.Method, x: mx.array) -> mx.array:
+    return _add(inner(x), self.lora(x))
 
 
-def _row_parallel_forward(self: Any, x: mx.array) -> mx.array:
+def _row_parallel_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     """Add this rank's part of the update before the all-reduce, so that the update needs none of its own."""
     if hasattr(self, "cpu_matmul"):
         out = self.cpu_matmul(x)
@@ -66,18 +65,27 @@ def _row_parallel_forward(self: Any, x: mx.array) -> mx.array:
     return total + self.bias if "bias" in self else total
 
 
-def _experts_forward(self: Any, x: mx.array, indices: mx.array, sorted_indices: bool = False) -> mx.array:
+def _experts_forward(
+    self: Any, inner: patches.Method, x: mx.array, indices: mx.array, sorted_indices: bool = False
+) -> mx.array:
     hidden = mx.gather_mm(x.astype(mx.float32), self.lora.a.swapaxes(-1, -2), rhs_indices=indices)
     delta = mx.gather_mm(hidden, self.lora.b.swapaxes(-1, -2), rhs_indices=indices)
-    return _add(self.unadapted(x, indices, sorted_indices=sorted_indices), delta)
+    return _add(inner(x, indices, sorted_indices=sorted_indices), delta)
 
 
-def _heads_forward(self: Any, x: mx.array, transpose: bool = True) -> mx.array:
-    return _add(self.unadapted(x, transpose), self.lora(x) if transpose else x @ self.lora.b @ self.lora.a)
+def _heads_forward(self: Any, inner: patches.Method, x: mx.array, transpose: bool = True) -> mx.array:
+    return _add(inner(x, transpose), self.lora(x) if transpose else x @ self.lora.b @ self.lora.a)
 
 
-def _embedding_forward(self: Any, tokens: mx.array) -> mx.array:
-    return _add(self.unadapted(tokens), self.lora.b[tokens] @ self.lora.a)
+def _embedding_forward(self: Any, inner: patches.Method, tokens: mx.array) -> mx.array:
+    return _add(inner(tokens), self.lora.b[tokens] @ self.lora.a)
+
+
+def _tied_head_forward(self: Any, inner: patches.Method, x: mx.array) -> mx.array:
+    out: mx.array = inner(x)
+    for update in self.head_updates:
+        out = _add(out, update(x))
+    return out
 
 
 def _select_forward(module_type: type) -> Any:
@@ -90,9 +98,3 @@ def _select_forward(module_type: type) -> Any:
         (nn.Embedding, nn.QuantizedEmbedding): _embedding_forward,
     }
     return next((forward for types, forward in forwards.items() if issubclass(module_type, types)), None)
-
-
-@cache
-def _create_adapted_subclass(module_type: Any) -> type:
-    methods = {"__call__": _select_forward(module_type), "unadapted": module_type.__call__}
-    return type(module_type.__name__, (module_type,), methods)

@@ -6,7 +6,6 @@ names that mlx-lm's architectures have in common, and an all-reduce sums the par
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
 from typing import Any
 
 import mlx.core as mx
@@ -59,7 +58,7 @@ def slice_layer(layer: Any, rank: int, shares: Sequence[int], group: Any) -> Non
             patches.replace_class(output, row_parallel)
             output.group = group
         elif blocks:  # Routed and shared experts need only one all-reduce between them.
-            patches.replace_class(child, _create_reducing_subclass(child.__class__))
+            patches.override_method(child, "__call__", _forward_and_reduce)
             child.all_reduce_group = group
             for block in blocks:
                 if rank and "bias" in block.down_proj:
@@ -151,12 +150,8 @@ def _cut_module(module: Any, cut: Cut) -> None:
             slice_parameter(module, name, axis, [_scale(part, cut.size, size) for part in cut.ranges])
 
 
-@cache
-def _create_reducing_subclass(module_type: Any) -> type:
-    def forward(self: Any, *args: Any, **kwargs: Any) -> mx.array:
-        return mx.distributed.all_sum(module_type.__call__(self, *args, **kwargs), group=self.all_reduce_group)
-
-    return type(module_type.__name__, (module_type,), {"__call__": forward})
+def _forward_and_reduce(self: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> mx.array:
+    return mx.distributed.all_sum(inner(*args, **kwargs), group=self.all_reduce_group)
 
 
 class _SlicedRMSNorm(nn.Module):  # type: ignore[misc]  # mlx.nn is untyped

@@ -7,11 +7,11 @@ one raises an exception, and keeps the ordinary path.
 import copy
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cache
 from typing import Any, NamedTuple
 
 import mlx.core as mx
 
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import set_states
 from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
@@ -81,19 +81,16 @@ class TracedKVCache:
 
 def create_recurrent_stand_in(real: Any, states: list[mx.array | None], on_store: Callable[[Any], None]) -> Any:
     """Return a copy of an `ArraysCache` that holds `states`, and reports each array that the model stores in it."""
-    stand_in: Any = object.__new__(_create_reporting_subclass(real.__class__))
+    stand_in: Any = object.__new__(type(real))
     vars(stand_in).update(vars(real), on_store=on_store)
+    patches.override_method(stand_in, "__setitem__", _report_and_store)
     set_states(stand_in, states)
     return stand_in
 
 
-@cache
-def _create_reporting_subclass(cache_type: Any) -> type:
-    def store(self: Any, index: int, state: Any) -> None:
-        self.on_store(state)
-        cache_type.__setitem__(self, index, state)
-
-    return type(cache_type.__name__, (cache_type,), {"__setitem__": store})
+def _report_and_store(self: Any, inner: patches.Method, index: int, state: Any) -> None:
+    self.on_store(state)
+    inner(index, state)
 
 
 def replace_leaves(caches: PromptCache, leaves: Iterator[Any]) -> PromptCache:
