@@ -22,43 +22,70 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
     Evictions and expiry are not carried over: the other side may have been using the model. `is_running`
     means that `local` is from this run of the node, so that its runners still exist.
     """
-    ours, theirs = _active_placements(local), _active_placements(snapshot)
-    # Once the master has dropped tombstones, a placement unknown to it may be an old one that it has forgotten.
-    oldest = next(iter(snapshot.ended_placements)) if len(snapshot.ended_placements) >= MAX_ENDED_PLACEMENTS else None
-    deleted = tuple(
+    deleted = _find_missing_deletions(local, snapshot)
+    missing, duplicates = _find_missing_placements(local, snapshot)
+    kept = _find_kept_instances(local, snapshot, missing) if is_running else []
+    # A `--no-reschedule` placement is never restored, although its instance may be kept.
+    restored = tuple(instance for instance in missing if instance not in kept and not _is_pinned(instance))
+    if not (deleted or restored or duplicates or kept):
+        return None
+    serving = tuple(PlacementRestored(instance=item, incarnations=local.incarnations_of(item)) for item in kept)
+    return MergePlacements(deleted=tuple(deleted), restored=restored, duplicates=tuple(duplicates), serving=serving)
+
+
+def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
+    """Return the IDs of the placements that a user deleted in `local` and that have not ended in the snapshot."""
+    active = _active_placements(snapshot)
+    has_all_tombstones = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
+    return [
         placement_id
         for placement_id, reason in local.ended_placements.items()
         if reason is DeleteReason.REQUESTED
-        and (placement_id in theirs or (oldest is None and placement_id not in snapshot.ended_placements))
-    )
-    # A strict cluster acknowledges nothing on the losing side.
-    may_restore = not snapshot.is_strict and (oldest is None or oldest in local.ended_placements)
-    unmatched = Counter(instance.served_card.model_id for key, instance in theirs.items() if _is_unknown(local, key))
-    restored, duplicates = list[Instance](), list[str]()
-    for placement_id, instance in ours.items():
-        if may_restore and instance.placement and instance.placement.reschedule and _is_unknown(snapshot, placement_id):
-            if unmatched[instance.served_card.model_id]:
-                unmatched[instance.served_card.model_id] -= 1
-                duplicates.append(placement_id)
-            else:
-                restored.append(instance)
-    # A `--no-reschedule` placement is never restored, but its instance is kept unless the model was placed again.
-    pinned = [item for item in ours.values() if _is_pinned(item) and not unmatched[item.served_card.model_id]]
-    kept = [
-        instance
-        for placement_id, instance in ours.items()
-        if is_running
-        and (placement_id in theirs or instance in restored or (may_restore and instance in pinned))
-        and _should_keep(local, snapshot, instance)
+        and (placement_id in active or (has_all_tombstones and placement_id not in snapshot.ended_placements))
     ]
-    if not (deleted or restored or duplicates or kept):
-        return None
-    return MergePlacements(
-        deleted=deleted,
-        restored=tuple(instance for instance in restored if instance not in kept),
-        duplicates=tuple(duplicates),
-        serving=tuple(PlacementRestored(instance=item, incarnations=local.incarnations_of(item)) for item in kept),
-    )
+
+
+def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instance], list[str]]:
+    """Return the instances of the placements to carry over, and the IDs of those that the winning side duplicated.
+
+    Each new placement of the winning side replaces one local placement of the same model.
+    """
+    if not _may_restore(local, snapshot):
+        return [], []
+    ours, theirs = _active_placements(local), _active_placements(snapshot)
+    unmatched = Counter(instance.served_card.model_id for key, instance in theirs.items() if _is_unknown(local, key))
+    missing, duplicates = list[Instance](), list[str]()
+    for placement_id, instance in ours.items():
+        if instance.placement is None or _is_pinned(instance) or not _is_unknown(snapshot, placement_id):
+            continue
+        if unmatched[instance.served_card.model_id]:
+            unmatched[instance.served_card.model_id] -= 1
+            duplicates.append(placement_id)
+        else:
+            missing.append(instance)
+    missing += [item for item in ours.values() if _is_pinned(item) and not unmatched[item.served_card.model_id]]
+    return missing, duplicates
+
+
+def _may_restore(local: State, snapshot: State) -> bool:
+    """Return whether a placement that the snapshot does not know can be taken for a new one."""
+    if snapshot.is_strict:
+        return False  # A strict cluster acknowledges nothing on the losing side.
+    if len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS:
+        return True
+    # Once the master has dropped tombstones, a placement unknown to it may be an old one that it has forgotten.
+    oldest_tombstone = next(iter(snapshot.ended_placements))
+    return oldest_tombstone in local.ended_placements
+
+
+def _find_kept_instances(local: State, snapshot: State, missing: list[Instance]) -> list[Instance]:
+    """Return the instances that keep serving, among those whose placement the snapshot has or is `missing`."""
+    active = _active_placements(snapshot)
+    return [
+        instance
+        for placement_id, instance in _active_placements(local).items()
+        if (placement_id in active or instance in missing) and _should_keep(local, snapshot, instance)
+    ]
 
 
 def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:

@@ -129,30 +129,48 @@ class MigrationPolicy:
     def _select(
         self, state: State, suspects: Collection[str], min_context: int, *, is_settled: bool, may_pause: bool
     ) -> Resume | Wait | Abort:
+        """Resume on the equivalent instances that are ready, or else wait for an instance or a pending placement."""
         blockers = {
             instance_id: self._find_blocker(state, instance, suspects, is_settled=is_settled)
             for instance_id, instance in state.instances.items()
             if self._is_equivalent(instance, min_context) and instance_status(state, instance)[0] != "failed"
         }
-        pending = [
-            item for item in state.pending_placements.values() if self._is_equivalent(item.instance, min_context)
-        ]
-        is_quarantined = self.cause == "runner_failed" or self._crashes > 0
-        own = {key for key in blockers if state.instances[key].placement_id == self._crashed_placement}
-        if is_quarantined and sum(not blockers[key] for key in blockers.keys() - own) < 2:
-            blockers = {key: blocker for key, blocker in blockers.items() if key in own}
+        if self._is_quarantined:
+            blockers = self._apply_quarantine(state, blockers)
+        if not blockers:
+            return self._wait_for_placement(state, min_context, may_pause=may_pause)
         if ready := [state.instances[key] for key, blocker in blockers.items() if not blocker]:
             full_length = [instance for instance in ready if instance.context_tokens >= self.instance.context_tokens]
             return Resume(tuple(full_length or ready))
-        if blockers:
-            instance_id, blocker = next(iter(blockers.items()))
-            return Wait(f"waiting for {instance_id}: {blocker}")
+        instance_id, blocker = next(iter(blockers.items()))
+        return Wait(f"waiting for {instance_id}: {blocker}")
+
+    @property
+    def _is_quarantined(self) -> bool:
+        """Whether the request was in a runner that crashed."""
+        return self.cause == "runner_failed" or self._crashes > 0
+
+    def _apply_quarantine(self, state: State, blockers: dict[str, str]) -> dict[str, str]:
+        """Keep only the instances of the placement that crashed, unless two other replicas are ready."""
+        own = {
+            instance_id: blocker
+            for instance_id, blocker in blockers.items()
+            if state.instances[instance_id].placement_id == self._crashed_placement
+        }
+        other_ready = [key for key, blocker in blockers.items() if key not in own and not blocker]
+        return blockers if len(other_ready) >= 2 else own
+
+    def _wait_for_placement(self, state: State, min_context: int, *, may_pause: bool) -> Wait | Abort:
+        """Wait for an equivalent placement that is being rescheduled or is paused. Abort if there is none."""
+        pending = [
+            item for item in state.pending_placements.values() if self._is_equivalent(item.instance, min_context)
+        ]
         if any(item.reason is PendingReason.RESCHEDULING for item in pending):
             return Wait(f"rescheduling {self.instance.served_card.model_id}")
         if may_pause and (paused := next((item for item in pending if item.is_paused), None)):
             return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
-        return Abort(reason, is_unplaced=not is_quarantined and self.instance.instance_id not in state.instances)
+        return Abort(reason, is_unplaced=not self._is_quarantined and self.instance.instance_id not in state.instances)
 
     def _is_equivalent(self, instance: Instance, min_context: int) -> bool:
         """Return whether an instance reads this request's tokens in the same way."""
