@@ -185,11 +185,7 @@ class Follower:
         if isinstance(request_body, VoteRequest | AddressUpdate):  # their failure does not affect the master link
             return body if isinstance(body, VoteResponse) else None
         if request and isinstance(request_body, Hello) and not isinstance(body, Welcome):
-            self.link.last_rejection = body.reason if isinstance(body, ErrorResponse) else ""
-            if request.address not in self.lost_addresses and (
-                not isinstance(body, ErrorResponse) or body.code != "duplicate_id"
-            ):
-                self.record_peer_error(request.address, self.link.last_rejection or error, effects)
+            self._record_failed_hello(request.address, body, error, effects)
             return body
         if body is None or isinstance(body, ErrorResponse):
             self.delay_submit(now)
@@ -201,6 +197,13 @@ class Follower:
         if isinstance(body, LogTail):
             return self._handle_tail(body, effects)
         return body if isinstance(body, Welcome | Snapshot | SubmitResponse) else None
+
+    def _record_failed_hello(self, address: str, response: Message | None, error: str, effects: Effects) -> None:
+        """Record why a peer sent no `Welcome`: its rejection, or else the transport's `error`."""
+        self.link.last_rejection = response.reason if isinstance(response, ErrorResponse) else ""
+        is_duplicate_id = isinstance(response, ErrorResponse) and response.code == "duplicate_id"
+        if address not in self.lost_addresses and not is_duplicate_id:
+            self.record_peer_error(address, self.link.last_rejection or error, effects)
 
     def _handle_tail(self, tail: LogTail, effects: Effects) -> LogTail | None:
         self.link.head = max(self.link.head, tail.head)

@@ -13,6 +13,7 @@ from exo_cli.engine.core.consensus.effects import (
     Subscribe,
 )
 from exo_cli.engine.core.consensus.election import Election
+from exo_cli.engine.core.consensus.follower import MasterLink
 from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.proposals import PendingProposals
@@ -360,38 +361,55 @@ class PeerRequestHandler:
     def _handle_hello(
         self, request: RequestReceived, hello: Hello, now: Now, effects: Effects
     ) -> Welcome | ErrorResponse:
-        context, source = self._context, request.envelope.source
-        link = context.follower.link
+        """Tell a node which master to follow, or why it cannot join yet."""
+        context, envelope = self._context, request.envelope
         if rejection := self._identity.check_duplicate_id(request, hello, now):
             effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": rejection.reason}))
             return rejection
-        if context.is_master and request.envelope.cluster == context.cluster_id:
-            self._election.resolve_master_conflict(source, hello, now, effects)
-        has_master = self._election.has_master(now.seconds)
-        is_new = not link.master_address or not context.state.cluster_id
-        master_unknown = not context.is_master and (is_new or link.phase == "seeking" or not has_master)
-        if master_unknown or (context.is_master and context.state.term != context.log.term):
-            details: dict[str, object] = {
-                "seeks": master_unknown and context.can_bootstrap,
-                "fresh": context.state.index < 0,
-            }
-            details["expects"] = context.state.master
-            if context.protocol_version >= 2 and request.envelope.cluster == context.state.cluster_id != "":
+        # Stepping down replaces the link. The response uses the earlier one, as recordings expect.
+        link = context.follower.link
+        if context.is_master and envelope.cluster == context.cluster_id:
+            self._election.resolve_master_conflict(envelope.source, hello, now, effects)
+        if not self._has_established_master(link, now):
+            if context.protocol_version >= 2 and envelope.cluster == context.state.cluster_id != "":
                 # The sender may have restarted at a new address, and an election may need its vote.
                 effects.messages.append(Subscribe(hello.address, "gossip"))
-            return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)
-        is_other_cluster_master = request.envelope.cluster != context.cluster_id and hello.leads > 0
+            return self._build_no_master_error()
+        is_other_cluster_master = envelope.cluster != context.cluster_id and hello.leads > 0
         if is_other_cluster_master:
             self._merger.probe_other_master(hello.address)
-        else:
-            effects.messages.append(Subscribe(hello.address, "gossip"))
+            return self._build_welcome(link, envelope.source, stays=not self._merger.can_merge_with(hello.address))
+        effects.messages.append(Subscribe(hello.address, "gossip"))
+        if context.is_master:
+            context.membership.record_contact(envelope.source, envelope.incarnation, hello.address, now.seconds)
+        return self._build_welcome(link, envelope.source, stays=False)
+
+    def _has_established_master(self, link: MasterLink, now: Now) -> bool:
+        """Return whether this node follows a live master, or is the master and has logged a record of its term."""
+        context = self._context
+        if context.is_master:
+            return context.state.term == context.log.term
+        is_new = not link.master_address or not context.state.cluster_id
+        return not is_new and link.phase != "seeking" and self._election.has_master(now.seconds)
+
+    def _build_no_master_error(self) -> ErrorResponse:
+        """Build the rejection from whose details the sender decides which node bootstraps the cluster."""
+        context = self._context
+        details: dict[str, object] = {
+            "seeks": not context.is_master and context.can_bootstrap,
+            "fresh": context.state.index < 0,
+            "expects": context.state.master,
+        }
+        return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)
+
+    def _build_welcome(self, link: MasterLink, recipient_id: str, *, stays: bool) -> Welcome:
+        """Describe the cluster. `stays` tells another cluster's master that this one will not merge into it."""
+        context = self._context
         peers = {
             node_id: node.facts.addresses[0]
             for node_id, node in context.state.nodes.items()
-            if node.facts.addresses and node_id != source
+            if node.facts.addresses and node_id != recipient_id
         }
-        if context.is_master and not is_other_cluster_master:
-            context.membership.record_contact(source, request.envelope.incarnation, hello.address, now.seconds)
         members = context.state.nodes.items() if context.protocol_version >= 4 else ()
         endpoints = {node_id: node.facts.all_addresses for node_id, node in members if len(node.facts.endpoints) > 1}
         return Welcome(
@@ -402,5 +420,5 @@ class PeerRequestHandler:
             head=context.state.index,
             peers=peers,
             endpoints=endpoints or None,
-            stays=(not self._merger.can_merge_with(hello.address) or None) if is_other_cluster_master else None,
+            stays=stays or None,
         )
