@@ -11,6 +11,7 @@ import sys
 TYPE_CHECKING = False  # importing typing would slow down completion
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Any
 
 _SAFE_CHARS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-:/@+=,%.")
 TIMEOUT_SECONDS = 0.08
@@ -21,6 +22,8 @@ _SUGGESTED_VALUES = {"engine": ("auto", "mlx", "llamacpp"), "keep-alive": ("fore
 """Values for options that accept others too, such as plugin engines."""
 
 Candidates = list[tuple[str, str]]
+ValueKind = str | tuple[str, ...] | list[str]
+"""A type name, a tuple of choices, or a list of choices that may be joined by commas."""
 
 
 def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) -> int:
@@ -68,50 +71,85 @@ def _parse_request(argv: list[str]) -> tuple[str, list[str], str, str]:
     return shell, rest[:-1], rest[-1] if rest else "", ""
 
 
+class _ParsedWords:
+    """What the complete words of a command line imply for the next one. A dataclass would be slow to import.
+
+    Attributes:
+        command: The command table's entry for the innermost subcommand.
+        n_arguments: The number of positional arguments that it has been given.
+        value_kind: The kind of value that the last word expects, if that is an option.
+        options_ended: Whether `--` has been given.
+    """
+
+    def __init__(self, root: "dict[str, Any]", words: list[str]) -> None:
+        self.command = root
+        self.n_arguments = 0
+        self.value_kind: ValueKind | None = None
+        self.options_ended = False
+        for word in words:
+            self._consume(word)
+
+    def _consume(self, word: str) -> None:
+        if self.value_kind is not None:
+            self.value_kind = None
+        elif self.options_ended:
+            self.n_arguments += 1
+        elif word == "--":
+            self.options_ended = True
+        elif word.startswith("-") and len(word) > 1:
+            self.value_kind = None if "=" in word else self.option_kind(word)
+        elif word in self.command["commands"]:
+            self.command, self.n_arguments = self.command["commands"][word], 0
+        else:
+            self.n_arguments += 1
+
+    def option_kind(self, name: str) -> ValueKind | None:
+        """Return the kind of an option's value, or None for a flag or an unknown option."""
+        options: dict[str, tuple[str, ValueKind | None]] = self.command["options"]
+        return options[name][1] if name in options else None
+
+
 def find_candidates(
     words: list[str], current: str, plugins: "Callable[[], Candidates]"
 ) -> "tuple[Candidates | None, str]":
     """Return the candidates for `current` (None for file names) and the prefix to put before each."""
     from exo_cli.completion.command_table import PLUGINS, TABLE
 
-    node = TABLE
-    pending, position, options_ended, at_root = None, 0, False, True
-    for word in words:
-        if pending is not None:
-            pending = None
-        elif options_ended:
-            position += 1
-        elif word == "--":
-            options_ended = True
-        elif word.startswith("-") and len(word) > 1:
-            name, equals, _ = word.partition("=")
-            kind = node["options"].get(name, ("", None))[1]
-            pending = kind if kind is not None and not equals else None
-        elif word in node["commands"]:
-            node, position, at_root = node["commands"][word], 0, False
-        else:
-            position += 1
-    prefix = ""
-    if pending is None and current.startswith("--") and "=" in current and not options_ended:
-        name, _, rest = current.partition("=")
-        pending = node["options"].get(name, ("", None))[1]
-        if pending is not None:
-            prefix, current = name + "=", rest
-    if pending is not None:
-        if isinstance(pending, list) or pending in {"nodes", "layers"}:  # comma-separated values
-            completed, comma, current = current.rpartition(",")
-            prefix += completed + comma
-        matches = _complete_value(pending, current)
-    elif current.startswith("-") and not options_ended:
-        matches = [
-            (name, text) for name, (text, _) in node["options"].items() if name.startswith("--") or current == "-"
-        ]
-    elif node["commands"] and not position and not options_ended:
-        matches = [(name, child["help"]) for name, child in node["commands"].items() if name not in PLUGINS]
-        matches += plugins() if at_root else []
-    else:
-        matches = _complete_argument(node["arguments"], position, current)
-    return None if matches is None else [candidate for candidate in matches if candidate[0].startswith(current)], prefix
+    parsed = _ParsedWords(TABLE, words)
+    command = parsed.command
+    if parsed.value_kind is not None:
+        return _complete_option_value(parsed.value_kind, current)
+    if current.startswith("-") and not parsed.options_ended:
+        name, equals, value = current.partition("=")
+        if equals and name.startswith("--") and (kind := parsed.option_kind(name)) is not None:
+            return _complete_option_value(kind, value, prefix=f"{name}=")
+        return _complete_option_name(command, current), ""
+    if command["commands"] and not parsed.n_arguments and not parsed.options_ended:
+        subcommands = [(name, child["help"]) for name, child in command["commands"].items() if name not in PLUGINS]
+        if command is TABLE:
+            subcommands += plugins()
+        return _filter_by_prefix(subcommands, current), ""
+    return _filter_by_prefix(_complete_argument(command["arguments"], parsed.n_arguments, current), current), ""
+
+
+def _filter_by_prefix(candidates: Candidates | None, prefix: str) -> Candidates | None:
+    return None if candidates is None else [candidate for candidate in candidates if candidate[0].startswith(prefix)]
+
+
+def _complete_option_name(command: "dict[str, Any]", current: str) -> Candidates | None:
+    """Return the options that start with `current`. Short options are offered only after a lone dash."""
+    options = [
+        (name, text) for name, (text, _) in command["options"].items() if name.startswith("--") or current == "-"
+    ]
+    return _filter_by_prefix(options, current)
+
+
+def _complete_option_value(kind: ValueKind, current: str, prefix: str = "") -> tuple[Candidates | None, str]:
+    """Return the candidates and their prefix. In a comma-separated list, only the last item is completed."""
+    if isinstance(kind, list) or kind in {"nodes", "layers"}:
+        completed, comma, current = current.rpartition(",")
+        prefix += completed + comma
+    return _filter_by_prefix(_complete_value(kind, current), current), prefix
 
 
 def _complete_argument(arguments: list[tuple[str, bool]], position: int, current: str) -> Candidates | None:
@@ -121,7 +159,7 @@ def _complete_argument(arguments: list[tuple[str, bool]], position: int, current
     return _complete_value(arguments[min(position, len(arguments) - 1)][0], current)
 
 
-def _complete_value(kind: "str | tuple[str, ...] | list[str]", current: str) -> Candidates | None:
+def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
     if kind in _MODEL_KINDS:
         return _complete_name_or_path(str(kind), current)
     kind = _SUGGESTED_VALUES.get(str(kind), kind)

@@ -29,52 +29,87 @@ def render_table(console: RichConsole, table: Table, *, headers: bool = True) ->
     To fit, messages move below their row, then optional columns are dropped, then cells wrap. If that is not enough,
     each row becomes a list of fields. Only `Role.VERBATIM` lines may be wider than the console.
     """
+    widths = _measure_columns(table, headers=headers)
+    layout = _ColumnLayout(table, widths, console.width)
+    if headers and table.rows and not layout.fits_by_wrapping():
+        return [[], *(_render_fields(console, table, row, list(widths)) for row in table.rows)]
+    groups = _render_grid(console, table, layout, headers=headers)
+    for group, row in zip(groups[1:], table.rows, strict=True):
+        group.extend(_render_notes(console, table, row, layout.notes))
+    return groups
+
+
+def _measure_columns(table: Table, *, headers: bool) -> dict[int, int]:
+    """Return the width of each column's widest cell, by column index. Message columns with no text are left out."""
     rows = (table.headers, *table.rows) if headers else table.rows
-    widths = {
-        column: max((cell_len(row[column]) for row in rows), default=0)
-        for column in range(len(table.headers))
-        if table.roles.get(column) not in {Role.MESSAGE, Role.VERBATIM}
-        or any(row[column] not in _EMPTY for row in table.rows)
-    }
-    all_columns = list(widths)
+    widths = {}
+    for column in range(len(table.headers)):
+        is_message = table.roles.get(column) in {Role.MESSAGE, Role.VERBATIM}
+        if not is_message or any(row[column] not in _EMPTY for row in table.rows):
+            widths[column] = max((cell_len(row[column]) for row in rows), default=0)
+    return widths
 
-    def excess() -> int:
-        return sum(widths.values()) + _GAP * (len(widths) - 1) - console.width
 
-    def columns_with(*roles: Role) -> list[int]:
-        return [column for column in reversed(widths) if table.roles.get(column) in roles]
+class _ColumnLayout:
+    """Decides how a table's columns fit in `max_width`.
 
-    notes: list[int] = []
-    for column in columns_with(Role.MESSAGE, Role.VERBATIM):
-        if excess() <= 0 or not table.headers[column]:
-            break
-        if table.roles[column] is Role.MESSAGE and widths[column] - excess() >= _MIN_MESSAGE_WIDTH:
-            widths[column] -= excess()
-        else:
-            notes.insert(0, column)
-            del widths[column]
-    for column in columns_with(Role.OPTIONAL):
-        if excess() > 0:
-            del widths[column]
+    Attributes:
+        widths: The width of each column that stays in the grid.
+        notes: The columns that are shown below their row instead.
+        wrapped: The columns of the grid whose cells may wrap.
+    """
 
-    wrapped = set(columns_with(Role.MESSAGE)) or table.elastic & widths.keys() or set(widths)
-    if headers and table.rows and excess() > sum(max(0, widths[column] - _MIN_WRAPPED_WIDTH) for column in wrapped):
-        return [[], *(_render_fields(console, table, row, all_columns) for row in table.rows)]
+    def __init__(self, table: Table, widths: dict[int, int], max_width: int) -> None:
+        self._table, self._max_width = table, max_width
+        self.widths = dict(widths)
+        self.notes: list[int] = []
+        self._narrow_or_move_messages()
+        self._drop_optional_columns()
+        self.wrapped = set(self._columns_with(Role.MESSAGE)) or table.elastic & self.widths.keys() or set(self.widths)
 
+    def fits_by_wrapping(self) -> bool:
+        """Return whether the grid fits while each wrapped column stays readable."""
+        return self._excess() <= sum(max(0, self.widths[column] - _MIN_WRAPPED_WIDTH) for column in self.wrapped)
+
+    def _narrow_or_move_messages(self) -> None:
+        for column in self._columns_with(Role.MESSAGE, Role.VERBATIM):
+            excess = self._excess()
+            if excess <= 0 or not self._table.headers[column]:
+                break
+            if self._table.roles[column] is Role.MESSAGE and self.widths[column] - excess >= _MIN_MESSAGE_WIDTH:
+                self.widths[column] -= excess
+            else:
+                self.notes.insert(0, column)
+                del self.widths[column]
+
+    def _drop_optional_columns(self) -> None:
+        for column in self._columns_with(Role.OPTIONAL):
+            if self._excess() > 0:
+                del self.widths[column]
+
+    def _excess(self) -> int:
+        return sum(self.widths.values()) + _GAP * (len(self.widths) - 1) - self._max_width
+
+    def _columns_with(self, *roles: Role) -> list[int]:
+        """Return the grid's columns that have one of the roles, from right to left."""
+        return [column for column in reversed(self.widths) if self._table.roles.get(column) in roles]
+
+
+def _render_grid(console: RichConsole, table: Table, layout: _ColumnLayout, *, headers: bool) -> list[list[Text]]:
+    """Render the columns that stay in the grid. Return the lines of the header, then those of each row."""
+    columns = list(layout.widths)
     grid = RichTable.grid(padding=(0, _GAP, 0, 0))
-    for column in widths:
-        grid.add_column(no_wrap=column not in wrapped, overflow="fold")
+    for column in columns:
+        grid.add_column(no_wrap=column not in layout.wrapped, overflow="fold")
     # The style's metadata traces each rendered line back to its row.
     if headers:
-        grid.add_row(*(Text(table.headers[column]) for column in widths), style=Style(bold=True, meta={"row": 0}))
+        grid.add_row(*(Text(table.headers[column]) for column in columns), style=Style(bold=True, meta={"row": 0}))
     for number, row in enumerate(table.rows, 1):
-        grid.add_row(*(_style_cell(table, row, column) for column in widths), style=Style(meta={"row": number}))
+        grid.add_row(*(_style_cell(table, row, column) for column in columns), style=Style(meta={"row": number}))
     groups: list[list[Text]] = [[] for _ in range(len(table.rows) + 1)]
     for line in console.render_lines(grid, pad=False):
         number = next((segment.style.meta.get("row", -1) for segment in line if segment.style), -1)
         groups[number].append(join_segments(line))
-    for group, row in zip(groups[1:], table.rows, strict=True):
-        group.extend(_render_notes(console, table, row, notes))
     return groups
 
 

@@ -226,24 +226,27 @@ def select_mode(args: ReplayArgs) -> ReplayMode:
     matching_modes = [mode for mode in MODES if any(name in active_options for name in mode.selected_by)]
     mode = matching_modes[0] if matching_modes else COMPARE_MODE if len(args.paths) > 1 else REPORT_MODE
     unsupported = [name for name in active_options if name not in (*mode.selected_by, *mode.accepts)]
-    if not unsupported:
-        if mode is REPORT_MODE:
-            _validate_dependent_options(active_options)
-        return mode
+    if unsupported:
+        raise _unsupported_option_error(mode, unsupported[0], active_options)
+    if mode is REPORT_MODE:
+        _validate_dependent_options(active_options)
+    return mode
+
+
+def _unsupported_option_error(mode: ReplayMode, option: str, active_options: list[str]) -> UsageError:
+    """Explain why `mode` does not accept `option`."""
     if mode is COMPARE_MODE:
-        raise UsageError(
+        return UsageError(
             "only --check and --explain are supported with multiple logs", "exo replay LOG LOG --explain ID"
         )
     if mode is REPORT_MODE:
-        owner = next(candidate for candidate in MODES if unsupported[0] in candidate.accepts)
-        raise UsageError(
-            f"{_format_flag(unsupported[0])} requires {_format_flag(owner.selected_by[0])}", "exo replay --help"
-        )
+        owner = next(candidate for candidate in MODES if option in candidate.accepts)
+        return UsageError(f"{_format_flag(option)} requires {_format_flag(owner.selected_by[0])}", "exo replay --help")
     selector = next(name for name in active_options if name in mode.selected_by)
     accepted_flags = ", ".join(map(_format_flag, mode.accepts)) or "none"
-    raise UsageError(
+    return UsageError(
         f"{_format_flag(selector)} cannot be combined with "
-        f"{_format_flag(unsupported[0])} (compatible options: {accepted_flags})",
+        f"{_format_flag(option)} (compatible options: {accepted_flags})",
         "exo replay --help",
     )
 
