@@ -9,8 +9,7 @@ import pytest
 from gguf import GGMLQuantizationType as Type
 from mlx.utils import tree_flatten
 
-from exo_cli.engine.core.models.gguf_architectures import GGUF_ARCHITECTURES
-from exo_cli.engine.core.models.gguf_mlx import converted_card, plan_conversion
+from exo_cli.engine.core.models.gguf_mlx import GGUF_ARCHITECTURES, converted_card, plan_conversion
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion
 from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached

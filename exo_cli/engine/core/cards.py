@@ -13,12 +13,13 @@ from pydantic import Field, model_validator
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.models.capabilities import (
+    EMBEDDING_MODELS,
     MAX_EMBEDDING_CONTEXT,
     TEXT_ONLY,
     Capability,
     capabilities_from_config,
 )
-from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, nemotron_pattern
+from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, list_blocks
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.quantization import read_foreign_quantization
@@ -174,7 +175,7 @@ def card_from_config(
     embedding_bytes = min(storage_bytes, n_embeddings * vocab * hidden * (embedding_bits or 16) // 8)
     card = ModelCard(
         model_id=model_id,
-        n_layers=len(nemotron_pattern(fields)) or _require_positive_int(fields, "num_hidden_layers"),
+        n_layers=len(list_blocks(fields)) or _require_positive_int(fields, "num_hidden_layers"),
         hidden_size=hidden,
         n_heads=heads,
         n_kv_heads=_require_positive_int(fields, "num_key_value_heads", heads),
@@ -200,8 +201,8 @@ def card_from_config(
         tensor_units=count_tensor_units(config),
     )
     if card.supports("embedding") or card.supports("rerank"):
-        # RoBERTa's positions start after its padding index.
-        positions = max(1, card.context_length - 2) if "roberta" in card.family else card.context_length
+        model = EMBEDDING_MODELS.get(card.family)
+        positions = max(1, card.context_length - (model.reserved_positions if model else 0))
         limit = parse_optional_size(fields.get("max_seq_length")) or positions
         return card.model_copy(update={"context_length": min(positions, limit, MAX_EMBEDDING_CONTEXT)})
     dimensions = CardDimensions(*(getattr(card, name) for name in CardDimensions._fields))

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
-from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES, Architecture
+from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES
+from exo_cli.engine.core.models.families.record import Architecture
 from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.settings_support import find_unsupported_setting
 from exo_cli.engine.core.models.weight_files import get_text_config

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Literal
 
+from exo_cli.engine.core.models.families import FAMILIES
 from exo_cli.engine.core.models.vision import supports_image_input
 
 Capability = Literal["completion", "vision", "embedding", "rerank", "image", "image_edit"]
@@ -18,9 +19,11 @@ CAPABILITY_LABELS: Mapping[Capability, str] = {
     "image_edit": "image edits",
 }
 
-ENCODER_MODULES = {"bert": "bert", "modernbert": "modernbert", "roberta": "xlm_roberta", "xlm-roberta": "xlm_roberta"}
-"""The module of `mlx_vlm.models` for each architecture that can embed or rerank."""
-EMBEDDING_MODULES = ENCODER_MODULES | {"qwen3": "qwen3_embedding", "gemma3_text": "gemma3_embedding"}
+EMBEDDING_MODELS = {model_type: model for family in FAMILIES for model_type, model in family.embeddings.items()}
+EMBEDDING_MODULES = {model_type: model.module for model_type, model in EMBEDDING_MODELS.items()}
+"""The module of `mlx_vlm.models` for each architecture that can embed."""
+ENCODER_MODULES = {model_type: model.module for model_type, model in EMBEDDING_MODELS.items() if model.is_encoder}
+"""Those that can also rerank."""
 MAX_EMBEDDING_CONTEXT = 8192
 """These models process an input in one pass, with attention masks that grow quadratically."""
 

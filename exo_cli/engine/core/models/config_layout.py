@@ -1,15 +1,18 @@
 """Derive a model's layer layout from `config.json`, following the caches and modules that mlx-lm builds from it.
 
 A config key does not prove that mlx-lm uses it: Qwen2 declares a sliding window and gets a full cache. Smaller caches
-are therefore assumed only for the architectures listed here. All others are charged full attention in every layer.
+are therefore assumed only where a family's record says so. All other layers are charged full attention.
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
+from exo_cli.engine.core.models.config_fields import as_mapping, as_sequence, read_size
+from exo_cli.engine.core.models.families import FAMILIES, find_family
+from exo_cli.engine.core.models.families.record import CacheLayout, HeadShape
 from exo_cli.engine.core.models.layout import (
     AttentionSpec,
     LayerSpec,
@@ -19,34 +22,10 @@ from exo_cli.engine.core.models.layout import (
 )
 from exo_cli.engine.core.models.weight_files import is_known_architecture, parse_layer_index
 
-SPARSE_ATTENTION = {"deepseek_v32", "glm_moe_dsa"}
-_LATENT_ATTENTION = {
-    "deepseek_v2",
-    "deepseek_v3",
-    "glm4_moe_lite",
-    "kimi_k2",
-    "kimi_k25",
-    "mistral4",
-    *SPARSE_ATTENTION,
+SPARSE_ATTENTION = {
+    name for family in FAMILIES if family.layout.mixer == "sparse_latent" for name in family.architectures
 }
-_GATED_DELTA_NET = {"qwen3_next", "qwen3_5", "qwen3_5_moe"}
-_GEMMA3, _GEMMA4 = ("gemma3", "gemma3_text"), ("gemma4", "gemma4_text")
-_WINDOW_PERIODS = {
-    **dict.fromkeys(("llama", "mistral", "ministral3", "exaone_moe"), 1),
-    **dict.fromkeys(("gpt_oss", "step3p5"), 2),
-    **dict.fromkeys(("cohere2", "olmo3"), 4),
-    **dict.fromkeys(_GEMMA4, 5),
-    **dict.fromkeys(_GEMMA3, 6),
-}
-"""Architectures with sliding-window caches. Unless the config says otherwise, every n-th layer has full attention."""
-_UNQUANTIZABLE_CACHE = {"gemma2", "gpt_oss", "stablelm"}
-"""mlx-lm's quantized attention does not support soft-capped scores, attention sinks or upcast keys."""
-_NEMOTRON_BLOCKS = {
-    **dict.fromkeys(("mamba", "conv", "linear_attention"), "M"),
-    **dict.fromkeys(("attention", "full_attention"), "*"),
-    "mlp": "-",
-    "moe": "E",
-}
+_LATENT_MIXERS = ("latent", "expanded_latent", "sparse_latent")
 _MLP_MATRIX = re.compile(r"\.(?:mlp|switch_mlp|experts|switch_glu)\.(?:gate_proj|up_proj|down_proj|fc1|fc2)$")
 _MIXER_MATRIX = re.compile(r"\.(?:self_attn|linear_attn)\.")
 _SSM_BLOCK_TOKENS = 256
@@ -113,25 +92,18 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
     return ModelLayout.from_layers(layers)
 
 
-def nemotron_pattern(fields: Mapping[str, object]) -> list[str]:
-    """Return the block type of each Nemotron-H layer (Mamba `M`, attention `*`, MLP `-`, experts `E`), or nothing."""
-    if fields.get("model_type") != "nemotron_h":
-        return []
-    blocks = fields.get("hybrid_override_pattern") or fields.get("layers_block_type") or fields.get("layer_types")
-    return [_NEMOTRON_BLOCKS.get(str(block), str(block)) for block in _as_sequence(blocks)]
+def list_blocks(fields: Mapping[str, object]) -> list[str]:
+    """Return the kind of each layer if a layer is a single block, as `CacheLayout` describes, or else nothing."""
+    read_blocks = find_family(str(fields.get("model_type"))).layout.list_blocks
+    return read_blocks(fields) if read_blocks else []
 
 
-def _as_sequence(value: object) -> Sequence[object]:
-    return cast("Sequence[object]", value) if isinstance(value, list | str) else ()
-
-
-def _as_mapping(value: object) -> Mapping[str, object]:
-    return cast("Mapping[str, object]", value) if isinstance(value, dict) else {}
-
-
-def _read_size(fields: Mapping[str, object], *keys: str, default: int = 0) -> int:
-    """Return the first plausible dimension among `keys`."""
-    return next((size for size in map(fields.get, keys) if type(size) is int and 0 < size <= 1_000_000), default)
+def _find_layout(model_type: str, fields: Mapping[str, object]) -> CacheLayout:
+    """Return the layout of a listed architecture."""
+    family = find_family(model_type)
+    if model_type in family.wrappers:  # In mlx-lm, a wrapper gives every layer a full cache.
+        return find_family(str(fields.get("model_type"))).layout._replace(window_period=None)
+    return family.layout
 
 
 class _Config:
@@ -139,18 +111,16 @@ class _Config:
 
     def __init__(self, card: CardDimensions, fields: Mapping[str, object]) -> None:
         self._card, self._fields, self._hidden = card, fields, card.hidden_size
-        self._family = "" if "model_file" in fields else card.family
-        if self._family == "mistral3" and fields.get("model_type") == "mistral4":
-            self._family = "mistral4"
-        self.is_known = is_known_architecture({"model_type": self._family})
-        self._nemotron_pattern = nemotron_pattern(fields) if self._family else []
+        has_remote_code = "model_file" in fields
+        self.is_known = not has_remote_code and is_known_architecture({"model_type": card.family})
+        self._layout = _find_layout(card.family, fields) if self.is_known else CacheLayout()
+        self._block_kinds = [] if has_remote_code else list_blocks(fields)
         self._n_experts = self._size("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
-        self._n_kv_shared = self._size("num_kv_shared_layers") if self._family in _GEMMA4 else 0
-        self._dense_layers = {str(index) for index in _as_sequence(fields.get("mlp_only_layers"))}
-        self._moe_layers = set(re.findall(r"\d+", str(fields.get("moe_layers_enum"))))
+        self._n_kv_shared = self._size(key) if (key := self._layout.kv_shared_layers_key) else 0
+        self._dense_layers = {str(index) for index in as_sequence(fields.get("mlp_only_layers"))}
 
     def _size(self, *keys: str, default: int = 0) -> int:
-        return _read_size(self._fields, *keys, default=default)
+        return read_size(self._fields, *keys, default=default)
 
     def stored_bits(self, bits: int | None) -> float:
         """Return the bits per weight, with a 16-bit scale and bias per quantization group."""
@@ -160,64 +130,54 @@ class _Config:
     def layer_bits(self, pattern: re.Pattern[str], n_matrices: int) -> list[float]:
         """Return each layer's mean bits per weight in the matching matrices, which mixed quantization varies."""
         default, extra_bits = self.stored_bits(self._card.bits), defaultdict[int, list[float]](list)
-        for path, override in _as_mapping(self._fields.get("quantization")).items():
+        for path, override in as_mapping(self._fields.get("quantization")).items():
             if pattern.search(path) and override is not True:
-                bits = self.stored_bits(_read_size(_as_mapping(override), "bits"))
+                bits = self.stored_bits(read_size(as_mapping(override), "bits"))
                 extra_bits[parse_layer_index(path)].append(bits - default)
         per_layer = (extra_bits[index] for index in range(self._card.n_layers))
         return [default + sum(extra) / max(n_matrices, len(extra)) for extra in per_layer]
 
     def blocks(self, index: int) -> tuple[_Block, _Block]:
         """Return a layer's token mixer and MLP."""
-        if self._nemotron_pattern:
-            kind = self._nemotron_pattern[index]
+        if self._block_kinds:
+            kind = self._block_kinds[index]
             if kind in ("-", "E"):
                 return _Block(), self._mlp(index, is_moe=kind == "E", n_matrices=2)
             return self._mamba2() if kind == "M" else self._attention(index), _Block()
-        if self._family in _LATENT_ATTENTION:
+        if self._layout.mixer in _LATENT_MIXERS:
             mixer = self._latent_attention()
-        elif self._family in _GATED_DELTA_NET and (index + 1) % self._size("full_attention_interval", default=4):
+        elif self._layout.mixer == "gated_delta" and (index + 1) % self._size("full_attention_interval", default=4):
             mixer = self._gated_delta_net()
         else:
             mixer = self._attention(index)
         return mixer, self._mlp(index, is_moe=self._is_moe(index))
 
     def _is_sliding(self, index: int) -> bool:
-        if self._family not in _WINDOW_PERIODS:
+        if self._layout.window_period is None:
             return False
-        layer_types = _as_sequence(self._fields.get("layer_types"))
-        if index < len(layer_types) and self._family not in (*_GEMMA3, "cohere2"):
+        layer_types = as_sequence(self._fields.get("layer_types"))
+        if index < len(layer_types) and not find_family(self._card.family).config.layer_interval_key:
             return layer_types[index] == "sliding_attention"
-        return (index + 1) % self._size("sliding_window_pattern", default=_WINDOW_PERIODS[self._family]) != 0
+        return (index + 1) % self._size("sliding_window_pattern", default=self._layout.window_period) != 0
 
-    def _head_shape(self, *, is_sliding: bool) -> tuple[int, int, int]:
-        """Return the query heads, KV heads and head size."""
-        n_heads, n_kv_heads, head_dim = self._card.n_heads, self._card.n_kv_heads, self._card.head_dim
-        if self._family == "step3p5":
-            fields = {**self._fields, **_as_mapping(is_sliding and self._fields.get("attention_other_setting"))}
-            n_heads = _read_size(fields, "num_attention_heads", default=n_heads)
-            n_kv_heads = _read_size(fields, "num_attention_groups", default=n_kv_heads)
-        elif self._family in _GEMMA3:
-            # Published Gemma 3 configs omit the values that equal these defaults.
-            n_heads, head_dim = self._size("num_attention_heads", default=8), self._size("head_dim", default=256)
-            n_kv_heads = self._size("num_key_value_heads", default=4)
-        elif self._family in _GEMMA4 and not is_sliding:
-            head_dim = self._size("global_head_dim", default=512)
-            if self._fields.get("attention_k_eq_v"):
-                n_kv_heads = self._size("num_global_key_value_heads", default=n_kv_heads)
-        return n_heads, n_kv_heads, head_dim
+    def _head_shape(self, index: int) -> HeadShape:
+        shape = HeadShape(self._card.n_heads, self._card.n_kv_heads, self._card.head_dim)
+        if self._layout.read_head_shape:
+            shape = self._layout.read_head_shape(self._fields, shape, self._is_sliding(index))
+        if index >= self._card.n_layers - self._n_kv_shared:
+            return shape._replace(n_kv_heads=0)
+        return shape
 
     def _attention(self, index: int) -> _Block:
-        is_sliding = self._is_sliding(index)
-        n_heads, n_kv_heads, head_dim = self._head_shape(is_sliding=is_sliding)
-        n_kv_heads *= index < self._card.n_layers - self._n_kv_shared
-        window = is_sliding * self._size("sliding_window") or None
-        can_quantize = self.is_known and self._family not in _UNQUANTIZABLE_CACHE and not self._n_kv_shared
-        spec = grouped_query_attention(n_heads, n_kv_heads, head_dim, window, can_quantize=can_quantize)
-        if self._family == "gemma2" or not self.is_known:
+        n_heads, n_kv_heads, head_dim = self._head_shape(index)
+        window = self._size("sliding_window") if self._is_sliding(index) else 0
+        can_quantize = self.is_known and self._layout.can_quantize and not self._n_kv_shared
+        spec = grouped_query_attention(n_heads, n_kv_heads, head_dim, window or None, can_quantize=can_quantize)
+        if not (self.is_known and self._layout.is_fused):
             spec = spec.model_copy(update={"is_fused": False})
-        has_gate = self._family in _GATED_DELTA_NET
-        width = ((2 + has_gate) * n_heads + 2 * n_kv_heads) * head_dim
+        # Queries and outputs have a row per head, and so has the gate of gated attention.
+        n_per_head = 3 if self._layout.mixer == "gated_delta" else 2
+        width = (n_per_head * n_heads + 2 * n_kv_heads) * head_dim
         return _Block(self._hidden * width, width, attention=spec)
 
     def _latent_attention(self) -> _Block:
@@ -228,7 +188,7 @@ class _Config:
         )
         rope_dim, key_dim = self._size("qk_rope_head_dim", default=64), self._size("qk_nope_head_dim", default=128)
         value_dim = self._size("v_head_dim", default=128)
-        index_dim = self._size("index_head_dim", default=128) if self._family in SPARSE_ATTENTION else 0
+        index_dim = self._size("index_head_dim", default=128) if self._layout.mixer == "sparse_latent" else 0
         spec = AttentionSpec(
             n_heads=n_heads,
             n_kv_heads=1,
@@ -236,7 +196,7 @@ class _Config:
             kv_size=kv_rank + rope_dim + 2 * index_dim,
             expanded_size=key_dim + value_dim,
         )
-        if self._family == "deepseek_v2":  # It caches the expanded keys and values.
+        if self._layout.mixer == "expanded_latent":
             group_size = 64 if (key_dim + rope_dim) % 64 == value_dim % 64 == 0 else None
             kv_size = key_dim + rope_dim + value_dim
             spec = AttentionSpec(n_heads=n_heads, n_kv_heads=n_heads, kv_size=kv_size, kv_group_size=group_size)
@@ -267,10 +227,10 @@ class _Config:
         )
 
     def _is_moe(self, index: int) -> bool:
-        if index < len(flags := _as_sequence(self._fields.get("is_moe_layer"))):
+        if index < len(flags := as_sequence(self._fields.get("is_moe_layer"))):
             return bool(flags[index])
-        if self._family == "step3p5":
-            return str(index) in self._moe_layers if self._moe_layers else index > 0
+        if self._layout.has_experts:
+            return self._layout.has_experts(self._fields, index)
         return (
             self._n_experts > 0
             and index >= self._size("first_k_dense_replace")
@@ -290,7 +250,7 @@ class _Config:
             "shared_expert_intermediate_size",
             "moe_shared_expert_intermediate_size",
             "share_expert_dim",
-            default=inner if self._family in _GEMMA4 else self._size("n_shared_experts") * expert_inner,
+            default=inner if self._layout.has_mlp_beside_experts else self._size("n_shared_experts") * expert_inner,
         )
         n_routed = self._n_experts * self._size("moe_latent_size", default=hidden) * expert_inner
         n_active = self._size("num_experts_per_tok", "moe_top_k", "top_k_experts", default=8)

@@ -10,16 +10,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
-from exo_cli.engine.core.models.gguf_architectures import (
-    GGUF_ARCHITECTURES,
-    OUTER_TENSORS,
-    GgufArchitecture,
-    Rows,
-    Target,
-)
-from exo_cli.engine.core.models.gguf_config import UnsupportedGgufError, build_config
+from exo_cli.engine.core.models.families import FAMILIES
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Rows, Target
+from exo_cli.engine.core.models.gguf_config import build_config
 from exo_cli.engine.core.models.gguf_formats import EXACT_FORMATS, UNDECODABLE_TYPES, Format, Source, select_formats
 from exo_cli.engine.core.models.gguf_header import EMBEDDING_PREFIXES, GROUP_SIZE, Header, Tensor
+from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
+from exo_cli.engine.core.models.gguf_tensors import OUTER_TENSORS
 from exo_cli.engine.core.models.gguf_vocabulary import check_vocabulary
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout
 from exo_cli.engine.core.models.model_config import Config, normalize_config
@@ -31,6 +28,18 @@ _DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4, "U8": 1}
 _DEFAULT_QUANTIZATION = {"group_size": GROUP_SIZE, "bits": 4, "mode": "affine"}
 _NOTICEABLE_SHARE = 0.1
 _STORED_FIELDS = ("source", "path", "commit", "digest", "origin", "bits", "group_size", "context_length")
+
+
+def _group_architectures() -> dict[str, list[GgufArchitecture]]:
+    entries = [entry for family in FAMILIES for entry in family.gguf]
+    groups: dict[str, list[GgufArchitecture]] = {}
+    for entry in sorted(entries, key=lambda entry: (entry.name, entry.marker is None)):
+        groups.setdefault(entry.name, []).append(entry)
+    return groups
+
+
+GGUF_ARCHITECTURES = _group_architectures()
+"""By `general.architecture`: the model types that it can hold, those with a marker first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +116,7 @@ def plan_conversion(headers: Sequence[Header]) -> ConversionPlan:
     config = build_config(architecture, metadata, names) | {"vocab_size": check_vocabulary(metadata)}
     if reason := find_unsupported_setting(normalize_config(config)):
         raise UnsupportedGgufError(f"model ({reason})")
-    if ROPE_FREQS in names and (architecture.model_type != "llama" or "rope_scaling" in config):
+    if ROPE_FREQS in names and (not architecture.takes_rope_freqs or "rope_scaling" in config):
         raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with this architecture or RoPE scaling")
     # Some converters store the key and value projection of latent attention in both forms.
     unused = (ROPE_FREQS, ".attn_kv_b.weight") if "attn_k_b" in stems else (ROPE_FREQS,)
@@ -131,34 +140,59 @@ def _map_tensor(
         raise UnsupportedGgufError(f"tensor {tensor.name!a:.80}")
     if tensor.type.name in UNDECODABLE_TYPES:
         raise UnsupportedGgufError(f"tensor type {tensor.type.name}")
+    targets = _find_targets(architecture, config, stem, layer)
+    # The elements of a bias correspond to the rows of its weight.
+    is_vector = len(tensor.shape) == 1 or suffix == ".bias"
+    row_axis = len(tensor.shape) - (1 if is_vector else 2)
+    weights = []
+    for target in targets:
+        path = target.path if layer is None else f"model.layers.{layer}.{target.path}"
+        name = architecture.prefix + path + ("" if target.is_parameter else suffix)
+        weights.append(_plan_weight(name, layer, tensor, row_axis, target, config))
+    is_quantized_vector = is_vector and tensor.type.block_size > 1
+    if is_quantized_vector or not _covers_tensor(weights, tensor, row_axis):
+        raise UnsupportedGgufError(f"{tensor.type.name} tensor {tensor.name!a:.80} of shape {tensor.shape}")
+    for weight, target in zip(weights, targets, strict=True):
+        yield weight, _find_source(weight, target)
+
+
+def _find_targets(architecture: GgufArchitecture, config: Config, stem: str, layer: int | None) -> tuple[Target, ...]:
     entry = architecture.tensors[stem]
     if stem in architecture.attention_tensors and config["layer_types"][layer] == "full_attention":
         entry = architecture.attention_tensors[stem]
-    targets = entry if isinstance(entry, tuple) else (Target(entry) if isinstance(entry, str) else entry,)
-    # The elements of a bias correspond to the rows of its weight.
-    is_vector = len(tensor.shape) == 1 or suffix == ".bias"
-    axis = len(tensor.shape) - (1 if is_vector else 2)
-    selections = [target.rows(config) if target.rows else [Rows(0, tensor.shape[axis])] for target in targets]
-    grids = [target.swapped_columns(config) if target.swapped_columns else (1, 1) for target in targets]
-    if (
-        0 in tensor.shape
-        or (is_vector and tensor.type.block_size > 1)
-        or sum(rows.size for selection in selections for rows in selection) != tensor.shape[axis]
-        or not all(_divides(rows.grid, rows.size) for selection in selections for rows in selection)
-        or not all(_divides(grid, tensor.shape[-1]) for grid in grids)
-    ):
-        raise UnsupportedGgufError(f"{tensor.type.name} tensor {tensor.name!a:.80} of shape {tensor.shape}")
-    for target, selection, grid in zip(targets, selections, grids, strict=True):
-        shape = [*tensor.shape[:axis], sum(rows.size for rows in selection), *tensor.shape[axis + 1 :]]
-        if target.new_axis is not None and shape[target.new_axis : target.new_axis + 1] != [1]:
-            shape.insert(target.new_axis, 1)
-        path = target.path if layer is None else f"model.layers.{layer}.{target.path}"
-        name = architecture.prefix + path + ("" if target.is_parameter else suffix)
-        weight = Weight(name, layer, tuple(shape), tensor, axis, selection, grid, target.function)
-        columns = tensor.shape[-1] // math.prod(grid)
-        is_quantized = tensor.type.block_size > 1 and columns % GROUP_SIZE == 0
-        is_quantized = is_quantized and not (target.is_float or target.is_parameter or target.function)
-        yield weight, Source(tensor.type, math.gcd(columns, 128)) if is_quantized else None
+    if isinstance(entry, str):
+        return (Target(entry),)
+    return entry if isinstance(entry, tuple) else (entry,)
+
+
+def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, target: Target, config: Config) -> Weight:
+    rows = target.rows(config) if target.rows else [Rows(0, tensor.shape[row_axis])]
+    swapped_columns = target.swapped_columns(config) if target.swapped_columns else (1, 1)
+    shape = list(tensor.shape)
+    shape[row_axis] = sum(part.size for part in rows)
+    if target.new_axis is not None and shape[target.new_axis : target.new_axis + 1] != [1]:
+        shape.insert(target.new_axis, 1)
+    return Weight(name, layer, tuple(shape), tensor, row_axis, rows, swapped_columns, target.function)
+
+
+def _covers_tensor(weights: Sequence[Weight], tensor: Tensor, row_axis: int) -> bool:
+    """Return whether the weights take all rows of a tensor, and their reorderings fit its shape."""
+    parts = [part for weight in weights for part in weight.rows]
+    if 0 in tensor.shape or sum(part.size for part in parts) != tensor.shape[row_axis]:
+        return False
+    if not all(_divides(part.grid, part.size) for part in parts):
+        return False
+    return all(_divides(weight.swapped_columns, tensor.shape[-1]) for weight in weights)
+
+
+def _find_source(weight: Weight, target: Target) -> Source | None:
+    """Return what limits the format of a weight that can stay quantized, or None if it becomes floats."""
+    if target.is_float or target.is_parameter or target.function or weight.tensor.type.block_size == 1:
+        return None
+    n_columns = weight.tensor.shape[-1] // math.prod(weight.swapped_columns)
+    if n_columns % GROUP_SIZE != 0:
+        return None
+    return Source(weight.tensor.type, math.gcd(n_columns, 128))
 
 
 def _divides(grid: tuple[int, ...], size: int) -> bool:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from exo_cli.engine.core.models.gguf_config import UnsupportedGgufError
+from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
 
 BYTE_LEVEL, SENTENCEPIECE = "gpt2", "llama"
 _REQUIRED_KEYS = {BYTE_LEVEL: "merges", SENTENCEPIECE: "scores"}

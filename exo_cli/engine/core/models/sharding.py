@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.config_fields import read_size
 from exo_cli.engine.core.models.tensor_split import SplitDimension, TensorUnits
 from exo_cli.engine.core.models.weight_files import get_text_config
 
@@ -47,22 +48,22 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
     if isinstance(sliding_fields := fields.get("attention_other_setting"), dict):
         attention.append(_attention_dimension({**fields, **sliding_fields}))
     recurrent = []
-    if n_groups := _get_size(fields, "linear_num_key_heads"):
-        n_heads, head_size = _get_size(fields, "linear_num_value_heads"), _get_size(fields, "linear_value_head_dim")
+    if n_groups := read_size(fields, "linear_num_key_heads"):
+        n_heads, head_size = read_size(fields, "linear_num_value_heads"), read_size(fields, "linear_value_head_dim")
         recurrent.append(
             SplitDimension(n_groups, n_heads // n_groups or 1, head_size, _max_group_size(fields, "out_proj"))
         )
-    widths, alignment = (_get_size(fields, key) for key in _MLP_KEYS), _max_group_size(fields, "down_proj")
+    widths, alignment = (read_size(fields, key) for key in _MLP_KEYS), _max_group_size(fields, "down_proj")
     return attention, recurrent, [SplitDimension(width, alignment=alignment) for width in widths if width]
 
 
 def _attention_dimension(fields: Mapping[str, object]) -> SplitDimension:
-    n_heads = _get_size(fields, "num_attention_heads") or 1
-    n_groups = _get_size(fields, "num_attention_groups") or _get_size(fields, "num_key_value_heads") or n_heads
+    n_heads = read_size(fields, "num_attention_heads") or 1
+    n_groups = read_size(fields, "num_attention_groups") or read_size(fields, "num_key_value_heads") or n_heads
     if "kv_lora_rank" in fields:  # Each head derives its own keys and values from the latent vector.
         n_groups = n_heads
     head_size = (
-        _get_size(fields, "v_head_dim") or _get_size(fields, "head_dim") or _get_size(fields, "hidden_size") // n_heads
+        read_size(fields, "v_head_dim") or read_size(fields, "head_dim") or read_size(fields, "hidden_size") // n_heads
     )
     return SplitDimension(n_groups, n_heads // n_groups or 1, head_size, _max_group_size(fields, "o_proj"))
 
@@ -73,9 +74,4 @@ def _max_group_size(fields: Mapping[str, object], module: str) -> int:
     if not isinstance(quantization, dict):
         return 1
     overrides = [value for path, value in quantization.items() if path.endswith(module) and isinstance(value, dict)]
-    return max(_get_size(settings, "group_size") for settings in (quantization, *overrides)) or _THIRD_PARTY_GROUP_SIZE
-
-
-def _get_size(fields: Mapping[str, object], key: str) -> int:
-    value = fields.get(key)
-    return value if type(value) is int and 0 < value <= 1_000_000 else 0
+    return max(read_size(settings, "group_size") for settings in (quantization, *overrides)) or _THIRD_PARTY_GROUP_SIZE

@@ -8,7 +8,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from exo_cli.engine.core.models.model_config import Config
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.families import resolve_family
 
 N_TOKENS = 64
 """Test prompts may use this many tokens. The vocabulary stays whole, because some models index it by constants."""
@@ -27,13 +28,11 @@ _LIMITS = {
     r"window(_size)?$|^attention_chunk_size$|^index_topk$|^indexer_budget$|^compress_ratios$": 8,
 }
 """Upper limits, by pattern of key. The first match applies."""
-_KEPT = {"deepseek_v4": "compress_ratios"}
-"""By `model_type`: a size that selects the kind of a layer."""
 
 
 def iter_shrunken_configs(config: Config, hidden_size: int) -> Iterator[Config]:
     """Yield smaller versions of a config, the smallest first. A model may reject some, for sizes that must match."""
-    kept = {key: value for key, value in config.items() if key == _KEPT.get(config["model_type"])}
+    kept = {key: config[key] for key in resolve_family(config).unshrunken_keys if key in config}
     for size in (*range(_MIN_HIDDEN_SIZE, hidden_size, _HIDDEN_SIZE_STEP), hidden_size):
         if hidden_size % size == 0:
             yield _shrink("", config, hidden_size // size) | kept

@@ -9,12 +9,12 @@ from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, Ru
 
 _MAX_VOCABULARY_PADDING = 128
 """Models with one tokenizer may pad their embeddings differently, as the sizes of Qwen2.5 do."""
-MTP_LAYER_FAMILIES = ("deepseek_v3", "deepseek_v32", "glm4_moe", "glm4_moe_lite", "glm_moe_dsa")
-"""The architectures that store a multi-token prediction head as one more decoder layer."""
-MTP_FAMILIES = (*MTP_LAYER_FAMILIES, "qwen3_5", "qwen3_5_moe", "qwen3_next")
-"""Also those whose head mlx-vlm can run beside mlx-lm's model."""
+MTP_FAMILIES = tuple(sorted(name for name, architecture in ARCHITECTURES.items() if architecture.mtp))
+"""The architectures whose checkpoints can have a multi-token prediction head."""
+MTP_LAYER_FAMILIES = tuple(name for name in MTP_FAMILIES if ARCHITECTURES[name].mtp == "layer")
+"""Those that store it as one more decoder layer."""
 MTP_CONTEXT_TOKENS = 4096
-"""The most positions that such a head attends to. It then starts again."""
+"""The most positions that an MTP head attends to. It then starts again."""
 
 
 def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str | None:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from exo_cli.engine.core.models.gguf_header import CONTROL, USER_DEFINED, parse_gguf_metadata
+from exo_cli.engine.core.models.gguf_vocabulary import BYTE_LEVEL, SENTENCEPIECE
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
 from exo_cli.engine.inference.text.control_tokens import BREAK, ControlTokens
@@ -80,10 +81,10 @@ class TokenizerMetadata:
             source + tool_source,
         )
         self._character_ids = {token: token_id for token_id, token in enumerate(tokens) if len(token) == 1}
-        self._is_byte_level = metadata.get("tokenizer.ggml.model") == "gpt2"
+        self._is_byte_level = metadata.get("tokenizer.ggml.model") == BYTE_LEVEL
         self._bos_token = variables.get("bos_token")
         # SentencePiece tokens include a leading space, which must be stripped from the first one.
-        is_sentencepiece = metadata.get("tokenizer.ggml.model") == "llama"
+        is_sentencepiece = metadata.get("tokenizer.ggml.model") == SENTENCEPIECE
         self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
 
     def split_prompt(self, prompt: str, *, raw: bool = False) -> list[int | str]:

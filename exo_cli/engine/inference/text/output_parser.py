@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob
+from exo_cli.engine.core.models.tool_syntax import TO_FUNCTIONS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
 from exo_cli.engine.inference.text.structured_output import Choice, Constraint
-from exo_cli.engine.inference.text.tool_formats import TO_FUNCTIONS, TOOL_FORMATS, get_harmony_recipient
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, get_harmony_recipient
 from exo_cli.engine.inference.text.tool_grammar import ConstrainedCalls, needs_tool_grammar, requires_tool_grammar
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, ToolCallParser
 from exo_cli.engine.inference.text.tool_prompt import select_tool_format

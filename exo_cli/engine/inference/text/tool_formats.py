@@ -1,20 +1,28 @@
-"""The tool call formats of model families, and detection of the one that a chat template uses."""
+"""The parsers of tool calls, and detection of the format that a chat template uses."""
 
 import ast
 import json
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, replace
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
+from exo_cli.engine.core.models.families import FAMILIES
+from exo_cli.engine.core.models.tool_syntax import (
+    NAME,
+    TO_FUNCTIONS,
+    XML_FUNCTION_CLOSER,
+    Parser,
+    ToolSyntax,
+    create_key_value_syntax,
+    create_mlx_lm_syntax,
+)
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated
 from exo_cli.engine.inference.text.tool_parser import (
-    INDEX,
-    NAME,
     PYTHON_TAG,
     ToolCallFormat,
     ToolCallParser,
@@ -24,7 +32,6 @@ from exo_cli.engine.inference.text.tool_parser import (
 if TYPE_CHECKING:
     from exo_cli.engine.inference.text.chat_template import ChatTemplate
 
-TO_FUNCTIONS = "to=functions."
 _DECODER = json.JSONDecoder(strict=False)  # Models often leave newlines in strings unescaped.
 _ParsedCalls = list[dict[str, Any]]
 
@@ -80,10 +87,10 @@ def _parse_tagged_calls(call: str, argument: str, text: str, tools: Any) -> _Par
     ]
 
 
-def _parse_mistral_calls(text: str, tools: object) -> _ParsedCalls:
+def _parse_list_or_header_calls(header: str, text: str, tools: object) -> _ParsedCalls:
     if text.lstrip().startswith("["):
         return _parse_json_calls(text, tools)
-    return _parse_header_calls(r"\s*(?:\[TOOL_CALLS\])?([^\s\[]+)\s*(?:\[CALL_ID\]\w*)?\[ARGS\]", text, tools)
+    return _parse_header_calls(header, text, tools)
 
 
 def get_harmony_recipient(header: str) -> str:
@@ -100,7 +107,8 @@ def _parse_with_mlx_lm(module: str, text: str, tools: object) -> Any:
     return import_mlx_lm_isolated(f"tool_parsers.{module}").parse_tool_call(text, tools)
 
 
-def _parse_glm_call(text: str, tools: object) -> Any:
+def _parse_key_value_call(text: str, tools: object) -> Any:
+    """Parse a name followed by `arg_key` and `arg_value` elements."""
     if "<arg_key>" not in text:
         return _parse_with_mlx_lm("glm47", text, tools)
     argument = r"<arg_key>\s*([^<]*?)\s*</arg_key>[^<]*<arg_value>(.*?)</arg_value>"
@@ -122,93 +130,43 @@ def _parse_python_calls(text: str, tools: object) -> Any:
         return _parse_with_mlx_lm("pythonic", text, tools)
 
 
-def _mlx_lm_format(module: str, start: str, end: str, *closers: str) -> ToolCallFormat:
-    return ToolCallFormat(start, end, partial(_parse_with_mlx_lm, module), closers=closers)
-
-
-def _tagged_format(tag: str, call: str, argument: str, closer: str) -> ToolCallFormat:
-    return ToolCallFormat(f"<{tag}>", f"</{tag}>", partial(_parse_tagged_calls, call, argument), closers=(closer,))
-
-
-def _key_value_format(tag: str) -> ToolCallFormat:
-    """Build a variant of GLM's format in which every tag name is substituted into `tag`."""
-    call, key, value = (re.escape(tag.format(name)) for name in ("tool_call", "arg_key", "arg_value"))
-    return _tagged_format(
-        tag.format("tool_calls"),
-        rf"<{call}>\s*([^\s<]+)(.*?)</{call}>",
-        rf"<{key}>(.*?)</{key}>.*?<{value}>(.*?)</{value}>",
-        f"</{tag.format('arg_value')}></{tag.format('tool_call')}>",
-    )
-
-
-def _invoke_format(tag: str, namespace: str = "") -> ToolCallFormat:
-    """Build a format of `invoke` and `parameter` elements."""
-    call, argument = (
-        rf"""<{namespace}{element} name=["']?([^"'>]+){attribute}[^>]*>(.*?)</{namespace}{element}>"""
-        for element, attribute in (("invoke", ""), ("parameter", '(?:" string="(true|false)")?'))
-    )
-    return _tagged_format(namespace + tag, call, argument, f"</{namespace}parameter></{namespace}invoke>")
-
-
-def _section_format(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolCallFormat:
-    """Build a format in which each call of a section has delimiters, and a header that the pattern `name` matches."""
-    start, call_start, separator, call_end, end = markers
-    header = rf"(?:\s*{re.escape(call_end)})?\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
-    parse = partial(_parse_header_calls, header)
-    return ToolCallFormat(
-        start, end, parse, (call_id or NAME) + separator, call_start=call_start, call_end=call_end, call_id=call_id
-    )
-
-
-_DEEPSEEK_MARKERS = [
-    f"<\uff5ctool {name}\uff5c>".replace(" ", "\u2581")
-    for name in ("calls begin", "call begin", "sep", "call end", "calls end")
-]
-_KIMI_MARKERS = [
-    f"<|tool_{name}|>"
-    for name in ("calls_section_begin", "call_begin", "call_argument_begin", "call_end", "calls_section_end")
-]
-_DSML = "\uff5cDSML\uff5c"
-_XML_FUNCTION = r"<function=([^>\s]+)>(.*?)</function>\s*(?=<function=|$)"
-_XML_CLOSER = "</parameter></function>"
-TOOL_FORMATS = {
-    "hermes": ToolCallFormat("<tool_call>", "</tool_call>", _parse_json_calls),
-    "qwen3_coder": _mlx_lm_format("qwen3_coder", "<tool_call>", "</tool_call>", _XML_CLOSER),
-    "glm": ToolCallFormat("<tool_call>", "</tool_call>", _parse_glm_call, closers=("</arg_value>",)),
-    "harmony": ToolCallFormat(
-        f"<|channel|>commentary {TO_FUNCTIONS}", "", _parse_harmony_call, f"{NAME} <|constrain|>json<|message|>"
-    ),
-    "mistral_nemo": ToolCallFormat("[TOOL_CALLS]", "", _parse_json_calls),
-    "mistral": ToolCallFormat("[TOOL_CALLS]", "", _parse_mistral_calls, f"{NAME}[ARGS]"),
-    "apertus": ToolCallFormat("<|tools_prefix|>", "<|tools_suffix|>", _parse_keyed_calls, f'{{"{NAME}":'),
-    "apriel": ToolCallFormat("<tool_calls>", "</tool_calls>", _parse_json_calls),
-    "cohere": ToolCallFormat("<|START_ACTION|>", "<|END_ACTION|>", _parse_json_calls),
-    "deepseek_v31": _section_format(_DEEPSEEK_MARKERS),
-    "deepseek_v32": _invoke_format("function_calls", _DSML),
-    "deepseek_v4": _invoke_format("tool_calls", _DSML),
-    "function_gemma": _mlx_lm_format("function_gemma", "<start_function_call>", "<end_function_call>", "<escape>}"),
-    "functionary": ToolCallFormat("<function=", "</function>", partial(_parse_header_calls, r"([^>\s]+)>"), f"{NAME}>"),
-    "gemma4": _mlx_lm_format("gemma4", "<|tool_call>", "<tool_call|>", '<|"|>}'),
-    "gigachat": ToolCallFormat("<|function_call|>", "", _parse_json_calls),
-    "hunyuan": _key_value_format("{}:opensource"),
-    "inkling": ToolCallFormat("<|content_invoke_tool_json|>", "<|end_message|>", _parse_json_calls, recipient=NAME),
-    "k2_horizon": _key_value_format("ifm|{}"),
-    "kimi_k2": _section_format(_KIMI_MARKERS, r"(?:functions\.)?(\S+?):\d+", f"functions.{NAME}:{INDEX}"),
-    "kimi_k3": _mlx_lm_format(
-        "kimi_k3", "<|open|>tools<|sep|>", "<|close|>tools<|sep|>", "<|close|>argument<|sep|><|close|>call<|sep|>"
-    ),
-    "longcat": _mlx_lm_format("longcat", "<longcat_tool_call>", "</longcat_tool_call>", "</longcat_arg_value>"),
-    "minicpm5": _mlx_lm_format("minicpm5", "<function name=", "</function>", "]]></param>"),
-    "minimax_m2": _invoke_format("minimax:tool_call"),
-    "muse": replace(_invoke_format("function_calls", "atem:"), recipient=f" to={NAME}<|message|>"),
-    "nemotron": ToolCallFormat("<TOOLCALL>", "</TOOLCALL>", _parse_json_calls),
-    "pythonic": ToolCallFormat("<|tool_call_start|>", "<|tool_call_end|>", _parse_python_calls, closers=('")]', "')]")),
-    "seed": _tagged_format("seed:tool_call", _XML_FUNCTION, r"<parameter=([^>]+)>(.*?)</parameter>", _XML_CLOSER),
-    "solar": ToolCallFormat(
-        "<|tool_calls|>", "", partial(_parse_header_calls, r".*?<\|tool_call:name\|>([^<]+)<\|tool_call:args\|>")
-    ),
-    "llama": ToolCallFormat("", "", _parse_json_calls, f'{{"name": "{NAME}", "parameters":'),
+_PARSERS: dict[Parser, Callable[..., Any]] = {
+    "json": _parse_json_calls,
+    "keyed_json": _parse_keyed_calls,
+    "header_json": _parse_header_calls,
+    "list_or_header_json": _parse_list_or_header_calls,
+    "tagged": _parse_tagged_calls,
+    "key_value": _parse_key_value_call,
+    "python": _parse_python_calls,
+    "channel": _parse_harmony_call,
+    "mlx_lm": _parse_with_mlx_lm,
 }
+_SHARED_SYNTAXES = {
+    "hermes": ToolSyntax("<tool_call>", "</tool_call>"),
+    "qwen3_coder": create_mlx_lm_syntax("qwen3_coder", "<tool_call>", "</tool_call>", XML_FUNCTION_CLOSER),
+    "apriel": ToolSyntax("<tool_calls>", "</tool_calls>"),
+    "functionary": ToolSyntax("<function=", "</function>", "header_json", (r"([^>\s]+)>",), header=f"{NAME}>"),
+    "gigachat": ToolSyntax("<|function_call|>", ""),
+    "inkling": ToolSyntax("<|content_invoke_tool_json|>", "<|end_message|>", recipient=NAME),
+    "k2_horizon": create_key_value_syntax("ifm|{}"),
+    "minicpm5": create_mlx_lm_syntax("minicpm5", "<function name=", "</function>", "]]></param>"),
+}
+"""The formats that many families use, or that belong to none with a record. The records hold the others."""
+
+
+def _collect_formats() -> dict[str, ToolCallFormat]:
+    syntaxes = dict(_SHARED_SYNTAXES)
+    for family in FAMILIES:
+        syntaxes.update(family.tool_formats)
+    formats = {}
+    # A format without a start marker could match the calls of others, so it comes last.
+    for name, syntax in sorted(syntaxes.items(), key=lambda item: not item[1].start):
+        parse = partial(_PARSERS[syntax.parser], *syntax.parser_arguments)
+        formats[name] = ToolCallFormat(**asdict(syntax), parse=parse)
+    return formats
+
+
+TOOL_FORMATS = _collect_formats()
 """Detection tries these in order, so a strict parser precedes a lenient one with the same markers."""
 GENERIC_FORMAT = replace(TOOL_FORMATS["hermes"], needs_tool_prompt=True, is_generic=True)
 

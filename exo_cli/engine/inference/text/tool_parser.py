@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from exo_cli.engine.core.models.tool_syntax import INDEX, NAME, ToolSyntax
 from exo_cli.engine.core.tools import Tool, ToolCall
 
 _JSON_TYPES: Mapping[str, tuple[type, ...]] = {
@@ -97,39 +98,23 @@ def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers
     return text
 
 
-NAME, INDEX = "$name", "$index"
-"""Placeholders in a `ToolCallFormat` for a tool's name and for the number of earlier calls in the conversation."""
 PYTHON_TAG = "<|python_tag|>"
 _MAX_ID_CHARACTERS = 256
 CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 
 
-@dataclass(frozen=True, slots=True)
-class ToolCallFormat:
-    """A model's tool call delimiters and the parser for the text between them.
-
-    An empty `end` means the end of the response. With an empty `start`, a response that begins with "{" is a call.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ToolCallFormat(ToolSyntax):
+    """A syntax with its parser, and the way in which a model is prompted for it.
 
     Attributes:
-        header: The text between `start` and the JSON arguments of a constrained call.
-        recipient: A message header that may precede `start`.
-        call_start, call_end: The delimiters of each call, if `start` and `end` enclose several.
-        call_id: The ID that the template must be given for a call, if it writes that instead of the name.
-        closers: The texts that can end a call from inside a string argument, if that is not JSON.
+        parse: Returns the calls in the text between the delimiters, given the tools in OpenAI's format.
         needs_tool_prompt: Our own prompt describes the tools, instead of the chat template.
         is_generic: Calls and results are rendered as plain messages, and a grammar always constrains calls.
     """
 
-    start: str
-    end: str
     parse: Callable[[str, Any], Any]
-    header: str = f'{{"name": "{NAME}", "arguments":'
-    recipient: str = ""
-    call_start: str = ""
-    call_end: str = ""
-    call_id: str = ""
-    closers: tuple[str, ...] = ()
     needs_tool_prompt: bool = False
     is_generic: bool = False
 

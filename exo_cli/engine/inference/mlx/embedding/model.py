@@ -12,7 +12,7 @@ import mlx.core as mx
 import mlx.nn
 import numpy as np
 
-from exo_cli.engine.core.models.capabilities import EMBEDDING_MODULES, ENCODER_MODULES, MODULES_FILE
+from exo_cli.engine.core.models.capabilities import EMBEDDING_MODELS, EMBEDDING_MODULES, ENCODER_MODULES, MODULES_FILE
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.embedding.scheduler import Array
 from exo_cli.engine.inference.mlx.embedding.tokenizer import TokenizedInput
@@ -32,10 +32,10 @@ class EmbeddingModel:
         """Load the weights lazily. Raises EngineError if the model is damaged or has an unsupported module."""
         config = load_model_config(folder)
         self._family, self._is_reranker = str(config.get("model_type")), is_reranker
-        self._pooling: dict[str, Any] = {"pooling_mode": "lasttoken" if self._family == "qwen3" else "mean"}
         self.normalize = False
         try:
             self.network = self._load_network(folder, config)
+            self._pooling: dict[str, Any] = {"pooling_mode": EMBEDDING_MODELS[self._family].pooling_mode}
             if not is_reranker and (folder / MODULES_FILE).is_file():
                 self._load_modules(folder)
         except (OSError, RuntimeError, ValueError, LookupError, TypeError) as error:
@@ -74,7 +74,7 @@ class EmbeddingModel:
         if quantization := config.get("quantization"):
             quantize_modules(network, quantization, weights)
         network.load_weights(list(weights.items()))
-        if self._family == "gemma3_text":
+        if EMBEDDING_MODELS[self._family].has_sliding_windows:
             _apply_sliding_windows(network.model, config)
         network.eval()
         return network
@@ -113,7 +113,7 @@ class _WindowedAttention(nn.Module):  # type: ignore[misc]
 def _apply_sliding_windows(backbone: Any, config: dict[str, Any]) -> None:
     """Restore EmbeddingGemma's local attention. mlx-vlm attends globally, which changes the vectors of long inputs."""
     if not config.get("use_bidirectional_attention"):
-        raise ValueError("a gemma3_text embedding model must set use_bidirectional_attention")
+        raise ValueError(f"a {config['model_type']} embedding model must set use_bidirectional_attention")
     for layer in backbone.layers:
         if layer.self_attn.is_sliding:
             layer.self_attn = _WindowedAttention(layer.self_attn, backbone.window_size // 2)

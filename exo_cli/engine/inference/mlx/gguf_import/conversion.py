@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.core.models.gguf_config import UnsupportedGgufError
+from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
 from exo_cli.engine.core.models.gguf_mlx import ROPE_FREQS, Weight, plan_conversion
 from exo_cli.engine.core.models.weight_files import is_needed_by, layers_by_file
 from exo_cli.engine.inference import EngineError, Progress

@@ -13,6 +13,7 @@ import mlx.nn
 from mlx.utils import tree_flatten, tree_map, tree_unflatten
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.families import find_family
 from exo_cli.engine.core.models.quantization import read_foreign_quantization
 from exo_cli.engine.core.models.weight_files import has_native_weights, is_known_architecture
 from exo_cli.engine.core.sampling import Sampling
@@ -41,8 +42,6 @@ from exo_cli.engine.system.node_options import emulates_gpu
 nn: Any = mlx.nn  # mlx.nn is untyped.
 _FLOAT_QUANTIZATION_MODES = {(4, 16): "nvfp4", (4, 32): "mxfp4", (8, 32): "mxfp8"}
 """Modes with 8-bit scales, by (bits, group size)."""
-_OVERFLOWS_FLOAT16 = ("gemma3_text", "glm4")
-"""Model types whose activations exceed the range of float16."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +103,7 @@ def compute_in_weight_dtype(model: Any) -> None:
     dtypes = {value.dtype for value in parameters.values() if value.ndim > 1} & {mx.float16, mx.bfloat16}
     if not dtypes:
         return
-    overflows = getattr(model, "model_type", None) in _OVERFLOWS_FLOAT16
+    overflows = find_family(getattr(model, "model_type", "")).overflows_float16
     dtype = mx.bfloat16 if overflows or mx.bfloat16 in dtypes else mx.float16
     can_cast = getattr(model, "cast_predicate", lambda _: True)
     while parameters:  # One at a time, so that the model is never in memory twice.

@@ -106,7 +106,7 @@ class VisionEncoder:
         with _blocked_attention():
             output = model.get_input_embeddings(**inputs)
         embeddings = output.inputs_embeds[0, mx.array(rows)]
-        if self._folder.config["model_type"] == "gemma4":  # mlx-lm scales all embeddings; mlx-vlm only those of text.
+        if self.family.has_scaled_embeddings:
             embeddings = embeddings.astype(mx.float32) / model.language_model.model.embed_scale
         deepstack = output.deepstack_visual_embeds
         features = mx.stack([embeddings, *(() if deepstack is None else deepstack)])
@@ -156,7 +156,7 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     if not (weights := open_vision_weights(folder.path)):
         raise ValueError("the checkpoint has only text weights")
     config = {"text_config": {}, **copy.deepcopy(folder.config), "audio_config": None}
-    if config["model_type"] == "qwen2_5_vl":  # mlx-vlm reads only the flat config of the original release.
+    if VISION_FAMILIES[config["model_type"]].needs_flat_config:
         config = config["text_config"] | config
     module, _ = utils.get_model_and_args(config)
     model_config = utils.update_module_configs(module.ModelConfig.from_dict(config), module, config, ["text", "vision"])

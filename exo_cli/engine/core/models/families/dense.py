@@ -1,0 +1,167 @@
+"""The remaining families of dense transformers, in alphabetical order."""
+
+from dataclasses import replace
+
+from exo_cli.engine.core.models.config_fields import (
+    Config,
+)
+from exo_cli.engine.core.models.families.common import (
+    DEFAULT_HEAD_DIM,
+    LONGROPE_NOTE,
+    NO_ATTENTION_BIAS,
+    TANH_GELU,
+    TIED_HEAD,
+    add_default_rope_scaling,
+)
+from exo_cli.engine.core.models.families.record import (
+    Architecture,
+    CacheLayout,
+    ConfigRules,
+    Family,
+    MaskedWindow,
+    SettingLimits,
+)
+from exo_cli.engine.core.models.tool_syntax import (
+    NAME,
+    XML_FUNCTION_CLOSER,
+    ToolSyntax,
+    create_invoke_syntax,
+    create_key_value_syntax,
+    create_tagged_syntax,
+)
+
+
+def _derive_exaone4(fields: Config) -> None:
+    if layer_types := fields.get("layer_types"):
+        pattern = "".join("L" if kind == "sliding_attention" else "G" for kind in layer_types)
+        fields["sliding_window_pattern"] = pattern if "L" in pattern else None
+
+
+def _derive_minicpm3(fields: Config) -> None:
+    if not fields.get("q_lora_rank"):
+        raise ValueError("q_lora_rank must be set")
+    add_default_rope_scaling(fields)
+    # mlx-lm scales the logits only if the head is untied, so the head gets the embedding.
+    fields["tie_word_embeddings"] = False
+
+
+FAMILIES = (
+    Family(
+        "apertus",
+        {"apertus": Architecture("apertus", is_baseline=True)},
+        is_verified=True,
+        config=ConfigRules(implied={"mlp_bias": False, "post_norm": False, "qk_norm": True}),
+        limits=SettingLimits(hidden_act=("xielu",), fixed=NO_ATTENTION_BIAS),
+        tool_formats={
+            "apertus": ToolSyntax("<|tools_prefix|>", "<|tools_suffix|>", "keyed_json", header=f'{{"{NAME}":')
+        },
+    ),
+    Family(
+        "bitnet",
+        notes={"bitnet": "Not verified: mlx-lm reads only packed ternary weights, which transformers does not write."},
+    ),
+    Family(
+        "cohere",
+        {"cohere": Architecture("cohere", is_baseline=True)},
+        is_verified=True,
+        limits=SettingLimits(fixed=TIED_HEAD),
+    ),
+    Family(
+        "cohere2",
+        {"cohere2": Architecture("cohere2", is_baseline=True)},
+        is_verified=True,
+        config=ConfigRules(layer_interval_key="sliding_window_pattern"),
+        limits=SettingLimits(fixed=TIED_HEAD, rules=(DEFAULT_HEAD_DIM,)),
+        layout=CacheLayout(window_period=4),
+        tool_formats={"cohere": ToolSyntax("<|START_ACTION|>", "<|END_ACTION|>")},
+    ),
+    Family("ernie4_5", {"ernie4_5": Architecture("ernie4_5", is_baseline=True)}, is_verified=True),
+    Family(
+        "exaone",
+        is_verified=True,
+        config=ConfigRules(renamed={"num_layers": "num_hidden_layers", "layer_norm_epsilon": "rms_norm_eps"}),
+        limits=SettingLimits(rules=(DEFAULT_HEAD_DIM,)),
+    ),
+    Family(
+        "exaone4",
+        is_verified=True,
+        config=ConfigRules(implied={"rope_scaling": None}, needs_head_dim=True, derive=_derive_exaone4),
+    ),
+    Family("granite", {"granite": Architecture("granite", is_baseline=True)}, is_verified=True),
+    Family("helium", {"helium": Architecture("helium", is_baseline=True)}, is_verified=True),
+    Family(
+        "hunyuan_v1_dense",
+        {"hunyuan_v1_dense": Architecture("hunyuan_v1_dense", is_baseline=True)},
+        is_verified=True,
+        tool_formats={"hunyuan": create_key_value_syntax("{}:opensource")},
+    ),
+    Family(
+        "internlm3",
+        {"internlm3": Architecture("internlm3", is_baseline=True)},
+        is_verified=True,
+        config=ConfigRules(renamed={"qkv_bias": "attention_bias", "bias": "mlp_bias"}),
+        limits=SettingLimits(rules=(DEFAULT_HEAD_DIM,)),
+    ),
+    Family("mimo", {"mimo": Architecture("mimo", is_baseline=True)}),
+    Family(
+        "minicpm3",
+        is_verified=True,
+        config=ConfigRules(derive=_derive_minicpm3),
+        limits=SettingLimits(fixed={"mlp_bias": (False,)}),
+        notes={"minicpm3": LONGROPE_NOTE},
+    ),
+    Family(
+        "muse_glimmer",
+        is_verified=True,
+        limits=SettingLimits(fixed={"hidden_activation": ("silu",), **NO_ATTENTION_BIAS}),
+        tool_formats={
+            "muse": replace(create_invoke_syntax("function_calls", "atem:"), recipient=f" to={NAME}<|message|>")
+        },
+    ),
+    Family(
+        "nemotron",
+        {"nemotron": Architecture("nemotron", is_baseline=True)},
+        is_verified=True,
+        limits=SettingLimits(hidden_act=("relu2",)),
+        tool_formats={"nemotron": ToolSyntax("<TOOLCALL>", "</TOOLCALL>")},
+    ),
+    Family(
+        "olmo",
+        limits=SettingLimits(is_refused=True),  # Importing mlx-lm's module exits the process.
+        notes={"olmo": "Refused: mlx-lm reads only the format of the ai2-olmo package."},
+    ),
+    Family("olmo2", {"olmo2": Architecture("olmo2", is_baseline=True)}, is_verified=True),
+    Family(
+        "olmo3",
+        {"olmo3": Architecture("olmo3", is_baseline=True)},
+        is_verified=True,
+        layout=CacheLayout(window_period=4),
+    ),
+    Family("phi", is_verified=True, limits=SettingLimits(hidden_act=TANH_GELU, fixed={"qk_layernorm": (False,)})),
+    Family(
+        "phi3",
+        {"phi3": Architecture("phi3", is_baseline=True)},
+        is_verified=True,
+        masked_window=MaskedWindow(),
+        notes={"phi3": LONGROPE_NOTE},
+    ),
+    Family(
+        "seed_oss",
+        {"seed_oss": Architecture("seed_oss", is_baseline=True)},
+        is_verified=True,
+        tool_formats={
+            "seed": create_tagged_syntax(
+                "seed:tool_call",
+                r"<function=([^>\s]+)>(.*?)</function>\s*(?=<function=|$)",
+                r"<parameter=([^>]+)>(.*?)</parameter>",
+                XML_FUNCTION_CLOSER,
+            )
+        },
+    ),
+    Family(
+        "stablelm",
+        {"stablelm": Architecture("stablelm", is_baseline=True)},
+        is_verified=True,
+        layout=CacheLayout(can_quantize=False),
+    ),
+)

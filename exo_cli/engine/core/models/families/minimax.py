@@ -1,0 +1,49 @@
+"""MiniMax."""
+
+from exo_cli.engine.core.models.config_fields import (
+    Config,
+)
+from exo_cli.engine.core.models.families.record import (
+    Architecture,
+    ConfigRules,
+    Family,
+    Rule,
+    SettingLimits,
+)
+from exo_cli.engine.core.models.tool_syntax import (
+    create_invoke_syntax,
+)
+
+
+def _derive_rotary_dim(fields: Config) -> None:
+    if "partial_rotary_factor" in fields or "rotary_dim" not in fields:
+        fields["rotary_dim"] = int(fields["head_dim"] * fields.get("partial_rotary_factor", 1))
+
+
+FAMILIES = (
+    Family(
+        "minimax",
+        limits=SettingLimits(
+            rules=(
+                Rule("layer_types", "full_attention only", lambda kinds, _: "linear_attention" not in kinds),
+                Rule("attn_type_list", "1 only", lambda kinds, _: 0 not in kinds),
+            )
+        ),
+        notes={
+            "minimax": "Refused with linear attention: mlx-lm implements MiniMax-M2 under this name, not MiniMax-01."
+        },
+    ),
+    Family(
+        "minimax_m2",
+        {"minimax_m2": Architecture("minimax", supports_tensor_parallel=True)},
+        is_verified=True,
+        config=ConfigRules(implied={"shared_intermediate_size": 0}, derive=_derive_rotary_dim),
+        tool_formats={"minimax_m2": create_invoke_syntax("minimax:tool_call")},
+    ),
+    Family(
+        "minimax_m3_vl",
+        is_verified=True,
+        config=ConfigRules(derive=_derive_rotary_dim),
+        limits=SettingLimits(hidden_act=None),
+    ),
+)

@@ -1,0 +1,121 @@
+"""Mistral, Ministral and Mixtral."""
+
+from collections.abc import Collection
+
+from exo_cli.engine.core.models import gguf_tensors as tensors
+from exo_cli.engine.core.models.config_fields import (
+    Config,
+)
+from exo_cli.engine.core.models.families.common import (
+    DEFAULT_HEAD_DIM,
+)
+from exo_cli.engine.core.models.families.record import (
+    Architecture,
+    CacheLayout,
+    ConfigRules,
+    Family,
+    MaskedWindow,
+    SettingLimits,
+    VisionFamily,
+)
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Rows, Target, Tensors
+from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
+from exo_cli.engine.core.models.tool_syntax import (
+    NAME,
+    ToolSyntax,
+)
+
+
+def _deinterleave(path: str, heads_key: str) -> Target:
+    """Return the target of a projection whose heads the converter reordered for interleaved RoPE."""
+
+    def select_rows(config: Config) -> list[Rows]:
+        n_heads, head_dim = config[heads_key], config["head_dim"]
+        return [Rows(0, n_heads * head_dim, (n_heads, head_dim // 2, 2))]
+
+    return Target(path, select_rows)
+
+
+def _read_ministral3_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
+    config["rope_parameters"] = {
+        "llama_4_scaling_beta": metadata.get_number("attention.temperature_scale", 0.0),
+        "original_max_position_embeddings": metadata.get_original_context(config),
+        "mscale": 1.0,
+        "mscale_all_dim": metadata.get_number("rope.scaling.yarn_log_multiplier", 0.0),
+    }
+
+
+_MINISTRAL3_TENSORS: Tensors = {
+    **tensors.BLOCK,
+    **tensors.QKV,
+    **tensors.map_mlp("mlp"),
+    "attn_q": _deinterleave("self_attn.q_proj", "num_attention_heads"),
+    "attn_k": _deinterleave("self_attn.k_proj", "num_key_value_heads"),
+}
+
+FAMILIES = (
+    Family(
+        "mistral",
+        {
+            "mistral": Architecture("llama", supports_tensor_parallel=True, is_baseline=True),
+            "mistral3": Architecture(
+                "mistral3", is_baseline=True, vision=VisionFamily("[IMG]", 2 << 30, has_variable_resolution=True)
+            ),
+        },
+        wrappers=("mistral3",),
+        is_verified=True,
+        masked_window=MaskedWindow(is_native_with_layer_types=True),
+        stock_rope_types=("default",),
+        layout=CacheLayout(window_period=1),
+        tool_formats={
+            "mistral_nemo": ToolSyntax("[TOOL_CALLS]", ""),
+            "mistral": ToolSyntax(
+                "[TOOL_CALLS]",
+                "",
+                "list_or_header_json",
+                (r"\s*(?:\[TOOL_CALLS\])?([^\s\[]+)\s*(?:\[CALL_ID\]\w*)?\[ARGS\]",),
+                header=f"{NAME}[ARGS]",
+            ),
+        },
+    ),
+    Family(
+        "ministral3",
+        {"ministral3": Architecture("ministral3", supports_tensor_parallel=True, is_baseline=True)},
+        is_verified=True,
+        config=ConfigRules(needs_rope_parameters=True),
+        masked_window=MaskedWindow(is_native_with_layer_types=True),
+        layout=CacheLayout(window_period=1),
+        gguf=(GgufArchitecture("mistral3", "ministral3", _MINISTRAL3_TENSORS, read_settings=_read_ministral3_gguf),),
+    ),
+    Family(
+        "mistral4",
+        {"mistral4": Architecture("mistral4", supports_tensor_parallel=True)},
+        is_verified=True,
+        layout=CacheLayout(mixer="latent"),
+    ),
+    Family(
+        "mixtral",
+        {"mixtral": Architecture("mixtral", is_baseline=True)},
+        is_verified=True,
+        limits=SettingLimits(rules=(DEFAULT_HEAD_DIM,)),
+        masked_window=MaskedWindow(),
+        gguf=(
+            GgufArchitecture(
+                "llama",
+                "mixtral",
+                {**tensors.ATTENTION, **tensors.map_experts("block_sparse_moe.switch_mlp", "block_sparse_moe.gate")},
+                tensors.LOCAL_ROUTING,
+                constants=tensors.INTERLEAVED_ROPE,
+                ignored_keys=("attention.sliding_window",),
+                marker="ffn_gate_inp",
+            ),
+        ),
+    ),
+    Family(
+        "pixtral",
+        wrappers=("pixtral",),
+        notes={
+            "pixtral": "Not verified: in transformers, this name is a vision encoder. Its language models are `llava`."
+        },
+    ),
+)

@@ -1,0 +1,167 @@
+"""The remaining mixtures of experts, in alphabetical order."""
+
+import re
+
+from exo_cli.engine.core.models.config_fields import (
+    Config,
+    as_mapping,
+    get_rope_parameters,
+    list_moe_flags,
+    read_size,
+)
+from exo_cli.engine.core.models.families.common import (
+    LONGROPE_NOTE,
+    NO_ATTENTION_BIAS,
+    is_layer_above_limit,
+)
+from exo_cli.engine.core.models.families.record import (
+    Architecture,
+    CacheLayout,
+    ConfigRules,
+    Family,
+    Fields,
+    HeadShape,
+    MaskedWindow,
+    Rule,
+    SettingLimits,
+)
+from exo_cli.engine.core.models.tool_syntax import (
+    ToolSyntax,
+    create_mlx_lm_syntax,
+)
+
+
+def _derive_exaone_moe(fields: Config) -> None:
+    if is_moe := list_moe_flags(fields):
+        fields["is_moe_layer"] = is_moe
+
+
+def _derive_mimo(fields: Config) -> None:
+    layer_types, is_moe = fields.get("layer_types"), list_moe_flags(fields)
+    if not layer_types:
+        kinds = ("full_attention", "sliding_attention")
+        fields["layer_types"] = [kinds[flag] for flag in fields["hybrid_layer_pattern"]]
+        # The published window size leaves out the query's own position.
+        fields["sliding_window"] = fields["sliding_window_size"] = fields["sliding_window_size"] + 1
+    elif is_moe:
+        fields["hybrid_layer_pattern"] = [int(kind == "sliding_attention") for kind in layer_types]
+        fields["moe_layer_freq"] = [int(flag) for flag in is_moe]
+        fields["sliding_window_size"] = fields["sliding_window"]
+        fields.setdefault("swa_num_key_value_heads", 2 * fields["num_key_value_heads"])
+        fields.setdefault("partial_rotary_factor", get_rope_parameters(fields)["partial_rotary_factor"])
+
+
+def _read_step_heads(fields: Fields, shape: HeadShape, is_sliding: bool) -> HeadShape:
+    if is_sliding:
+        fields = {**fields, **as_mapping(fields.get("attention_other_setting"))}
+    n_heads = read_size(fields, "num_attention_heads", default=shape.n_heads)
+    n_kv_heads = read_size(fields, "num_attention_groups", default=shape.n_kv_heads)
+    return HeadShape(n_heads, n_kv_heads, shape.head_dim)
+
+
+def _has_step_experts(fields: Fields, index: int) -> bool:
+    moe_layers = re.findall(r"\d+", str(fields.get("moe_layers_enum")))
+    return str(index) in moe_layers if moe_layers else index > 0
+
+
+FAMILIES = (
+    Family("afmoe", is_verified=True, limits=SettingLimits(fixed=NO_ATTENTION_BIAS)),
+    Family("dbrx", is_verified=True),
+    Family(
+        "dots1",
+        is_verified=True,
+        limits=SettingLimits(fixed=NO_ATTENTION_BIAS),
+        masked_window=MaskedWindow(is_layer_above_limit),
+    ),
+    Family("ernie4_5_moe", is_verified=True, limits=SettingLimits(fixed={"use_bias": (False,)})),
+    Family(
+        "exaone_moe",
+        {"exaone_moe": Architecture("exaone_moe", supports_tensor_parallel=True)},
+        is_verified=True,
+        config=ConfigRules(needs_head_dim=True, derive=_derive_exaone_moe),
+        layout=CacheLayout(window_period=1),
+    ),
+    Family("granitemoe", {"granitemoe": Architecture("granitemoe", is_baseline=True)}, is_verified=True),
+    Family("laguna", is_verified=True, limits=SettingLimits(fixed={**NO_ATTENTION_BIAS, "gating": (True, "per-head")})),
+    Family(
+        "longcat_flash",
+        is_verified=True,
+        config=ConfigRules(
+            implied={
+                "attention_method": "MLA",
+                "zero_expert_type": "identity",
+                "mla_scale_q_lora": True,
+                "mla_scale_kv_lora": True,
+            }
+        ),
+        tool_formats={
+            "longcat": create_mlx_lm_syntax(
+                "longcat", "<longcat_tool_call>", "</longcat_tool_call>", "</longcat_arg_value>"
+            )
+        },
+    ),
+    Family(
+        "mellum",
+        is_verified=True,
+        config=ConfigRules(renamed={"num_experts": "num_local_experts"}),
+        limits=SettingLimits(
+            fixed=NO_ATTENTION_BIAS,
+            rules=(Rule("mlp_layer_types", "sparse only", lambda kinds, _: "dense" not in kinds),),
+        ),
+    ),
+    Family(
+        "mimo_v2_flash",
+        is_verified=True,
+        config=ConfigRules(
+            implied={
+                "add_full_attention_sink_bias": False,
+                "add_swa_attention_sink_bias": True,
+                "n_shared_experts": None,
+                "scoring_func": "sigmoid",
+                "topk_method": "noaux_tc",
+            },
+            renamed={
+                "layernorm_epsilon": "rms_norm_eps",
+                "swa_head_dim": "head_dim",
+                "swa_num_attention_heads": "num_attention_heads",
+                "swa_rope_theta": "rope_local_base_freq",
+                "swa_v_head_dim": "v_head_dim",
+            },
+            derive=_derive_mimo,
+        ),
+        limits=SettingLimits(fixed=NO_ATTENTION_BIAS),
+    ),
+    Family(
+        "muse_spark",
+        notes={"muse_spark": "Not verified: mlx-lm runs it only on Metal, and rounds to bfloat16 inside its layers."},
+    ),
+    Family(
+        "olmoe",
+        {"olmoe": Architecture("olmoe", is_baseline=True)},
+        is_verified=True,
+        limits=SettingLimits(fixed={"clip_qkv": ()}),
+    ),
+    Family(
+        "phimoe",
+        is_verified=True,
+        limits=SettingLimits(fixed={"attention_bias": (True,), "lm_head_bias": (True,)}),
+        masked_window=MaskedWindow(),
+        notes={"phimoe": LONGROPE_NOTE},
+    ),
+    Family(
+        "solar_open",
+        is_verified=True,
+        config=ConfigRules(implied={"first_k_dense_replace": 0, "intermediate_size": 0, "partial_rotary_factor": 1.0}),
+        tool_formats={
+            "solar": ToolSyntax(
+                "<|tool_calls|>", "", "header_json", (r".*?<\|tool_call:name\|>([^<]+)<\|tool_call:args\|>",)
+            )
+        },
+    ),
+    Family(
+        "step3p5",
+        {"step3p5": Architecture("step3p5", supports_tensor_parallel=True)},
+        layout=CacheLayout(window_period=2, read_head_shape=_read_step_heads, has_experts=_has_step_experts),
+        notes={"step3p5": "Not verified: transformers has no language model of this type on its own."},
+    ),
+)

@@ -1,0 +1,178 @@
+"""Alibaba's Qwen."""
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from exo_cli.engine.core.models import gguf_tensors as tensors
+from exo_cli.engine.core.models.config_fields import (
+    Config,
+)
+from exo_cli.engine.core.models.families.common import (
+    NO_ATTENTION_BIAS,
+    is_even_layer_below_limit,
+    is_layer_above_limit,
+)
+from exo_cli.engine.core.models.families.record import (
+    Architecture,
+    CacheLayout,
+    ConfigRules,
+    EmbeddingModel,
+    Family,
+    MaskedWindow,
+    SettingLimits,
+    VisionFamily,
+)
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Settings, Target, Tensors
+from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, flag_all_but_every
+
+_VISION = VisionFamily(
+    "<|image_pad|>", 1 << 30, ("<|vision_start|>", "<|vision_end|>"), has_variable_resolution=True, mrope="interleaved"
+)
+
+
+def _merge_vl_config(config: Config, fields: Config) -> None:
+    """mlx-lm requires these settings in `text_config`, but some models have them only at the top level, or nowhere."""
+    model_type = config.get("model_type")
+    if model_type in ("qwen2_vl", "qwen2_5_vl", "qwen3_vl") and "tie_word_embeddings" in config:
+        fields.setdefault("tie_word_embeddings", config["tie_word_embeddings"])
+    if model_type == "qwen3_vl_moe":
+        fields["tie_word_embeddings"] = False
+        fields.setdefault("norm_topk_prob", True)
+
+
+_ROUTING: Settings = {
+    "num_experts": "expert_count",
+    "num_experts_per_tok": "expert_used_count",
+    "moe_intermediate_size": "expert_feed_forward_length",
+}
+_SHARED_ROUTING: Settings = {**_ROUTING, "shared_expert_intermediate_size": "expert_shared_feed_forward_length"}
+_EXPERTS_WITH_SHARED: Tensors = {
+    **tensors.EXPERTS,
+    **tensors.map_mlp("mlp.shared_expert", "_shexp"),
+    "ffn_gate_inp_shexp": Target("mlp.shared_expert_gate", is_float=True, new_axis=0),
+}
+
+
+def _read_qwen3_5_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
+    config["linear_value_head_dim"] = metadata.get_number("ssm.inner_size") // config["linear_num_value_heads"]
+    default = flag_all_but_every(config["full_attention_interval"], config["num_hidden_layers"])
+    is_recurrent = metadata.get_flags("attention.recurrent_layers", default)
+    config["layer_types"] = ["linear_attention" if flag else "full_attention" for flag in is_recurrent]
+
+
+_QWEN3_5_GGUF = GgufArchitecture(
+    "qwen35",
+    "qwen3_5",
+    {**tensors.GATED_DELTA_NET, **tensors.map_mlp("mlp")},
+    {
+        "linear_conv_kernel_dim": "ssm.conv_kernel",
+        "linear_key_head_dim": "ssm.state_size",
+        "linear_num_key_heads": "ssm.group_count",
+        "linear_num_value_heads": "ssm.time_step_rank",
+        "full_attention_interval": ("full_attention_interval", 4),
+    },
+    ignored_keys=(tensors.MROPE_SECTIONS,),
+    read_settings=_read_qwen3_5_gguf,
+    has_partial_rope=True,
+    prefix="language_model.",
+    attention_tensors=tensors.map_fused_qkv(has_gate=True),
+)
+_QWEN3_5_MOE_GGUF = replace(
+    _QWEN3_5_GGUF,
+    name="qwen35moe",
+    model_type="qwen3_5_moe",
+    tensors={**tensors.GATED_DELTA_NET, **_EXPERTS_WITH_SHARED},
+    settings={**_QWEN3_5_GGUF.settings, **_SHARED_ROUTING},
+    has_dense_mlp=False,
+)
+
+FAMILIES = (
+    Family(
+        "qwen2",
+        {
+            "qwen2": Architecture("qwen2", supports_tensor_parallel=True, is_baseline=True),
+            "qwen2_5_vl": Architecture(
+                "qwen2_vl",
+                supports_tensor_parallel=True,
+                vision=_VISION._replace(mrope="chunked", needs_flat_config=True),
+            ),
+        },
+        aliases=("qwen2_vl",),
+        is_verified=True,
+        config=ConfigRules(merge_outer=_merge_vl_config),
+        masked_window=MaskedWindow(is_layer_above_limit, "use_sliding_window"),
+        stock_rope_types=("default",),
+        gguf=(GgufArchitecture("qwen2", "qwen2", tensors.DENSE),),
+    ),
+    Family(
+        "qwen2_moe",
+        {"qwen2_moe": Architecture("qwen2_moe", is_baseline=True)},
+        is_verified=True,
+        limits=SettingLimits(
+            fixed={
+                "qkv_bias": (True,),
+                "norm_topk_prob": (False,),
+                "mlp_only_layers": ([],),
+                "decoder_sparse_step": (1,),
+            }
+        ),
+        masked_window=MaskedWindow(is_even_layer_below_limit, "use_sliding_window"),
+        gguf=(
+            GgufArchitecture("qwen2moe", "qwen2_moe", {**tensors.ATTENTION, **_EXPERTS_WITH_SHARED}, _SHARED_ROUTING),
+        ),
+    ),
+    Family(
+        "qwen3",
+        {
+            "qwen3": Architecture("qwen3", supports_tensor_parallel=True, is_baseline=True),
+            "qwen3_vl": Architecture("qwen3_vl", supports_tensor_parallel=True, vision=_VISION),
+        },
+        is_verified=True,
+        config=ConfigRules(merge_outer=_merge_vl_config),
+        limits=SettingLimits(fixed=NO_ATTENTION_BIAS),
+        masked_window=MaskedWindow(is_layer_above_limit, "use_sliding_window"),
+        stock_rope_types=("default",),
+        gguf=(GgufArchitecture("qwen3", "qwen3", {**tensors.DENSE, **tensors.QK_NORMS}),),
+        embeddings={"qwen3": EmbeddingModel("qwen3_embedding", pooling_mode="lasttoken")},
+    ),
+    Family(
+        "qwen3_moe",
+        {"qwen3_moe": Architecture("qwen3_moe", supports_tensor_parallel=True, is_baseline=True)},
+        aliases=("qwen3_vl_moe",),
+        is_verified=True,
+        config=ConfigRules(
+            renamed={"num_experts": "num_local_experts"}, needs_head_dim=True, merge_outer=_merge_vl_config
+        ),
+        limits=SettingLimits(fixed=NO_ATTENTION_BIAS),
+        masked_window=MaskedWindow(switch_key="use_sliding_window"),
+        stock_rope_types=("default",),
+        gguf=(
+            GgufArchitecture(
+                "qwen3moe",
+                "qwen3_moe",
+                {**tensors.ATTENTION, **tensors.QK_NORMS, **tensors.EXPERTS},
+                _ROUTING,
+                constants={"norm_topk_prob": True, "decoder_sparse_step": 1, "mlp_only_layers": []},
+                has_dense_mlp=False,
+            ),
+        ),
+    ),
+    Family(
+        "qwen3_next",
+        {"qwen3_next": Architecture("qwen3_next", mtp="module")},
+        is_verified=True,
+        config=ConfigRules(layer_interval_key="full_attention_interval"),
+        layout=CacheLayout(mixer="gated_delta"),
+    ),
+    Family(
+        "qwen3_5",
+        {
+            "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True, vision=_VISION, mtp="module"),
+            "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True, vision=_VISION, mtp="module"),
+        },
+        is_verified=True,
+        config=ConfigRules(layer_interval_key="full_attention_interval", needs_rope_parameters=True),
+        layout=CacheLayout(mixer="gated_delta"),
+        gguf=(_QWEN3_5_GGUF, _QWEN3_5_MOE_GGUF),
+    ),
+)

@@ -1,0 +1,87 @@
+"""Read the settings in a GGUF header, and keep track of those that have not been read."""
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from exo_cli.engine.core.models.config_fields import Config
+
+SOFTMAX_GATING = {"expert_gating_func": 1}
+SIGMOID_GATING = {"expert_gating_func": 2}
+_INERT_KEYS = (
+    "vocab_size",
+    "attention.layer_norm_epsilon",
+    "expert_shared_feed_forward_length",
+    "rope.scaling.finetuned",
+    "rope.scaling.original_context_length",
+)
+_FIXED_VALUES = {
+    "attention.causal": True,
+    "rope.scaling.attn_factor": 1,
+    "rope.scaling.yarn_attn_factor": 1,
+    "rope.scaling.yarn_ext_factor": 1,
+}
+_ROTATED_WEIGHTS_PREFIX = "prism.hadamard."
+_MAX_SIZE = 1 << 40
+
+
+class UnsupportedGgufError(ValueError):
+    """The mlx engine cannot run a GGUF model. The message names the feature."""
+
+
+class GgufMetadata:
+    """The keys of one architecture, without its name. Like llama.cpp, this treats the number zero as unset."""
+
+    def __init__(self, metadata: Mapping[str, object]) -> None:
+        self._prefix = f"{metadata['general.architecture']}."
+        self._values = {
+            key.removeprefix(self._prefix): value
+            for key, value in metadata.items()
+            if key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX)) and (value != 0 or value is False)
+        }
+        self._unread = {key: None for key, value in self._values.items() if value is not False}
+
+    def get(self, key: str) -> object:
+        self._unread.pop(key, None)
+        return self._values.get(key)
+
+    def get_number(self, key: str, default: float | None = None, *, is_real: bool = False) -> Any:
+        """Return a flag or a positive number, which is an integer unless `is_real` or `default` is a float."""
+        if (value := self.get(key)) is None:
+            if default is None:
+                raise UnsupportedGgufError(f"header without {self._prefix}{key}")
+            return default
+        types = (int, float) if is_real else (int, type(default))
+        if not (type(value) in types and 0 <= cast("float", value) < _MAX_SIZE):
+            raise self.refuse(key)
+        return value
+
+    def get_flags(self, key: str, default: list[bool]) -> list[bool]:
+        """Return a flag for each of the layers that `default` covers."""
+        flags = self.get(key) or default
+        if not isinstance(flags, list) or len(flags) < len(default):
+            raise self.refuse(key)
+        return flags[: len(default)]
+
+    def get_original_context(self, config: Config) -> int:
+        """Return the context length before RoPE scaling."""
+        return int(self.get_number("rope.scaling.original_context_length", config["max_position_embeddings"]))
+
+    def require(self, key: str, value: object) -> None:
+        if self.get(key) not in (None, value):
+            raise self.refuse(key)
+
+    def refuse(self, key: str) -> UnsupportedGgufError:
+        value = self._values.get(key)
+        shown = " for each layer" if isinstance(value, list | tuple) else f" = {value!a:.40}"
+        return UnsupportedGgufError(f"setting {key!a:.80}{shown}")
+
+    def check_all_read(self) -> None:
+        for key, value in _FIXED_VALUES.items():
+            self.require(key, value)
+        if unread := [key for key in self._unread if key not in _INERT_KEYS]:
+            raise self.refuse(unread[0])
+
+
+def flag_all_but_every(interval: int, n_layers: int) -> list[bool]:
+    """Return a flag per layer that is false in every `interval`-th one."""
+    return [(index + 1) % interval != 0 for index in range(n_layers)]

@@ -1,0 +1,127 @@
+"""The parts of GGUF mappings that describe a kind of block, from which family records compose theirs."""
+
+from collections.abc import Callable
+
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.gguf_architectures import Rows, Settings, Target, Tensors
+
+
+def _split(*parts: tuple[str, Callable[[Config], int]]) -> tuple[Target, ...]:
+    """Return the targets of a tensor that concatenates modules, given each one's path and number of rows."""
+
+    def select(index: int) -> Callable[[Config], list[Rows]]:
+        return lambda config: [Rows(sum(count(config) for _, count in parts[:index]), parts[index][1](config))]
+
+    return tuple(Target(path, select(index)) for index, (path, _) in enumerate(parts))
+
+
+def _count_head_rows(key: str, copies: int = 1) -> Callable[[Config], int]:
+    return lambda config: int(copies * config[key] * config["head_dim"])
+
+
+def map_fused_qkv(*, has_gate: bool = False) -> Tensors:
+    """Map a tensor that holds queries, keys and values. With `has_gate`, each query head is followed by its gate."""
+    queries = _count_head_rows("num_attention_heads", 2 if has_gate else 1)
+    keys = _count_head_rows("num_key_value_heads")
+    return {"attn_qkv": _split(("self_attn.q_proj", queries), ("self_attn.k_proj", keys), ("self_attn.v_proj", keys))}
+
+
+def map_mlp(path: str, suffix: str = "") -> Tensors:
+    """Map the three matrices of a gated MLP, whose GGUF names end with `suffix`."""
+    return {f"ffn_{name}{suffix}": f"{path}.{name}_proj" for name in ("gate", "up", "down")}
+
+
+def map_experts(path: str, router: str) -> Tensors:
+    """Map a router and its experts, whose gate and up projections may be one tensor."""
+
+    def count_rows(config: Config) -> int:
+        return int(config.get("moe_intermediate_size") or config["intermediate_size"])
+
+    fused = _split((f"{path}.gate_proj", count_rows), (f"{path}.up_proj", count_rows))
+    return {**map_mlp(path, "_exps"), "ffn_gate_up_exps": fused, "ffn_gate_inp": Target(router, is_float=True)}
+
+
+def _value_head_grid(config: Config) -> tuple[int, int]:
+    """llama.cpp tiles the value heads of a gated delta net over its key heads. mlx-lm groups them by key head."""
+    return config["linear_num_value_heads"] // config["linear_num_key_heads"], config["linear_num_key_heads"]
+
+
+def _value_head_rows(config: Config, start: int, head_rows: int) -> list[Rows]:
+    return [Rows(start, config["linear_num_value_heads"] * head_rows, (1, *_value_head_grid(config)))]
+
+
+def _qkv_rows(config: Config) -> list[Rows]:
+    n_key_rows = 2 * config["linear_num_key_heads"] * config["linear_key_head_dim"]
+    return [Rows(0, n_key_rows), *_value_head_rows(config, n_key_rows, config["linear_value_head_dim"])]
+
+
+def _gate_rows(config: Config, start: int = 0) -> list[Rows]:
+    return _value_head_rows(config, start, config["linear_value_head_dim"])
+
+
+def _scalar_rows(config: Config, start: int = 0) -> list[Rows]:
+    return _value_head_rows(config, start, 1)
+
+
+def _gate_rows_after_qkv(config: Config) -> list[Rows]:
+    return _gate_rows(config, sum(rows.size for rows in _qkv_rows(config)))
+
+
+def _second_scalar_rows(config: Config) -> list[Rows]:
+    return _scalar_rows(config, config["linear_num_value_heads"])
+
+
+OUTER_TENSORS = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
+BLOCK: Tensors = {
+    **OUTER_TENSORS,
+    "attn_norm": "input_layernorm",
+    "attn_output": "self_attn.o_proj",
+    "ffn_norm": "post_attention_layernorm",
+}
+QKV: Tensors = {f"attn_{name}": f"self_attn.{name}_proj" for name in "qkv"}
+ATTENTION: Tensors = {**BLOCK, **QKV, **map_fused_qkv()}
+DENSE: Tensors = {**ATTENTION, **map_mlp("mlp")}
+QK_NORMS: Tensors = {"attn_q_norm": "self_attn.q_norm", "attn_k_norm": "self_attn.k_norm"}
+MLP_NORM: Tensors = {"post_attention_norm": "post_attention_layernorm"}
+EXPERTS = map_experts("mlp.switch_mlp", "mlp.gate")
+DENSE_THEN_EXPERTS: Tensors = {
+    **map_mlp("mlp"),
+    **EXPERTS,
+    **map_mlp("mlp.shared_experts", "_shexp"),
+    "exp_probs_b": Target("mlp.gate.e_score_correction_bias", is_parameter=True),
+}
+_IN_QKV = Target("linear_attn.in_proj_qkv", _qkv_rows)
+_IN_BETA = Target("linear_attn.in_proj_b", _scalar_rows)
+GATED_DELTA_NET: Tensors = {
+    **BLOCK,
+    **QKV,
+    **QK_NORMS,
+    **MLP_NORM,
+    "attn_qkv": _IN_QKV,
+    "attn_gate": Target("linear_attn.in_proj_z", _gate_rows),
+    "attn_qkv_gate": (_IN_QKV, Target("linear_attn.in_proj_z", _gate_rows_after_qkv)),
+    "ssm_beta": _IN_BETA,
+    "ssm_alpha": Target("linear_attn.in_proj_a", _scalar_rows),
+    "ssm_beta_alpha": (_IN_BETA, Target("linear_attn.in_proj_a", _second_scalar_rows)),
+    "ssm_a": Target("linear_attn.A_log", _scalar_rows, is_parameter=True, function="log_negated"),
+    "ssm_dt": Target("linear_attn.dt_bias", _scalar_rows, is_parameter=True),
+    "ssm_conv1d": Target("linear_attn.conv1d", _qkv_rows, is_float=True, new_axis=2),
+    "ssm_norm": "linear_attn.norm",
+    "ssm_out": Target("linear_attn.out_proj", swapped_columns=_value_head_grid),
+}
+
+LOCAL_ROUTING: Settings = {"num_local_experts": "expert_count", "num_experts_per_tok": "expert_used_count"}
+GROUPED_ROUTING: Settings = {
+    "n_routed_experts": "expert_count",
+    "num_experts_per_tok": "expert_used_count",
+    "moe_intermediate_size": "expert_feed_forward_length",
+    "n_shared_experts": "expert_shared_count",
+    "first_k_dense_replace": ("leading_dense_block_count", 0),
+    "n_group": ("expert_group_count", 1),
+    "topk_group": ("expert_group_used_count", 1),
+    "routed_scaling_factor": ("expert_weights_scale", 1.0),
+    "norm_topk_prob": ("expert_weights_norm", False),
+}
+INTERLEAVED_ROPE = {"rope_traditional": True}
+MROPE_SECTIONS = "rope.dimension_sections"
+"""For text, all sections of a multimodal RoPE are alike."""
