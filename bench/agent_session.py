@@ -25,16 +25,15 @@ TEMPLATE = (
     "{% for m in messages %}[{{ m.role }}]{{ m.content }}{% endfor %}"
     "[assistant]{{ '<think>' if add_generation_prompt }}"
 )
+# Each rank gets a recurrent and an attention layer.
+SIZES = {
+    "num_hidden_layers": 4,
+    "full_attention_interval": 2,
+    "num_attention_heads": 2,
+    "max_position_embeddings": CONTEXT_TOKENS,
+}
 
 Messages = list[dict[str, str]]
-
-
-def write_model(folder: Path) -> Path:
-    """Write a Qwen3.5 whose tokenizer has one token per byte. Each rank gets a recurrent and an attention layer."""
-    sizes = {"num_hidden_layers": 4, "full_attention_interval": 2, "max_position_embeddings": CONTEXT_TOKENS}
-    file = write_tiny_model(folder, "qwen3_5", num_attention_heads=2, **sizes) / "tokenizer_config.json"
-    file.write_text(json.dumps({**json.loads(file.read_text()), "chat_template": TEMPLATE}))
-    return folder
 
 
 def generate_session() -> Iterator[Messages]:
@@ -68,7 +67,7 @@ def chat(server: Server, messages: Messages) -> dict:
 def run() -> Iterator[Measurement]:
     prompts, prefilled_tokens, new_tokens = [""], 0, 0
     with tempfile.TemporaryDirectory() as folder:
-        model = write_model(Path(folder) / "hybrid")
+        model = write_tiny_model(Path(folder) / "hybrid", "qwen3_5", chat_template=TEMPLATE, **SIZES)
         with exo_server(model, "--strategy", "pipeline", pinned_nodes=2, context=CONTEXT_TOKENS) as server:
             for messages in generate_session():
                 prompt = "".join(f"[{each['role']}]{each['content']}" for each in messages) + "[assistant]<think>"

@@ -5,7 +5,6 @@ benchmark measures the layers. The GGUF files have no tokenizer.
 """
 
 import copy
-import json
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,7 +16,8 @@ import numpy as np
 from gguf import GGMLQuantizationType as TensorType
 from mlx.utils import tree_flatten
 
-from tests.engine.inference.tiny_models import write_tokenizer
+from tests.support.checkpoints import write_checkpoint
+from tests.support.gguf_files import create_gguf
 
 VOCAB_SIZE, MAX_POSITIONS = 256, 32768
 STEP = 0.002
@@ -99,7 +99,8 @@ class RandomModel:
         if not self.gguf.exists():
             _write_mlx(self.folder, self._config, recipe.bits)
             partial = self.gguf.with_suffix(".partial")
-            _GgufWriter(partial, recipe, self._config).write()
+            with create_gguf(partial, recipe.gguf_architecture) as writer:
+                _GgufWriter(writer, recipe, self._config).add_model()
             partial.rename(self.gguf)
 
     def decode_bytes(self) -> float:
@@ -148,10 +149,7 @@ def _write_mlx(folder: Path, config: dict[str, Any], bits: int) -> None:
 
     nn.quantize(model, 64, bits, class_predicate=select)
     weights = {name: _random_tensor(name, lazy, bits) for name, lazy in tree_flatten(model.parameters())}
-    folder.mkdir(parents=True, exist_ok=True)
-    write_tokenizer(folder)
-    (folder / "config.json").write_text(json.dumps(config | {"quantization": quantization}))
-    mx.save_safetensors(str(folder / "model.safetensors"), weights, metadata={"format": "mlx"})
+    write_checkpoint(folder, config | {"quantization": quantization}, weights)
 
 
 def _random_tensor(name: str, lazy: mx.array, bits: int) -> mx.array:
@@ -169,13 +167,13 @@ def _random_tensor(name: str, lazy: mx.array, bits: int) -> mx.array:
 class _GgufWriter:
     """Writes Q4_K (Q4_0 for odd widths), Q8_0 and MXFP4 tensors under llama.cpp's names."""
 
-    def __init__(self, path: Path, recipe: Recipe, config: dict[str, Any]) -> None:
+    def __init__(self, writer: gguf.GGUFWriter, recipe: Recipe, config: dict[str, Any]) -> None:
         self._architecture, self._bits, self._config = recipe.gguf_architecture, recipe.bits, config
-        self._writer, self._prefix = gguf.GGUFWriter(path, self._architecture), ""
+        self._writer, self._prefix = writer, ""
         self._width, self._experts = config["hidden_size"], _expert_count(config)
         self._expert_width = self._experts and config.get("moe_intermediate_size", config["intermediate_size"])
 
-    def write(self) -> None:
+    def add_model(self) -> None:
         self._add_metadata()
         self._add_matrix("token_embd", VOCAB_SIZE, self._width, step=EMBEDDING_GAIN * STEP)
         self._add_matrix("output", VOCAB_SIZE, self._width)
@@ -194,10 +192,6 @@ class _GgufWriter:
                 self._add_experts()
             else:
                 self._add_mlp("", self._config["intermediate_size"])
-        self._writer.write_header_to_file()
-        self._writer.write_kv_data_to_file()
-        self._writer.write_tensors_to_file()
-        self._writer.close()
 
     def _add_metadata(self) -> None:
         config, writer, architecture = self._config, self._writer, self._architecture

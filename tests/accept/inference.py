@@ -18,8 +18,9 @@ from tests.engine.inference.mlx.test_engine import (
     test_reference_question_has_wide_logit_margin,
     test_smollm_greedy_output_is_identical_across_shardings,
 )
-from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
+from tests.engine.inference.tiny_models import CONTEXT, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_instance
+from tests.support.tiny_architectures import write_tiny_model
 
 __all__ = [
     "cache",
@@ -47,7 +48,9 @@ def test_inference_benchmarks_meet_thresholds(assert_thresholds, benchmark):
 
 def test_runner_memory_is_stable_over_many_chats(tmp_path, record_metric):
     """Cache memory stays bounded over many distinct prompts, every fifth of them canceled."""
-    model_dir = write_model(tmp_path / "m", "llama", hidden_size=256, intermediate_size=512, head_dim=64)
+    model_dir = write_tiny_model(
+        tmp_path / "m", "llama", narrow=True, hidden_size=256, intermediate_size=512, head_dim=64
+    )
     sizes = []
     with RunnerProcess(env=blas_environment(tmp_path, 1)) as child:
         child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)

@@ -6,15 +6,15 @@ import subprocess
 import pytest
 
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.tiny_models import write_model
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
+from tests.support.tiny_architectures import write_tiny_model
 
 OLLAMA = shutil.which("ollama")
 
 
 @pytest.mark.skipif(OLLAMA is None, reason="needs the ollama program")
 def test_ollama_manages_a_model(new_home, tmp_path):
-    files = {path.name: path.read_bytes() for path in write_model(tmp_path / "m", "llama").iterdir()}
+    files = {path.name: path.read_bytes() for path in write_tiny_model(tmp_path / "m", "llama", narrow=True).iterdir()}
     with serve_hub(FakeHub(files=files)) as hub:
         home = new_home()
         home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}

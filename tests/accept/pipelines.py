@@ -10,7 +10,7 @@ from exo_cli.engine.core.models.architectures import VLM_ARCHITECTURES
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from tests.engine.inference.local_pipeline import assert_splits_match, check_card
-from tests.support.split_architectures import list_mlx_lm_types, quantize_model, write_model
+from tests.support.split_architectures import list_mlx_lm_types, quantize_model, write_split_case
 
 UNLOADABLE = {"olmo"}
 REFUSED = {"iquestloopcoder": "each of its layers once", "bitnet": "its forward pass fails", "muse_spark": "fails"}
@@ -31,20 +31,20 @@ def test_coverage(record_metric):
 
 @pytest.mark.parametrize("model_type", [*SPLITTABLE, *VLM_ARCHITECTURES])
 def test_pipelines_match_the_unsplit_model(tmp_path, model_type):
-    card = check_card(path := write_model(tmp_path / "model", model_type))
+    card = check_card(path := write_split_case(tmp_path / "model", model_type))
     assert card.split_refusal is None
     assert_splits_match(path, card, 2, 3)
 
 
 @pytest.mark.parametrize("model_type", FLAGSHIPS)
 def test_quantized_pipelines_match_the_unsplit_model(tmp_path, model_type):
-    card = check_card(path := quantize_model(write_model(tmp_path / "model", model_type)))
+    card = check_card(path := quantize_model(write_split_case(tmp_path / "model", model_type)))
     assert_splits_match(path, card, 3)
 
 
 @pytest.mark.parametrize("model_type", REFUSED)
 def test_others_are_refused_without_their_weights(tmp_path, model_type):
-    card = check_card(write_model(tmp_path / "model", model_type))
+    card = check_card(write_split_case(tmp_path / "model", model_type))
     assert card.splittable is False
     assert REFUSED[model_type] in card.split_refusal
 
@@ -77,7 +77,7 @@ def answer_split_and_whole(pair, model, prompts):
 @pytest.mark.parametrize("model_type", FLAGSHIPS)
 def test_two_nodes_answer_like_one(pair, tmp_path, model_type):
     prompts = ["one two three four", "one two three five", "one two three four"]
-    model = quantize_model(write_model(tmp_path / "model", model_type))
+    model = quantize_model(write_split_case(tmp_path / "model", model_type))
     split, whole = answer_split_and_whole(pair, model, prompts)
     assert split == whole
     assert split[0] == split[2] != ""

@@ -13,7 +13,7 @@ from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.system.paths import find_paths
 from tests.engine.inference.smollm import gguf_file
-from tests.engine.store.test_locations import write_model
+from tests.support.fake_hub import write_stub_model
 
 LEGACY_CONFIG = {
     "model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "intermediate_size": 64, "num_attention_heads": 2,
@@ -36,7 +36,7 @@ def test_import_keeps_the_gguf(exo, home):
     assert (card.model_id, card.source) == ("me/mine", "gguf")
     assert store.find(card.model_copy(update={"path": "/on/another/node.gguf"})) == imported_file
     assert exo("models", "import", str(gguf_file()), "me/mine").code == 11
-    cached = write_model(find_paths().converted / cache_names([imported_file])[-1])
+    cached = write_stub_model(find_paths().converted / cache_names([imported_file])[-1])
     assert exo("models", "rm", "me/mine").code == 0
     assert not cached.exists()
     assert (imported_file.parent.exists(), gguf_file().exists()) == (False, True)
@@ -63,7 +63,7 @@ def test_all_parts_of_a_split_gguf_are_kept_and_counted(exo, home, tmp_path):
     ],
 )
 def test_legacy_imports_are_flagged(exo, home, config, dtype, n_weights, flagged):
-    folder = write_model(home / "models/old", **{"config.json": json.dumps(LEGACY_CONFIG | config).encode()})
+    folder = write_stub_model(home / "models/old", **{"config.json": json.dumps(LEGACY_CONFIG | config).encode()})
     save_file({f"{i}.weight": np.zeros((2, 2), dtype) for i in range(n_weights)}, folder / "model.safetensors")
     assert ("warning: old may be corrupt" in exo("models").err) is flagged
     item = show_model(exo, "old")
@@ -72,7 +72,7 @@ def test_legacy_imports_are_flagged(exo, home, config, dtype, n_weights, flagged
 
 @pytest.mark.usefixtures("home")
 def test_cached_conversions_are_listed_and_removable(exo):
-    folder = write_model(find_paths().converted / "org--x-0123456789abcdef")
+    folder = write_stub_model(find_paths().converted / "org--x-0123456789abcdef")
     assert folder.name in exo("models").out
     item = show_model(exo, folder.name)
     assert (item["keeper"], item["here_bytes"]) == ("cache", sum(file.stat().st_size for file in folder.iterdir()))

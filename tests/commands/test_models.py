@@ -5,8 +5,8 @@ import json
 import pytest
 
 from exo_cli.engine.core.errors import ConflictError
-from tests.engine.store.test_locations import write_model
 from tests.support.cli_fixtures import CommandResult
+from tests.support.fake_hub import write_stub_model
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
 COMPLETE = {
@@ -106,7 +106,7 @@ def test_models_commands_use_local_store_without_a_node(exo, home, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
     assert exo("models", "show", "org/tiny").code == 3
     assert not home.exists(), "a read-only command must not create EXO_HOME"
-    folder = write_model(home / "models/org--tiny")
+    folder = write_stub_model(home / "models/org--tiny")
     assert f"{folder}\n" in exo("models").out
     assert exo("models", "path", "org/tiny").out == exo("models", "pull", "org/tiny").out == f"{folder}\n"
     document = json.loads(exo("models", "show", "org/tiny", "-o", "json").out)
@@ -158,7 +158,7 @@ def test_fit_uses_local_machine_without_a_node(exo):
 
 def test_import_stores_directory_under_model_name(exo, home, tmp_path, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
-    write_model(tmp_path / "My Model")
+    write_stub_model(tmp_path / "My Model")
     monkeypatch.chdir(tmp_path)
     assert exo("models", "import", "My Model").out == f"{home}/models/My-Model\n"
     assert exo("models", "import", "My Model", "me/mine").out == f"{home}/models/me--mine\n"
@@ -173,7 +173,7 @@ def test_import_stores_directory_under_model_name(exo, home, tmp_path, monkeypat
 
 def test_import_and_convert_reject_empty_names(exo, tmp_path, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
-    write_model(tmp_path / "some")
+    write_stub_model(tmp_path / "some")
     for args in (
         ("import", str(tmp_path / "some"), ""),
         ("import", ""),

@@ -7,8 +7,8 @@ import pytest
 
 from exo_cli.engine.system.installation import backend_install_command
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.tiny_models import write_model
 from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 def models(home, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
     sizes = {"hidden_size": 64, "intermediate_size": 128}
-    write_model(home / "models/org--tiny", "llama", dtype="bfloat16", **sizes)
+    write_tiny_model(home / "models/org--tiny", "llama", narrow=True, dtype="bfloat16", **sizes)
     return home / "models"
 
 

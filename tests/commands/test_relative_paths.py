@@ -5,14 +5,14 @@ import pytest
 from exo_cli.api import normalize_model_name
 from exo_cli.engine.system.paths import find_paths
 from tests.engine.store.test_external_gguf import write_file
-from tests.engine.store.test_locations import write_model
+from tests.support.fake_hub import write_stub_model
 
 
 @pytest.fixture(autouse=True)
 def _working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("dir/folder", "mine", "smollm2", "imported", find_paths().models / "imported"):
-        write_model(tmp_path / name)
+        write_stub_model(tmp_path / name)
     for name in ("dir/x.gguf", "x.gguf", "model/x.gguf", "sha256-ab"):
         write_file(tmp_path / name)
     write_file(tmp_path / "laptop/notes.txt", b"")

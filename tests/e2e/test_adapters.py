@@ -8,8 +8,9 @@ import pytest
 from safetensors.numpy import save
 
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.tiny_models import LAYERS, write_gguf_model, write_model
+from tests.engine.inference.tiny_models import LAYERS, write_gguf_model
 from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
 CONFIG = {"peft_type": "LORA", "r": 4, "lora_alpha": 8, "base_model_name_or_path": "base"}
@@ -37,7 +38,7 @@ def write_adapter(folder, **config):
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
-    return write_model(tmp_path_factory.mktemp("adapters") / "base", "llama")
+    return write_tiny_model(tmp_path_factory.mktemp("adapters") / "base", "llama", narrow=True)
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from tests.support.fake_hub import FakeHub, serve_hub
-from tests.support.split_architectures import write_model
+from tests.support.split_architectures import write_split_case
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
@@ -12,7 +12,7 @@ CHAT_ARGS = ("chat", "hello", "--max-tokens", 12, "--temperature", 0)
 
 
 def test_split_models_answer_like_one_node_and_unsupported_splits_download_nothing(new_home, tmp_path):
-    files = {path.name: path.read_bytes() for path in write_model(tmp_path / "m", "iquestloopcoder").iterdir()}
+    files = {path.name: path.read_bytes() for path in write_split_case(tmp_path / "m", "iquestloopcoder").iterdir()}
     with serve_hub(FakeHub(files=files)) as hub:
         first, second = new_home(), new_home()
         for name, home, options in (("first", first, {}), ("second", second, {"peer": first})):

@@ -8,8 +8,8 @@ import pytest
 
 from exo_cli.engine.core.errors import UsageError
 from tests.e2e.cluster import filter_by_argument, wait_until
-from tests.engine.inference.tiny_models import write_model
 from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, serve_hub
+from tests.support.tiny_architectures import write_tiny_model
 
 
 def extract_download_progress(records):
@@ -128,7 +128,7 @@ def test_invalid_or_unavailable_model_is_rejected_without_side_effects(new_home)
 
 @pytest.mark.long
 def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tmp_path):
-    files = {path.name: path.read_bytes() for path in write_model(tmp_path / "m", "llama").iterdir()}
+    files = {path.name: path.read_bytes() for path in write_tiny_model(tmp_path / "m", "llama", narrow=True).iterdir()}
     with serve_hub(FakeHub(files=files, chunk_delay_seconds=0.6)) as hub:
         first, second = new_home(), new_home()
         for home, options in ((first, {"name": "a"}), (second, {"name": "b", "peer": first})):

@@ -7,7 +7,7 @@ from exo_cli.engine.core.placement.memory import node_memory
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
 from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
-from tests.engine.inference.tiny_models import write_model
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 RESIDENT_STATUSES = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "RunnerReady", "RunnerRunning"}
@@ -27,7 +27,7 @@ def models(home, tmp_path):
     [node] = home.nodes()
     heads = int(0.6 * node["memory_available_bytes"]) // (1280 * 512) // 2 * 2
     shape = {"num_hidden_layers": 1, "num_attention_heads": heads, "head_dim": 2}
-    return [write_model(tmp_path / name, "llama", **shape) for name in ("red", "green", "blue")]
+    return [write_tiny_model(tmp_path / name, "llama", narrow=True, **shape) for name in ("red", "green", "blue")]
 
 
 def replay_states(home):

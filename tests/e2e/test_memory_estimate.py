@@ -8,8 +8,8 @@ import pytest
 
 from exo_cli.engine.core.placement.memory import RUNNER_MARGIN_BYTES
 from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
-from tests.engine.inference.tiny_models import write_model
 from tests.support.tiers import sample
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = [
     pytest.mark.long,
@@ -47,7 +47,7 @@ def home(new_home):
 
 @pytest.mark.parametrize("architecture", sample(MODELS, "qwen3_moe", "gemma3_text", rest=pytest.mark.accept))
 def test_peak_rss_matches_memory_estimate(home, tmp_path, architecture):
-    model = write_model(tmp_path / architecture, architecture, **MODELS[architecture])
+    model = write_tiny_model(tmp_path / architecture, architecture, narrow=True, **MODELS[architecture])
     plan = home.exo("place", model, "--dry-run", "-o", "json").ok().item
     home.exo("place", model, seconds=200).ok()
     prompt = "x" * (plan["context_tokens"] - 40)

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.engine.store.test_locations import write_model
+from tests.support.fake_hub import write_stub_model
 
 pytestmark = pytest.mark.long
 
 
 def test_commands_accept_model_host_and_instance_names(new_home, script):
     home = new_home()
-    write_model(home.path / "models/org--Tiny")
+    write_stub_model(home.path / "models/org--Tiny")
     home.start(engine=script('token "yes"'), name="desk")
     first = home.exo("place", "tiny").ok().out.strip()
     for name in ("tiny", "desk"):

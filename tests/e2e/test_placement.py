@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.support.fake_hub import SKIP_MODEL_CHECK
+from tests.support.fake_hub import SKIP_MODEL_CHECK, write_stub_model
 
 pytestmark = pytest.mark.long
 CONFIG = {
@@ -31,10 +31,9 @@ def make_model(home, tmp_path_factory):
     [node] = home.nodes()
 
     def make(name, fraction):
-        model_dir = tmp_path_factory.mktemp("models") / name
-        model_dir.mkdir()
-        (model_dir / "config.json").write_text(json.dumps(CONFIG))
-        (model_dir / "tokenizer.json").write_text("{}")
+        model_dir = write_stub_model(
+            tmp_path_factory.mktemp("models") / name, **{"config.json": json.dumps(CONFIG).encode()}
+        )
         size = int(fraction * node["memory_available_bytes"])
         header = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
         with (model_dir / "model.safetensors").open("wb") as file:

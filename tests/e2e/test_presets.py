@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.cluster import wait_until
-from tests.engine.store.test_locations import write_model
+from tests.support.fake_hub import write_stub_model
 
 pytestmark = pytest.mark.long
 SETTINGS = ("--context", 64, "--temperature", 0.25, "--top-k", 7, "--system", "Be brief.")
@@ -11,7 +11,7 @@ SETTINGS = ("--context", 64, "--temperature", 0.25, "--top-k", 7, "--system", "B
 
 def test_preset_applies_to_instance_on_remote_node(new_home, script):
     ann, bob = new_home(), new_home()
-    write_model(ann.path / "models/org--tiny")
+    write_stub_model(ann.path / "models/org--tiny")
     engine = script('token "yes"')
     ann.start(engine=engine, name="ann")
     bob.start(engine=engine, name="bob", peer=ann)
@@ -49,7 +49,7 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
 
 def test_preset_limits_a_chat_that_sets_no_limit(new_home, script, tmp_path):
     home = new_home()
-    write_model(home.path / "models/org--tiny")
+    write_stub_model(home.path / "models/org--tiny")
     home.start(engine=script("repeat forever token x"))
     preset = '{"item": {"model": "short", "from": "org/tiny", "sampling": {"max_tokens": 3}}}'
     (tmp_path / "preset.json").write_text(preset)

@@ -3,14 +3,15 @@
 import pytest
 
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
-from tests.engine.inference.tiny_models import add_remote_code, write_model
+from tests.engine.inference.tiny_models import add_remote_code
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
 def model_dir(homes_root):
-    return add_remote_code(write_model(homes_root / "remote-code", "llama"))
+    return add_remote_code(write_tiny_model(homes_root / "remote-code", "llama", narrow=True))
 
 
 def test_remote_code_runs_only_on_trusting_nodes(new_home, model_dir):

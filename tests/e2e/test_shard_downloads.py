@@ -4,8 +4,9 @@ from collections import Counter
 
 import pytest
 
-from tests.engine.inference.tiny_models import split_weights, write_model
+from tests.engine.inference.tiny_models import split_weights
 from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
 CHAT_ARGS = ("chat", "hello", "--max-tokens", 12, "--temperature", 0)
@@ -14,7 +15,7 @@ CHAT_ARGS = ("chat", "hello", "--max-tokens", 12, "--temperature", 0)
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
     """Model files with two layers each: layers 0-5 in files 1-3, and the norm and LM head in file 4."""
-    model_dir = split_weights(write_model(tmp_path_factory.mktemp("cut") / "m", "llama"), 2)
+    model_dir = split_weights(write_tiny_model(tmp_path_factory.mktemp("cut") / "m", "llama", narrow=True), 2)
     return {path.name: path.read_bytes() for path in model_dir.iterdir()}
 
 

@@ -6,21 +6,19 @@ import gguf
 import mlx.core as mx
 import numpy as np
 
+from tests.support.gguf_files import create_gguf
+
 
 def write_f16_gguf(checkpoint, target):
     config, tokenizer, tokenizer_config = (
         json.loads((checkpoint / name).read_bytes())
         for name in ("config.json", "tokenizer.json", "tokenizer_config.json")
     )
-    writer = gguf.GGUFWriter(target, "llama")
-    _add_hyperparameters(writer, config)
-    _add_tokenizer(writer, config, tokenizer)
-    writer.add_chat_template(tokenizer_config["chat_template"])
-    _add_tensors(writer, config, mx.load(str(checkpoint / "model.safetensors")))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    with create_gguf(target, "llama") as writer:
+        _add_hyperparameters(writer, config)
+        _add_tokenizer(writer, config, tokenizer)
+        writer.add_chat_template(tokenizer_config["chat_template"])
+        _add_tensors(writer, config, mx.load(str(checkpoint / "model.safetensors")))
 
 
 def _add_hyperparameters(writer, config):

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -65,6 +66,14 @@ SHARDED_FILES = {
 SHARDED_CARD = card_from_config(
     "org/tiny", SHARDED_CONFIG, sum(len(SHARDED_FILES[file]) for file in _TENSORS_BY_FILE), commit=COMMIT
 )
+
+
+def write_stub_model(folder: Path, **files: bytes) -> Path:
+    """Write a model that the store accepts but no engine can load. `files` replaces or adds files by name."""
+    folder.mkdir(parents=True)
+    for name, content in (REQUIRED_FILES | files).items():
+        (folder / name).write_bytes(content)
+    return folder
 
 
 def select_sharded_files(*numbers: int) -> dict[str, bytes]:

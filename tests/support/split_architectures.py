@@ -1,10 +1,10 @@
 """A tiny checkpoint for every `model_type` that mlx-lm loads, and for those that run on mlx-vlm's language models.
 
 Where tests/oracle has a case, the checkpoint is the one that transformers wrote. The flagships come with all the
-features through which their layers share state.
+features through which their layers share state. `_FIELDS` has only those, and types that no other table has: a family
+with a config in `tiny_architectures` or a case in the oracle needs no row here.
 """
 
-import json
 import re
 import zlib
 from importlib.util import find_spec
@@ -13,6 +13,7 @@ from pathlib import Path
 from tests.engine.inference.tiny_models import CONFIGS as BASELINE_CONFIGS
 from tests.engine.inference.tiny_models import write_tokenizer
 from tests.oracle import cases
+from tests.support.checkpoints import write_checkpoint
 from tests.support.tiny_architectures import ALL_CONFIGS
 
 _DENSE = {
@@ -133,7 +134,6 @@ _FIELDS = {
     "longcat_flash_ngram": _load_oracle_config("longcat_flash")
     | {"ngram_vocab_size_ratio": 2, "emb_neighbor_num": 3, "emb_split_num": 2, "num_layers": 4}
     | {"mla_scale_q_lora": True, "mla_scale_kv_lora": True},
-    "mimo": _DENSE,
     "minicpm": _DENSE | {"dim_model_base": 32, "scale_depth": 1.4, "scale_emb": 12},
     "minimax": ALL_CONFIGS["minimax_m2"],
     "minimax_m3_vl": {
@@ -207,29 +207,25 @@ def list_mlx_lm_types():
     return sorted({*modules, *re.findall(r'"([^"]+)":', remapping)})
 
 
-def write_model(folder, model_type, config=None):
-    """Write a checkpoint and a tokenizer."""
+def write_split_case(folder, model_type):
+    """Write the checkpoint of a `model_type`. Noise on every weight makes each layer affect the logits."""
     import mlx.core as mx
     from mlx.utils import tree_flatten
 
     from exo_cli.engine.inference.mlx_lm_imports import build_model
 
-    if config is None and model_type not in _FIELDS and model_type in cases.list_architectures():
+    if model_type not in _FIELDS and model_type in cases.list_architectures():
         case = cases.load_cases(model_type)["base"]
         if model_type != "kimi_k25":  # transformers renames its layers.
             write_tokenizer(cases.write_checkpoint(folder, case["config"], case["tensors"]))
             return folder
-    config = config or CONFIGS[model_type]
+    config = CONFIGS[model_type]
     mx.random.seed(zlib.crc32(model_type.encode()))
     weights = {
         name: value + 0.1 * mx.random.normal(value.shape) if mx.issubdtype(value.dtype, mx.floating) else value
         for name, value in tree_flatten(build_model(config).parameters())
     }
-    folder.mkdir()
-    mx.save_safetensors(str(folder / "model.safetensors"), weights, {"format": "mlx"})
-    (folder / "config.json").write_text(json.dumps(config))
-    write_tokenizer(folder)
-    return folder
+    return write_checkpoint(folder, config, weights)
 
 
 def quantize_model(folder):
@@ -245,6 +241,4 @@ def quantize_model(folder):
     model, config = import_mlx_lm_full("utils").quantize_model(model, config, 32, 4)
     mx.eval(weights := dict(tree_flatten(model.parameters())))
     assert any(name.endswith(".scales") for name in weights)
-    mx.save_safetensors(str(folder / "model.safetensors"), weights, {"format": "mlx"})
-    (folder / "config.json").write_text(json.dumps(config))
-    return folder
+    return write_checkpoint(folder, config, weights)

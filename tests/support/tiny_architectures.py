@@ -2,16 +2,19 @@
 
 Windows and sparse attention cover `WINDOW` positions, so short prompts exceed them. Every dimension can be quantized in
 groups of 32 and split across two tensor-parallel ranks.
+
+A family needs one config, in `_FIELDS` or `OTHER_CONFIGS`. The pipeline sweep in `split_architectures` includes it.
 """
 
 import copy
-import json
 import zlib
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-from tests.engine.inference.tiny_models import LAYERS, write_tokenizer
+from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
+from tests.engine.inference.tiny_models import CHAT_TEMPLATE, LAYERS
+from tests.engine.inference.tiny_models import CONFIGS as NARROW_CONFIGS
+from tests.support.checkpoints import write_checkpoint
 
 WINDOW = 16
 _BASE = {
@@ -204,24 +207,60 @@ def build_tiny_model(config: dict[str, Any]) -> Any:
     return model
 
 
+def _build_narrow_model(config: dict[str, Any]) -> Any:
+    """Build a model as exo's loader does, with seeded random float32 weights and constant norms."""
+    import mlx.core as mx
+
+    mx.random.seed(len(config["model_type"]))
+    model = build_model(config)
+    if config["model_type"].startswith("gemma3"):
+        language_model = getattr(model, "language_model", model)
+        language_model.sanitize({})  # Ties the LM head to the embedding, as for a checkpoint without a head.
+    return model
+
+
+def can_quantize(module: Any, group_size: int) -> bool:
+    return hasattr(module, "to_quantized") and module.weight.shape[-1] % group_size == 0
+
+
 def write_tiny_model(
-    folder: Path, name: str, *, quantized: bool = False, mode: str = "affine", dtype: str = "float32", **overrides: Any
+    folder: Path,
+    name: str,
+    *,
+    narrow: bool = False,
+    quantized: bool = False,
+    mode: str = "affine",
+    group_size: int = 32,
+    dtype: str = "float32",
+    chat_template: str = CHAT_TEMPLATE,
+    **overrides: Any,
 ) -> Path:
-    """Write a model of `ALL_CONFIGS` with a tokenizer. `overrides` updates the language model's config."""
+    """Write a random model of `ALL_CONFIGS` or `NARROW_CONFIGS`, with a tokenizer.
+
+    Args:
+        narrow: Use the config of width 32 and context 512, although `ALL_CONFIGS` has the name too.
+        quantized: Quantize to the 4 or 8 bits of `mode`, except for matrices that groups do not divide.
+        overrides: Updates the language model's config; of a narrow config, the top level.
+    """
     import mlx.core as mx
     import mlx.nn as nn
     from mlx.utils import tree_flatten
 
-    config = copy.deepcopy({**ALL_CONFIGS[name], "torch_dtype": dtype})
-    config.get("text_config", config).update(overrides)
-    model = build_tiny_model(config)
+    narrow = narrow or name not in ALL_CONFIGS
+    if narrow:
+        config = NARROW_CONFIGS[name] | {"torch_dtype": dtype} | overrides
+        model = _build_narrow_model(config)
+    else:
+        config = copy.deepcopy(ALL_CONFIGS[name]) | {"torch_dtype": dtype}
+        config.get("text_config", config).update(overrides)
+        model = build_tiny_model(config)
     model.set_dtype(getattr(mx, dtype))
     if quantized:
-        group_size, bits = {"nvfp4": (16, 4), "mxfp8": (32, 8)}.get(mode, (32, 4))
+        group_size, bits = {"nvfp4": (16, 4), "mxfp8": (32, 8)}.get(mode, (group_size, 4))
         config["quantization"] = {"group_size": group_size, "bits": bits, "mode": mode}
-        nn.quantize(model, group_size, bits, mode=mode)
-    folder.mkdir(parents=True)
-    mx.save_safetensors(str(folder / "model.safetensors"), dict(tree_flatten(model.parameters())))
-    (folder / "config.json").write_text(json.dumps(config))
-    write_tokenizer(folder)
-    return folder
+        nn.quantize(model, **config["quantization"], class_predicate=lambda _, leaf: can_quantize(leaf, group_size))
+    weights = dict(tree_flatten(model.parameters()))
+    for key, value in weights.items():
+        if narrow and "norm" in key:  # All-ones weights would hide a skipped or repeated norm.
+            weights[key] = value + 0.1 * mx.random.normal(value.shape, value.dtype)
+    return write_checkpoint(folder, config, weights, chat_template=chat_template)

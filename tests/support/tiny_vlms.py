@@ -9,7 +9,7 @@ import numpy as np
 from PIL import Image
 
 from tests.engine.inference import tiny_models
-from tests.support.tiny_architectures import ALL_CONFIGS
+from tests.support.tiny_architectures import ALL_CONFIGS, can_quantize
 
 VOCAB_SIZE = 288
 _TOWER = {"num_hidden_layers": 2, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2, "patch_size": 4}
@@ -132,7 +132,7 @@ def write_vlm(folder, name, *, quantized=False):
         model.language_model.pop("lm_head")  # Tied, as in the published models.
     if quantized:
         config["quantization"] = {"group_size": 32, "bits": 4}
-        nn.quantize(model, 32, 4, class_predicate=lambda _, leaf: tiny_models._can_quantize(leaf))
+        nn.quantize(model, 32, 4, class_predicate=lambda _, leaf: can_quantize(leaf, 32))
     folder.mkdir(parents=True)
     model.save_weights(str(folder / "model.safetensors"))
     tiny_models.write_tokenizer(folder)

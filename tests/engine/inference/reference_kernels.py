@@ -22,16 +22,10 @@ PROMPT_TOKENS = 23
 def find_reference_kernels(root, names, kv_bits=0):
     """Run a tiny 4-bit model of each architecture as a runner does. Return {name: (operations, cache types)}."""
     from exo_cli.engine.runner.blas import blas_environment
-    from tests.engine.inference import tiny_models
-    from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
+    from tests.support.tiny_architectures import write_tiny_model
 
     sizes = {"head_dim": 32, "hidden_size": 128} if kv_bits else {}
-    folders = [
-        (write_tiny_model if name in ALL_CONFIGS else tiny_models.write_model)(
-            root / name, name, quantized=True, **sizes
-        )
-        for name in names
-    ]
+    folders = [write_tiny_model(root / name, name, quantized=True, **sizes) for name in names]
     command = [sys.executable, "-m", __name__, str(kv_bits), *folders]
     environment = os.environ | blas_environment(root / "cache", 1)
     output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True, timeout=3000).stdout

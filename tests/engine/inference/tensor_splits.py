@@ -7,7 +7,6 @@ from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference import engine_worker
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.engine.inference.reference_logits import compare_logits, compute_reference_logits
-from tests.engine.inference.tiny_models import write_model
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
 
@@ -30,7 +29,7 @@ def write_wide_model(folder, name, n_groups, *, quantized):
     fields = dict.fromkeys(_MLP_KEYS, 128) | {"num_attention_heads": 2 * n_groups, "num_key_value_heads": n_groups}
     if name not in ALL_CONFIGS:
         fields |= {"hidden_size": 64 * n_groups, "head_dim": 32}
-        return write_model(folder, _TEXT_MODELS.get(name, name), quantized=quantized, **fields)
+        return write_tiny_model(folder, _TEXT_MODELS.get(name, name), narrow=True, quantized=quantized, **fields)
     fields |= {"linear_num_key_heads": n_groups, "linear_num_value_heads": 2 * n_groups}
     if name == "step3p5":
         sliding = {"num_attention_heads": 3 * n_groups, "num_attention_groups": n_groups}

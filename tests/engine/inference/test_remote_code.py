@@ -10,12 +10,13 @@ from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.loading.loader import open_model_directory
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
-from tests.engine.inference.tiny_models import CONFIGS, add_remote_code, write_model
+from tests.engine.inference.tiny_models import CONFIGS, add_remote_code
+from tests.support.tiny_architectures import write_tiny_model
 
 
 @pytest.fixture
 def folder(tmp_path):
-    return add_remote_code(write_model(tmp_path / "custom", "llama"))
+    return add_remote_code(write_tiny_model(tmp_path / "custom", "llama", narrow=True))
 
 
 def test_untrusted_remote_code_error_names_flag(folder):

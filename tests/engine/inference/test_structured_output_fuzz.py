@@ -14,9 +14,10 @@ from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.mlx.test_scheduler import SchedulerHarness
 from tests.engine.inference.random_schemas import random_schema
 from tests.engine.inference.rank_worker import load_stage
-from tests.engine.inference.tiny_models import write_gguf_model, write_model
+from tests.engine.inference.tiny_models import write_gguf_model
 from tests.engine.runner.child_harness import RunnerProcess, make_chat_params
 from tests.support.tiers import sample
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = [pytest.mark.long, pytest.mark.parametrize("n_schemas", sample([48, 200], 48, rest=pytest.mark.accept))]
 FLOAT_MAX = sys.float_info.max
@@ -25,7 +26,7 @@ CONCURRENCY, MAX_TOKENS = 16, 400
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
-    folder = write_model(tmp_path_factory.mktemp("models") / "llama", "llama")
+    folder = write_tiny_model(tmp_path_factory.mktemp("models") / "llama", "llama", narrow=True)
     return load_stage(folder), load_tokenizer(folder, open_model_directory(folder, folder).config)
 
 

@@ -1,10 +1,10 @@
-"""Generate tiny random models of each architecture in Hugging Face and GGUF formats, without downloads."""
+"""The narrow configs of `write_tiny_model`, the tokenizer of all tiny models, and a tiny GGUF model."""
 
 import json
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.inference.mlx_lm_imports import build_model
+from tests.support.gguf_files import write_gguf
 
 LAYERS = 6
 CONTEXT = 512
@@ -122,45 +122,12 @@ _INPUT_CHECKS = (
     "{% if messages[0].role == 'assistant' %}{{ raise_exception('a user speaks first') }}{% endif %}"
     "{% if messages[0].content == 'forbidden' %}{{ raise_exception('forbidden content') }}{% endif %}"
 )
-_TEMPLATE = "{% for message in messages %}[{{ message.role }}]{{ message.content }}{% endfor %}[assistant]"
+CHAT_TEMPLATE = "{% for message in messages %}[{{ message.role }}]{{ message.content }}{% endfor %}[assistant]"
 _TOOL_TEMPLATE = (
     "{{ tools[0].function.name if tools }}{% for message in messages %}[{{ message.role }}]{{ message.content }}"
     "{% for call in message.tool_calls or () %}<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}"
     "{% endfor %}[assistant]"
 )
-
-
-def write_model(
-    folder: Path,
-    architecture: str,
-    *,
-    quantized: bool = False,
-    group_size: int = 32,
-    dtype: str = "float32",
-    **overrides: object,
-) -> Path:
-    """Write a random model to `folder`. `quantized` selects 4-bit weights, and `overrides` updates the config."""
-    import mlx.core as mx
-    import mlx.nn as nn
-    from mlx.utils import tree_flatten
-
-    config = {**CONFIGS[architecture], "torch_dtype": dtype, **overrides}
-    folder.mkdir(parents=True)
-    mx.random.seed(len(architecture))
-    model = build_model(config)
-    if config["model_type"].startswith("gemma3"):
-        language_model = getattr(model, "language_model", model)
-        language_model.sanitize({})  # Ties the LM head to the embedding, as for a checkpoint without a head.
-    model.set_dtype(getattr(mx, dtype))
-    if quantized:
-        config["quantization"] = {"group_size": group_size, "bits": 4}
-        nn.quantize(model, group_size=group_size, bits=4, class_predicate=lambda _path, module: _can_quantize(module))
-    # All-ones norm weights would hide a skipped or repeated norm.
-    weights = {name: _perturb_norm(name, value) for name, value in tree_flatten(model.parameters())}
-    mx.save_safetensors(str(folder / "model.safetensors"), weights)
-    (folder / "config.json").write_text(json.dumps(config))
-    write_tokenizer(folder, config["vocab_size"])
-    return folder
 
 
 def split_weights(folder: Path, layers_per_file: int) -> Path:
@@ -189,7 +156,7 @@ def _get_file_number(name: str, layers_per_file: int, count: int) -> int:
     return 1 if "embed_tokens" in parts else count
 
 
-def write_tokenizer(folder: Path, size: int = 256) -> None:
+def write_tokenizer(folder: Path, size: int = 256, chat_template: str = CHAT_TEMPLATE) -> None:
     """Write a byte-level tokenizer with EOS at ID 255. Higher IDs are filler that encoding never produces."""
     from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
@@ -201,18 +168,8 @@ def write_tokenizer(folder: Path, size: int = 256) -> None:
     tokenizer.decoder = decoders.ByteLevel()
     tokenizer.add_special_tokens([AddedToken("<end>", special=True)])
     tokenizer.save(str(folder / "tokenizer.json"))
-    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<end>", "chat_template": _TEMPLATE}
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<end>", "chat_template": chat_template}
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
-
-
-def _can_quantize(module: Any) -> bool:
-    return hasattr(module, "to_quantized") and module.weight.shape[-1] % 32 == 0
-
-
-def _perturb_norm(name: str, value: Any) -> Any:
-    import mlx.core as mx
-
-    return value + 0.1 * mx.random.normal(value.shape, value.dtype) if "norm" in name else value
 
 
 def add_remote_code(folder: Path) -> Path:
@@ -302,14 +259,11 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
     }  # fmt: skip
     token_types = [_CONTROL_TOKEN_TYPE if token.startswith("<") and len(token) > 1 else 1 for token in vocab]
     metadata = {
-        "general.architecture": "llama", "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
+        "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
         "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["a b"],
         "tokenizer.chat_template":
             f"{_INPUT_CHECKS}{_TOOL_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}",
-        "tokenizer.ggml.token_type": mx.array(token_types, mx.int32),
-        "tokenizer.ggml.add_bos_token": mx.array(False),
-        "llama.attention.layer_norm_rms_epsilon": mx.array(1e-5, mx.float32),
-        **{name: mx.array(value, mx.uint32) for name, value in integer_metadata.items()},
+        "tokenizer.ggml.token_type": token_types, "tokenizer.ggml.add_bos_token": False,
+        "llama.attention.layer_norm_rms_epsilon": 1e-5, **integer_metadata,
     }  # fmt: skip
-    mx.save_gguf(str(path), tensors, metadata)
-    return path
+    return write_gguf(path, "llama", metadata, tensors)

@@ -10,8 +10,9 @@ from exo_cli.engine.rpc import names
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_node
-from tests.engine.store.test_locations import make_store, write_model
+from tests.engine.store.test_locations import make_store
 from tests.support.builders import make_card, make_instance, make_state
+from tests.support.fake_hub import write_stub_model
 
 NODES = [
     {"node_id": "n-aa1", "name": "big"},
@@ -121,7 +122,7 @@ async def test_other_models_and_hosts_do_not_name_an_instance(node, query):
 
 
 async def test_exact_name_of_a_stored_model_is_never_an_alias(node, tmp_path):
-    write_model(tmp_path / "models/tiny")
+    write_stub_model(tmp_path / "models/tiny")
     assert await names.expand_alias(node, "tiny") == "tiny"
 
 
@@ -131,9 +132,9 @@ async def test_ollama_tag_names_the_catalog_model(node):
 
 
 async def test_alias_of_stored_models_must_be_unique(node, tmp_path):
-    write_model(tmp_path / "models/ann--Small")
+    write_stub_model(tmp_path / "models/ann--Small")
     assert await names.expand_alias(node, "small") == "ann/Small"
-    write_model(tmp_path / "models/bob--Small")
+    write_stub_model(tmp_path / "models/bob--Small")
     with pytest.raises(UsageError, match="ann/Small\n  bob/Small"):
         await names.expand_alias(node, "small")
 
@@ -158,7 +159,7 @@ async def test_directory_names_its_gguf_model_only_once_that_is_placed(node, tmp
 
 
 async def test_files_are_never_removed_by_alias_or_path(node, tmp_path):
-    write_model(folder := tmp_path / "models/ann--Small")
+    write_stub_model(folder := tmp_path / "models/ann--Small")
     with pytest.raises(NotFoundError) as caught:
         await LocalModelHandlers(node).remove_model({"model": "small"}, None)
     assert caught.value.details == {"full_name": "ann/Small"}
@@ -179,6 +180,6 @@ def test_node_id_prefix_selects_runners(node):
 
 @pytest.mark.parametrize(("kind", "name"), [("instance", "tiny"), ("runner", "tiny"), ("model", "Small")])
 async def test_completion_offers_the_names_that_tables_show(node, tmp_path, kind, name):
-    write_model(tmp_path / "models/ann--Small")
+    write_stub_model(tmp_path / "models/ann--Small")
     node.runner_log_dir = tmp_path
     assert name in (await StatusHandlers(node).complete({"kind": kind}, None))["lines"]

@@ -9,8 +9,8 @@ import pytest
 from exo_cli.engine.core.errors import AuthError, BadDataError, NotFoundError
 from exo_cli.engine.store import diagnosis
 from exo_cli.engine.store.inventory import card_from_path
-from tests.engine.store.test_store import make_store, write_model
-from tests.support.fake_hub import COMMIT, WEIGHTS_FILE, make_safetensors
+from tests.engine.store.test_store import make_store
+from tests.support.fake_hub import COMMIT, WEIGHTS_FILE, make_safetensors, write_stub_model
 
 WEIGHTS, INDEX = make_safetensors(5000), "model.safetensors.index.json"
 POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:%b\nsize 5074\n" % (b"a" * 64)
@@ -55,7 +55,7 @@ CASES = {
 
 @pytest.fixture
 def folder(tmp_path):
-    return write_model(tmp_path / "m")
+    return write_stub_model(tmp_path / "m", **{WEIGHTS_FILE: WEIGHTS})
 
 
 def refusal(path, error_type=BadDataError):
@@ -113,7 +113,7 @@ def test_unreadable_file(folder, name, monkeypatch):
 
 
 def test_parent_lists_its_models(tmp_path):
-    models = [write_model(tmp_path / "runs" / name / "final") for name in "ab"]
+    models = [write_stub_model(tmp_path / "runs" / name / "final") for name in "ab"]
     assert refusal(tmp_path).hints == tuple(f"exo place {model}" for model in models)
 
 
@@ -138,7 +138,7 @@ def test_hub_cache_folder_uses_its_snapshot(tmp_path):
     cache = tmp_path / "models--org--tiny"
     (cache / "blobs").mkdir(parents=True)
     assert refusal(cache).hints == ("exo place org/tiny  # downloads it",)
-    first = write_model(cache / "snapshots" / COMMIT)
+    first = write_stub_model(cache / "snapshots" / COMMIT)
     assert (card_from_path(cache).model_id, card_from_path(cache).path) == ("tiny", str(first))
     second = shutil.copytree(first, first.with_name("d" * 40))
     assert refusal(cache).hints == (f"exo place {first}", f"exo place {second}")
@@ -151,6 +151,6 @@ def test_hub_cache_folder_uses_its_snapshot(tmp_path):
 
 @pytest.mark.parametrize("name", ["mine", "org/mine"])
 async def test_damaged_copy_in_the_store_is_explained_by_name(tmp_path, name):
-    (write_model(tmp_path / "models" / name.replace("/", "--")) / WEIGHTS_FILE).write_bytes(POINTER)
+    (write_stub_model(tmp_path / "models" / name.replace("/", "--")) / WEIGHTS_FILE).write_bytes(POINTER)
     with pytest.raises(BadDataError, match="Git LFS pointer"):
         await make_store(tmp_path, EXO_OFFLINE="1").resolve(name)

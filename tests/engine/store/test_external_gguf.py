@@ -11,8 +11,8 @@ from exo_cli.engine.rpc.handlers.models import ModelImportHandlers
 from exo_cli.engine.rpc.names import expand_alias
 from exo_cli.engine.rpc.server import discard_event
 from tests.engine.core.test_gguf import make_gguf
-from tests.engine.store.test_locations import make_store, write_model
-from tests.support.fake_hub import COMMIT, sha256
+from tests.engine.store.test_locations import make_store
+from tests.support.fake_hub import COMMIT, sha256, write_stub_model
 
 GGUF = make_gguf()
 LM_STUDIO = ".lmstudio/models/org/Tiny-GGUF"
@@ -65,7 +65,7 @@ async def test_incomplete_split_model_is_listed_but_not_used(node, tmp_path):
 
 
 async def test_safetensors_win_without_a_tag(node, tmp_path):
-    folder = write_model(tmp_path / LM_STUDIO, **{"Tiny-Q8_0.gguf": GGUF})
+    folder = write_stub_model(tmp_path / LM_STUDIO, **{"Tiny-Q8_0.gguf": GGUF})
     assert await locate(node, "org/Tiny-GGUF") == folder
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.store import files as store_files
-from tests.engine.store.test_locations import write_hub_snapshot, write_model
-from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS_FILE
+from tests.engine.store.test_locations import write_hub_snapshot
+from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS_FILE, write_stub_model
 
 
 def ignore_progress(_done, _total):
@@ -18,7 +18,7 @@ def read_files(folder):
 
 @pytest.fixture
 def source(tmp_path):
-    return write_model(tmp_path / "other/tiny", **{"evil.py": b"raise SystemExit", "notes.md": b"#"})
+    return write_stub_model(tmp_path / "other/tiny", **{"evil.py": b"raise SystemExit", "notes.md": b"#"})
 
 
 def test_import_hard_links_required_files(tmp_path, source):

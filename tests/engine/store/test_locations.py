@@ -12,17 +12,18 @@ from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store import locations as store_places
 from tests.engine.inference import smollm
 from tests.support.builders import INVALID_MODEL_NAMES
-from tests.support.fake_hub import COMMIT, REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS, WEIGHTS_FILE, git_blob_id, sha256
+from tests.support.fake_hub import (
+    COMMIT,
+    REQUIRED_FILES,
+    SKIP_MODEL_CHECK,
+    WEIGHTS,
+    WEIGHTS_FILE,
+    git_blob_id,
+    sha256,
+    write_stub_model,
+)
 
 OTHER_COMMIT = "d" * 40
-
-
-def write_model(folder, **overrides):
-    """Write a complete model directory without a manifest."""
-    folder.mkdir(parents=True)
-    for name, text in (REQUIRED_FILES | overrides).items():
-        (folder / name).write_bytes(text)
-    return folder
 
 
 def write_hub_snapshot(home, commit=COMMIT, ref="main"):
@@ -58,12 +59,12 @@ def snapshot_mtimes(home):
 
 
 LOCATIONS = {
-    "default": (lambda home: write_model(home / "models/org--tiny"), None),
-    "extra": (lambda home: write_model(home / "b/org--tiny"), None),
-    "read-only": (lambda home: write_model(home / "r/org--tiny"), None),
+    "default": (lambda home: write_stub_model(home / "models/org--tiny"), None),
+    "extra": (lambda home: write_stub_model(home / "b/org--tiny"), None),
+    "read-only": (lambda home: write_stub_model(home / "r/org--tiny"), None),
     "hub cache": (write_hub_snapshot, COMMIT),
-    "upstream exo": (lambda home: write_model(home / "public/org--tiny"), None),
-    "LM Studio": (lambda home: write_model(home / ".lmstudio/models/org/tiny"), None),
+    "upstream exo": (lambda home: write_stub_model(home / "public/org--tiny"), None),
+    "LM Studio": (lambda home: write_stub_model(home / ".lmstudio/models/org/tiny"), None),
 }
 
 
@@ -98,7 +99,7 @@ async def test_gguf_in_search_path_resolves_by_file_stem(home):
     file.parent.mkdir()
     for name in ("smollm2", "mine"):
         file.with_stem(name).symlink_to(smollm.gguf_file())
-    write_model(home / "models/HuggingFaceTB--SmolLM2-135M-Instruct")
+    write_stub_model(home / "models/HuggingFaceTB--SmolLM2-135M-Instruct")
     store = make_store(home, EXO_MODELS_READ_ONLY_DIRS=f"{home}/r")
     before = snapshot_mtimes(home)
     card = await store.resolve("smollm2")
@@ -119,12 +120,12 @@ async def test_gguf_in_search_path_resolves_by_file_stem(home):
 
 def test_upstream_exo_default_directories_are_searched(home, monkeypatch):
     monkeypatch.setattr("sys.platform", "linux")
-    write_model(home / ".local/share/exo/models/org--tiny")
+    write_stub_model(home / ".local/share/exo/models/org--tiny")
     (home / ".local/share/exo/models/caches").mkdir()
     assert [model.name for model in make_store(home).models()] == ["org/tiny"]
     monkeypatch.setattr("sys.platform", "darwin")
     assert not make_store(home).models()
-    write_model(home / ".exo/models/org--tiny")
+    write_stub_model(home / ".exo/models/org--tiny")
     assert [model.location.kind for model in make_store(home).models()] == ["exo"]
 
 
@@ -155,7 +156,7 @@ def test_hub_cache_revisions_resolve_to_snapshots(home):
     ],
 )
 async def test_incomplete_model_does_not_resolve(home, damage):
-    folder = write_model(home / ".lmstudio/models/org/tiny")
+    folder = write_stub_model(home / ".lmstudio/models/org/tiny")
     store = make_store(home)
     card = await store.resolve("org/tiny")
     damage(folder)
@@ -166,7 +167,7 @@ async def test_incomplete_model_does_not_resolve(home, damage):
 
 
 async def test_weights_of_different_size_do_not_match_card(home):
-    write_model(home / ".lmstudio/models/org/tiny")
+    write_stub_model(home / ".lmstudio/models/org/tiny")
     store = make_store(home)
     card = await store.resolve("org/tiny")
     assert store.find(card.model_copy(update={"commit": COMMIT})) is not None
@@ -209,7 +210,7 @@ def write_manifest(folder, commit=COMMIT):
 
 
 def test_listing_reports_partial_download_progress(home):
-    folder = write_model(home / "models/org--tiny")
+    folder = write_stub_model(home / "models/org--tiny")
     write_manifest(folder)
     (folder / WEIGHTS_FILE).unlink()
     (folder / f".{WEIGHTS_FILE}.partial").write_bytes(b"x" * 1000)
@@ -238,8 +239,8 @@ def test_verify_checks_file_hashes(home, location):
 
 def test_remove_deletes_all_copies_unless_downloading(home):
     store = make_store(home, EXO_MODELS_DIRS=str(home / "b"))
-    folders = [write_model(home / "models/org--tiny"), write_model(home / "b/org--tiny")]
-    unrelated = write_model(home / "models/org--other")
+    folders = [write_stub_model(home / "models/org--tiny"), write_stub_model(home / "b/org--tiny")]
+    unrelated = write_stub_model(home / "models/org--other")
     with (folders[0] / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(errors.ConflictError, match="org/tiny is being downloaded"):
@@ -253,10 +254,10 @@ def test_remove_deletes_all_copies_unless_downloading(home):
 
 
 def test_remove_deletes_symlinks_but_not_targets(home):
-    precious = write_model(home / "precious")
+    precious = write_stub_model(home / "precious")
     (home / "models").mkdir()
     (home / "models/org--tiny").symlink_to(precious)
-    inner = write_model(home / "models/org--b")
+    inner = write_stub_model(home / "models/org--b")
     (inner / "more").symlink_to(precious)
     store = make_store(home)
     assert store.remove("org/tiny") == [home / "models/org--tiny"]
@@ -267,7 +268,7 @@ def test_remove_deletes_symlinks_but_not_targets(home):
 
 @pytest.mark.parametrize("name", INVALID_MODEL_NAMES)
 def test_invalid_model_name_removes_nothing(home, name):
-    write_model(home / "models/org--tiny")
+    write_stub_model(home / "models/org--tiny")
     before = snapshot_mtimes(home)
     for operation in (make_store(home).remove, lambda name: make_store(home).verify(name, print)):
         with pytest.raises(errors.UsageError, match="model name"):

@@ -13,8 +13,8 @@ from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from tests.engine.inference.tiny_models import split_weights
 from tests.engine.store.hub.test_download import FAST_RETRIES
 from tests.engine.store.test_diagnosis import POINTER
-from tests.engine.store.test_store import make_store, write_model
-from tests.support.fake_hub import CARD, WEIGHTS, WEIGHTS_FILE, FakeHub, serve_hub
+from tests.engine.store.test_store import make_store
+from tests.support.fake_hub import CARD, WEIGHTS, WEIGHTS_FILE, FakeHub, serve_hub, write_stub_model
 from tests.support.tiny_architectures import write_tiny_model
 
 
@@ -97,7 +97,7 @@ async def test_remote_code_does_not_run(tmp_path):
 
 
 async def test_pass_is_remembered_until_a_file_changes(tmp_path, jobs):
-    folder = write_model(tmp_path / "m")
+    folder = write_stub_model(tmp_path / "m")
     for _ in range(2):
         await check(make_store(tmp_path), folder)
     assert len(jobs) == 1
@@ -109,7 +109,7 @@ async def test_pass_is_remembered_until_a_file_changes(tmp_path, jobs):
 async def test_model_from_a_peer_or_a_disabled_check_costs_nothing(tmp_path, jobs):
     with serve_hub(FakeHub()) as hub:
         await make_store(tmp_path, hub).check_model(CARD)
-    await check(make_store(tmp_path, EXO_SKIP_MODEL_CHECK="1"), write_model(tmp_path / "m"))
+    await check(make_store(tmp_path, EXO_SKIP_MODEL_CHECK="1"), write_stub_model(tmp_path / "m"))
     assert (jobs, hub.requests) == ([], [])
 
 
@@ -128,7 +128,7 @@ async def test_slow_check_continues_for_the_next_request(tmp_path, monkeypatch):
 
     monkeypatch.setattr(model_check.ModelChecker, "_build", build)
     monkeypatch.setattr(model_check, "WAIT_SECONDS", 0.01)
-    checker, folder = model_check.ModelChecker(tmp_path / "passes", {}), write_model(tmp_path / "m")
+    checker, folder = model_check.ModelChecker(tmp_path / "passes", {}), write_stub_model(tmp_path / "m")
     for _ in range(2):
         with pytest.raises(UnavailableError, match="checking org/tiny") as caught:
             await checker.check(CARD, folder)

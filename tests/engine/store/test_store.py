@@ -22,6 +22,7 @@ from tests.support.fake_hub import (
     FakeHub,
     make_safetensors,
     serve_hub,
+    write_stub_model,
 )
 
 
@@ -41,14 +42,6 @@ def make_store(home, hub=None, **environment):
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("HF_", "EXO_"))}
     address = hub.url if hub else "http://127.0.0.1:1"
     return ModelStore(home / "models", clean | {"HOME": str(home), "HF_ENDPOINT": address} | environment)
-
-
-def write_model(path, config=CONFIG):
-    path.mkdir(parents=True)
-    (path / "config.json").write_text(json.dumps(config))
-    (path / "tokenizer.json").write_text("{}")
-    (path / WEIGHTS_FILE).write_bytes(make_safetensors(5000))
-    return path
 
 
 def list_files(home):
@@ -72,7 +65,7 @@ def fail_on_progress(_done, _total):
 
 
 async def test_short_name_resolves_to_hub_repository(home):
-    folder = write_model(home / "models" / "HuggingFaceTB--SmolLM2-135M-Instruct")
+    folder = write_stub_model(home / "models" / "HuggingFaceTB--SmolLM2-135M-Instruct")
     store = make_store(home, EXO_OFFLINE="1")
     card = await store.resolve("smollm2")
     assert (card.model_id, card.source) == ("HuggingFaceTB/SmolLM2-135M-Instruct", "hub")
@@ -87,10 +80,11 @@ async def test_unknown_short_name_fails_without_hub_request(home):
 
 
 async def test_model_directory_resolves_by_path(home, monkeypatch):
-    folder = write_model(home / "My Model (v2)")
+    folder = write_stub_model(home / "My Model (v2)")
     store = make_store(home, EXO_OFFLINE="1")
     card = await store.resolve(str(folder))
-    assert (card.model_id, card.source, card.path, card.storage_bytes) == ("My-Model-v2", "folder", str(folder), 5074)
+    assert (card.model_id, card.source, card.path) == ("My-Model-v2", "folder", str(folder))
+    assert card.storage_bytes == len(WEIGHTS)
     assert store.find(card) == folder
     monkeypatch.chdir(home)
     assert await store.resolve("./My Model (v2)") == card
@@ -149,7 +143,7 @@ async def test_path_like_name_error_suggests_correct_syntax(home, name, message,
 
 
 async def test_directory_without_weights_is_incomplete(home):
-    folder = write_model(home / "m")
+    folder = write_stub_model(home / "m")
     (folder / "model.safetensors").unlink()
     with expect_error(errors.BadDataError, permanent=True, match=r"m is incomplete: missing \*.safetensors"):
         await make_store(home).resolve(str(folder))
@@ -161,14 +155,14 @@ async def test_corrupt_gguf_or_config_is_rejected(home):
     with expect_error(errors.BadDataError, permanent=True, match=r"x\.gguf: "):
         await store.resolve(str(home / "x.gguf"))
     for index, text in enumerate(["", "[]", "{}", "[" * 100_000, '{"num_hidden_layers": -1}']):
-        folder = write_model(home / f"m{index}")
+        folder = write_stub_model(home / f"m{index}")
         (folder / "config.json").write_text(text)
         with expect_error(errors.BadDataError, permanent=True, match=f"m{index}(: |/config.json)"):
             await store.resolve(str(folder))
 
 
 async def test_remote_code_requires_trust(home):
-    folder = write_model(home / "evil", CONFIG | {"model_file": "evil.py"})
+    folder = write_stub_model(home / "evil", **{"config.json": json.dumps(CONFIG | {"model_file": "evil.py"}).encode()})
     with expect_error(errors.UsageError, permanent=True, match="--trust-remote-code"):
         await make_store(home).resolve(str(folder))
     trusting = ModelStore(home / "models", {"HOME": str(home)}, trusts_code=True)
@@ -187,7 +181,7 @@ async def test_hub_model_requires_trust_only_if_config_references_code(home, hub
 
 
 async def test_missing_weight_files_are_detected_from_index(home):
-    folder = write_model(home / "split")
+    folder = write_stub_model(home / "split")
     index = folder / "model.safetensors.index.json"
     index.write_text(json.dumps({"weight_map": {"a": "model.safetensors", "b": "model-2.safetensors"}}))
     with expect_error(errors.BadDataError, permanent=True, match=r"missing model-2\.safetensors"):

@@ -2,7 +2,6 @@
 
 import string
 
-import gguf
 import numpy as np
 import pytest
 
@@ -11,6 +10,7 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import Generate
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.runner.child_harness import RunnerProcess
+from tests.support.gguf_files import write_gguf
 
 CONTEXT = 16384
 
@@ -18,33 +18,25 @@ CONTEXT = 16384
 def write_mamba_model(path):
     """Write a random one-layer Mamba model with one token per letter."""
     vocab, hidden, inner, state, rank, kernel = [*string.ascii_letters, "</s>"], 32, 64, 16, 8, 4
-    writer = gguf.GGUFWriter(path, "mamba")
     sizes = {
         "block_count": 1, "context_length": CONTEXT, "embedding_length": hidden, "ssm.inner_size": inner,
         "ssm.state_size": state, "ssm.time_step_rank": rank, "ssm.conv_kernel": kernel,
     }  # fmt: skip
-    for name, size in sizes.items():
-        writer.add_uint32(f"mamba.{name}", size)
-    writer.add_layer_norm_rms_eps(1e-5)
-    writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre("gpt-2")
-    writer.add_token_list(vocab)
-    writer.add_token_merges(["y z"])
-    writer.add_bos_token_id(len(vocab) - 1)
-    writer.add_eos_token_id(len(vocab) - 1)
+    metadata = {f"mamba.{name}": size for name, size in sizes.items()} | {
+        "mamba.attention.layer_norm_rms_epsilon": 1e-5,
+        "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
+        "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["y z"],
+        "tokenizer.ggml.bos_token_id": len(vocab) - 1, "tokenizer.ggml.eos_token_id": len(vocab) - 1,
+    }  # fmt: skip
     layer = {
         "attn_norm.weight": (hidden,), "ssm_in.weight": (2 * inner, hidden), "ssm_conv1d.weight": (inner, kernel),
         "ssm_conv1d.bias": (inner,), "ssm_x.weight": (rank + 2 * state, inner), "ssm_dt.weight": (inner, rank),
         "ssm_dt.bias": (inner,), "ssm_a": (inner, state), "ssm_d": (inner,), "ssm_out.weight": (hidden, inner),
     }  # fmt: skip
     shapes = {"token_embd.weight": (len(vocab), hidden), "output_norm.weight": (hidden,)}
-    for name, shape in (shapes | {f"blk.0.{name}": shape for name, shape in layer.items()}).items():
-        writer.add_tensor(name, -0.1 * np.random.default_rng(0).random(shape, np.float32))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    return path
+    shapes |= {f"blk.0.{name}": shape for name, shape in layer.items()}
+    tensors = {name: -0.1 * np.random.default_rng(0).random(shape, np.float32) for name, shape in shapes.items()}
+    return write_gguf(path, "mamba", metadata, tensors)
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from tests.engine.inference import leak_worker
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.engine.inference.rank_worker import load_stage
 from tests.engine.inference.reference_logits import ReferenceModels, find_mismatches
-from tests.engine.inference.tiny_models import CONFIGS, LAYERS, write_model
+from tests.engine.inference.tiny_models import CONFIGS, LAYERS
 from tests.engine.runner.child_harness import make_instance
 from tests.support.tiny_architectures import ALL_CONFIGS, VARIANTS, build_tiny_model, write_tiny_model
 
@@ -87,14 +87,14 @@ def test_pending_graph_is_bounded_on_a_single_rank(tmp_path):
 )
 def test_follower_computes_in_the_dtype_that_placement_reserved(tmp_path, monkeypatch, on_gpu, incoming, expected):
     monkeypatch.setattr("exo_cli.engine.inference.mlx.device.on_gpu", lambda: on_gpu)
-    folder = write_model(tmp_path / "m", "ministral3", dtype="bfloat16")
+    folder = write_tiny_model(tmp_path / "m", "ministral3", dtype="bfloat16")
     stage = load_stage(folder, StageSpec(range(2, LAYERS), is_first_rank=False))
     assert stage.forward_hidden(mx.ones((1, 3, stage.hidden_size), incoming), stage.new_cache()).dtype == expected
 
 
 @pytest.mark.long
 def test_unlisted_architecture_is_batched(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     config = {**CONFIGS["llama"], "model_type": "lfm2", "norm_eps": 1e-5, "conv_bias": False, "conv_L_cache": 3}
     config |= {"block_dim": 32, "block_ff_dim": 64, "block_multiple_of": 32, "block_ffn_dim_multiplier": 1.0}
     config |= {"block_auto_adjust_ff_dim": False, "full_attn_idxs": [1, 4], "tie_word_embeddings": True}
@@ -111,7 +111,7 @@ def test_unlisted_architecture_is_batched(tmp_path):
 
 @pytest.mark.parametrize("heads", [4, 6], ids=["raises", "wrong-logits"])
 def test_batching_check_rejects_a_misapplied_mask(tmp_path, heads):
-    folder = write_model(tmp_path / "m", "gemma2", num_attention_heads=heads, num_key_value_heads=heads // 2)
+    folder = write_tiny_model(tmp_path / "m", "gemma2", num_attention_heads=heads, num_key_value_heads=heads // 2)
     runner = LocalModelRunner(load_stage(folder))
     assert not decodes_batches_correctly(runner)
     assert runner.kv_caches.size_bytes == 0

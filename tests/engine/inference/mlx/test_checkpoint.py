@@ -11,7 +11,7 @@ from exo_cli.engine.core.models.weight_files import FileSelection, has_native_we
 from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_mlx_lm_full
-from tests.engine.inference.tiny_models import LAYERS, write_model
+from tests.engine.inference.tiny_models import LAYERS
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
 pytestmark = pytest.mark.long
@@ -86,7 +86,7 @@ def assert_stages_match_mlx_lm(folder, weights):
 
 @pytest.mark.parametrize("name", PUBLISHED_LAYOUTS)
 def test_published_layout_loads_from_partial_download(tmp_path, name):
-    folder = (write_tiny_model if name in ALL_CONFIGS else write_model)(tmp_path / "m", name)
+    folder = write_tiny_model(tmp_path / "m", name)
     weights = to_published_layout(mx.load(str(folder / "model.safetensors")), *PUBLISHED_LAYOUTS[name])
     assert_stages_match_mlx_lm(folder, weights)
 

@@ -1,8 +1,8 @@
 """Prefix reuse for caches that cannot be trimmed, with a template that drops its generation suffix from the history."""
 
-import json
 import random
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -38,11 +38,7 @@ def chat(*turns, system=SYSTEM):
 FIRST, SECOND_TURN, OTHER = chat("What is a cat?"), chat("What is a cat?", "A pet.", "Why?"), chat("Name a dog.")
 
 
-def write_model(folder, name):
-    write_tiny_model(folder, name)
-    file = folder / "tokenizer_config.json"
-    file.write_text(json.dumps({**json.loads(file.read_text()), "chat_template": TEMPLATE}))
-    return folder
+write_model = partial(write_tiny_model, chat_template=TEMPLATE)
 
 
 class Server:

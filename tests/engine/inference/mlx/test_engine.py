@@ -18,8 +18,9 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Cancel, Generate, Load, Memory, Step, Warmup
 from tests.engine.inference import smollm
 from tests.engine.inference.rank_groups import RunnerGroup
-from tests.engine.inference.tiny_models import CONTEXT, LAYERS, write_model
+from tests.engine.inference.tiny_models import CONTEXT, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
+from tests.support.tiny_architectures import write_tiny_model
 
 SMALL_CONTEXT = 256
 PROMPTS = (
@@ -33,7 +34,7 @@ PROMPTS = (
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return write_model(tmp_path_factory.mktemp("tiny") / "m", "llama")
+    return write_tiny_model(tmp_path_factory.mktemp("tiny") / "m", "llama", narrow=True)
 
 
 @pytest.fixture(scope="module")
@@ -174,11 +175,13 @@ def test_chat_template_exception_is_bad_request(tmp_path, folder):
 
 @pytest.mark.long
 def test_unlisted_architecture_falls_back_to_mlx_lm(tmp_path):
-    unlisted = write_model(tmp_path / "m", "llama")
+    unlisted = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     config = json.loads((unlisted / "config.json").read_text())
     (unlisted / "config.json").write_text(json.dumps({**config, "model_type": "iquestcoder"}))
     with RunnerProcess() as native, RunnerProcess() as child:
-        native.make_ready(model=write_model(tmp_path / "native", "llama"), layers=LAYERS, context=CONTEXT)
+        native.make_ready(
+            model=write_tiny_model(tmp_path / "native", "llama", narrow=True), layers=LAYERS, context=CONTEXT
+        )
         child.make_ready(model=unlisted, layers=LAYERS, context=CONTEXT)
         for runner in (native, child):
             runner.submit("t", "word " * 30, temperature=0, max_tokens=12)

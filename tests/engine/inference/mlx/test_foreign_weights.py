@@ -14,9 +14,9 @@ from exo_cli.engine.inference.mlx.loading.model_check import check_weights
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.mlx.test_checkpoint import PUBLISHED_LAYOUTS, load_layers, to_published_layout
-from tests.engine.inference.tiny_models import LAYERS, write_model
+from tests.engine.inference.tiny_models import LAYERS
 from tests.support.foreign_checkpoints import quantize_folder
-from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
 LAYOUTS = {name: replacements for name, (replacements, _) in PUBLISHED_LAYOUTS.items()}
@@ -26,8 +26,7 @@ SIZES = {"intermediate_size": 160, "moe_intermediate_size": 160}  # More than on
 
 def write_checkpoints(tmp_path, architecture, scheme):
     """Return the folders of a quantized model and of its independently dequantized copy."""
-    write = write_tiny_model if architecture in ALL_CONFIGS else write_model
-    folder = write(tmp_path / "quantized", architecture, **SIZES)
+    folder = write_tiny_model(tmp_path / "quantized", architecture, **SIZES)
     reference = shutil.copytree(folder, tmp_path / "reference")
     weights = to_published_layout(mx.load(str(folder / "model.safetensors")), LAYOUTS.get(architecture, {}), [])
     weights = {name: np.array(value) for name, value in weights.items()}

@@ -13,28 +13,19 @@ from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, co
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
 from tests.engine.inference.tiny_models import write_gguf_model
-
-
-def write_gguf(path, tensors=None, **overrides):
-    """Write a minimal GGUF file. Metadata values must be strings, lists of strings or arrays."""
-    metadata = {"general.architecture": "llama", "tokenizer.ggml.model": "gpt2", **overrides}
-    mx.save_gguf(str(path), tensors or {"token_embd.weight": mx.zeros((4, 32))}, metadata)
-    return path
+from tests.support.gguf_files import write_gguf
 
 
 @pytest.mark.parametrize(
-    ("metadata", "tensors", "message"),
+    ("architecture", "metadata", "message"),
     [
-        ({"general.architecture": "mamba"}, None, "architecture 'mamba'"),
-        (
-            {"llama.embedding_length": mx.array(32), "llama.attention.head_count": mx.array(1)},
-            None,
-            "header without llama.block_count",
-        ),
+        ("mamba", {}, "architecture 'mamba'"),
+        ("llama", {"llama.embedding_length": 32, "llama.attention.head_count": 1}, "header without llama.block_count"),
     ],
 )
-def test_unsupported_gguf_is_rejected_without_leftover_files(tmp_path, metadata, tensors, message):
-    source = write_gguf(tmp_path / "m.gguf", tensors, **metadata)
+def test_unsupported_gguf_is_rejected_without_leftover_files(tmp_path, architecture, metadata, message):
+    tensors = {"token_embd.weight": mx.zeros((4, 32))}
+    source = write_gguf(tmp_path / "m.gguf", architecture, {"tokenizer.ggml.model": "gpt2", **metadata}, tensors)
     with pytest.raises(EngineError, match=message):
         convert_gguf(source, tmp_path / "out" / "m")
     assert list((tmp_path / "out").iterdir()) == []

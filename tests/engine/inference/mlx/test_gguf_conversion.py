@@ -23,6 +23,7 @@ from exo_cli.engine.rpc.handlers import instances
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
 from tests.compat.test_prefix_cache import released_folder_key
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
+from tests.support.gguf_files import write_gguf
 
 METADATA = {
     "llama.block_count": 1,
@@ -44,18 +45,9 @@ EXACT = {"F32", "F16", "BF16", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0", "MXFP4"}
 ROUNDED_SCALES = {"Q4_K", "Q5_K"}
 
 
-def write_model(folder, tensors=TENSORS, metadata=None, architecture="llama", **split):
+def write_llama_gguf(folder, tensors=TENSORS, metadata=None, architecture="llama", **split):
     folder.mkdir(exist_ok=True)
-    writer = gguf.GGUFWriter(folder / "m.gguf", architecture, **split)
-    for key, value in (METADATA | (metadata or {})).items():
-        if value is not None:
-            writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
-    for name, (data, kind) in tensors.items():
-        writer.add_tensor(name, data, raw_dtype=kind)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    write_gguf(folder / "m.gguf", architecture, METADATA | (metadata or {}), tensors, **split)
     return min(folder.glob("*.gguf"))
 
 
@@ -90,7 +82,7 @@ def test_type_table_matches_gguf_package():
 
 def convert_head(folder, blocks, kind, other_tensors=()):
     """Convert a model whose output head has these blocks. Return the head's values and size, and the model's card."""
-    file = write_model(folder, {"output.weight": (blocks, kind), **dict(other_tensors)})
+    file = write_llama_gguf(folder, {"output.weight": (blocks, kind), **dict(other_tensors)})
     converted = convert_gguf(file, folder / "out")
     arrays = mx.load(str(converted / "model.safetensors"))
     weight = arrays["lm_head.weight"]
@@ -116,7 +108,7 @@ def test_every_type_converts_correctly_or_is_rejected_before_placement(tmp_path,
     except NotImplementedError:
         blocks = np.zeros((1, gguf.GGML_QUANT_SIZES[kind][1]), np.uint8)
         with pytest.raises(InfeasibleError, match=f"tensor type {kind.name}"):
-            resolve(write_model(tmp_path, {"output.weight": (blocks, kind)}), "mlx")
+            resolve(write_llama_gguf(tmp_path, {"output.weight": (blocks, kind)}), "mlx")
         return
     values, card = convert_head(tmp_path, blocks, kind)
     expected, bits = gguf.dequantize(blocks, kind), 8 * card.storage_bytes / values.size
@@ -145,7 +137,7 @@ def test_spare_size_goes_to_precision(tmp_path, kind, error):
 
 def test_conversion_memory_does_not_grow_with_the_tensor(tmp_path):
     blocks = random_blocks(Type.Q4_K, 4096, 4096)
-    file = write_model(tmp_path, {"output.weight": (blocks, Type.Q4_K)})
+    file = write_llama_gguf(tmp_path, {"output.weight": (blocks, Type.Q4_K)})
     tracemalloc.start()
     try:
         convert_gguf(file, tmp_path / "out")
@@ -156,8 +148,8 @@ def test_conversion_memory_does_not_grow_with_the_tensor(tmp_path):
 
 @pytest.mark.parametrize("metadata_only_first", [False, True])
 def test_split_and_unsplit_models_convert_identically(tmp_path, metadata_only_first):
-    split = write_model(tmp_path / "split", split_max_tensors=1, small_first_shard=metadata_only_first)
-    files = [write_model(tmp_path / "single"), split]
+    split = write_llama_gguf(tmp_path / "split", split_max_tensors=1, small_first_shard=metadata_only_first)
+    files = [write_llama_gguf(tmp_path / "single"), split]
     assert [read_gguf(file, "m")[0].storage_bytes for file in files] == [3 * 4096] * 2
     from_single, from_split = (convert_gguf_cached(tmp_path / "cache", file) for file in files)
     assert (from_single / LAYER_FILE).read_bytes() == (from_split / LAYER_FILE).read_bytes()
@@ -166,7 +158,7 @@ def test_split_and_unsplit_models_convert_identically(tmp_path, metadata_only_fi
 
 
 def test_errors_name_the_part_of_a_split_model(tmp_path):
-    write_model(tmp_path, split_max_tensors=1)
+    write_llama_gguf(tmp_path, split_max_tensors=1)
     first, second, third = sorted(tmp_path.iterdir())
     with pytest.raises(BadDataError, match=f"use {first.name}"):
         read_gguf(second, "m")
@@ -184,7 +176,7 @@ def test_errors_name_the_part_of_a_split_model(tmp_path):
 
 
 def test_cards_from_older_logs_still_match_their_files(tmp_path):
-    file = write_model(tmp_path, metadata={"llama.attention.head_count_kv": [1, 2]}, split_max_tensors=1)
+    file = write_llama_gguf(tmp_path, metadata={"llama.attention.head_count_kv": [1, 2]}, split_max_tensors=1)
     old = card_from_headers("m", read_gguf(file, "m")[1][:1]).model_copy(update={"n_kv_heads": 1})
     assert gguf_matches_card(file, old)
     assert not gguf_matches_card(file, old.model_copy(update={"storage_bytes": 1}))
@@ -193,13 +185,13 @@ def test_cards_from_older_logs_still_match_their_files(tmp_path):
 @pytest.mark.parametrize(("heads", "kv_heads", "expected"), [([0, 4], [0, 2], (4, 2)), (0, 0, (1, 1))])
 def test_layers_without_attention_select_llamacpp(tmp_path, heads, kv_heads, expected):
     metadata = {"llama.attention.head_count": heads, "llama.attention.head_count_kv": kv_heads}
-    request = resolve(write_model(tmp_path, metadata=metadata), "auto")
+    request = resolve(write_llama_gguf(tmp_path, metadata=metadata), "auto")
     assert (request.engine, request.model_card.n_heads, request.model_card.n_kv_heads) == ("llamacpp", *expected)
 
 
 def test_cards_with_expanded_sizes_still_match_their_files(tmp_path):
     tensors = {"output.weight": (random_blocks(Type.Q6_K, 8), Type.Q6_K)}
-    file = write_model(tmp_path, tensors | {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K, 8), Type.Q4_K)})
+    file = write_llama_gguf(tmp_path, tensors | {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K, 8), Type.Q4_K)})
     sizes = {"storage_bytes": 256 * (16 + 5), "embedding_bytes": 256 * 16}
     assert gguf_matches_card(file, read_gguf(file, "m")[0].model_copy(update=sizes))
 
@@ -207,7 +199,7 @@ def test_cards_with_expanded_sizes_still_match_their_files(tmp_path):
 @pytest.mark.parametrize(("version", "expected"), [(1, []), (2, [[3, 4]])])
 def test_outdated_conversion_is_replaced_and_correct_prefixes_survive(tmp_path, version, expected):
     """Version 1 decoded Q4_K incorrectly. 0.2.0 wrote version 2."""
-    file = write_model(tmp_path)
+    file = write_llama_gguf(tmp_path)
     key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f{version}"
     stale = convert_gguf(file, tmp_path / "cache" / f"m-{hashlib.sha256(key.encode()).hexdigest()[:16]}")
     saved, module = tmp_path / "prefixes" / released_folder_key(stale, "stored"), import_model_module("cache")
@@ -234,7 +226,7 @@ def test_outdated_conversion_is_replaced_and_correct_prefixes_survive(tmp_path, 
 async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkeypatch, kind, rows, engine, expected):
     tensors = {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K), Type.Q4_K)}
     card, headers = read_gguf(
-        write_model(tmp_path, tensors | {"output.weight": (random_blocks(kind, rows), kind)}), "m"
+        write_llama_gguf(tmp_path, tensors | {"output.weight": (random_blocks(kind, rows), kind)}), "m"
     )
 
     def returning(value):
@@ -263,7 +255,7 @@ async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkey
 def test_keys_and_names_that_llama_cpp_accepts(tmp_path, pre_tokenizer):
     metadata = {"llama.attention.sliding_window": 4096, "llama.attention.layer_norm_epsilon": 1e-5}
     folder = convert_gguf(
-        write_model(tmp_path, metadata=metadata | {"tokenizer.ggml.pre": pre_tokenizer}), tmp_path / "o"
+        write_llama_gguf(tmp_path, metadata=metadata | {"tokenizer.ggml.pre": pre_tokenizer}), tmp_path / "o"
     )
     assert Tokenizer.from_file(str(folder / "tokenizer.json")).encode("ba").tokens == ["<|begin_of_text|>", "ba"]
 
@@ -280,20 +272,22 @@ def test_rope_freqs_become_the_original_scaling(tmp_path, head_dim, scaling):
     rope = import_model_module("rope_utils").Llama3RoPE(head_dim, base=500000.0, scaling_config=scaling)
     divisors = np.asarray(rope._freqs / 500000.0 ** (mx.arange(0, head_dim, 2) / head_dim))
     tensors = TENSORS | {"rope_freqs.weight": (divisors, Type.F32)}
-    folder = convert_gguf(write_model(tmp_path, tensors, {"llama.attention.key_length": head_dim}), tmp_path / "out")
+    folder = convert_gguf(
+        write_llama_gguf(tmp_path, tensors, {"llama.attention.key_length": head_dim}), tmp_path / "out"
+    )
     model = build_model(json.loads((folder / "config.json").read_text()))
     np.testing.assert_allclose(model.layers[0].self_attn.rope._freqs, rope._freqs, rtol=1e-5)
 
 
 def test_non_llama3_rope_freqs_are_rejected(tmp_path):
-    file = write_model(tmp_path, {"rope_freqs.weight": (np.linspace(1, 9, 32, dtype=np.float32), Type.F32)})
+    file = write_llama_gguf(tmp_path, {"rope_freqs.weight": (np.linspace(1, 9, 32, dtype=np.float32), Type.F32)})
     with pytest.raises(EngineError, match="--engine llamacpp"):
         convert_gguf(file, tmp_path / "out")
 
 
 def test_llama3_tokenizer_stop_tokens_and_linear_rope(tmp_path):
     metadata = {"tokenizer.ggml.pre": "llama-bpe", "llama.rope.scaling.factor": 4.0}
-    folder = convert_gguf(write_model(tmp_path, metadata=metadata), tmp_path / "out")
+    folder = convert_gguf(write_llama_gguf(tmp_path, metadata=metadata), tmp_path / "out")
     assert Tokenizer.from_file(str(folder / "tokenizer.json")).encode("ba").tokens == ["<|begin_of_text|>", "ba"]
     config = json.loads((folder / "config.json").read_text())
     assert config["eos_token_id"] == [1, 2]
@@ -322,7 +316,7 @@ def test_llama3_tokenizer_stop_tokens_and_linear_rope(tmp_path):
 )
 def test_models_that_mlx_cannot_run_need_llamacpp(tmp_path, architecture, metadata, feature):
     renamed = {key.replace("llama.", f"{architecture}."): value for key, value in METADATA.items()}
-    file = write_model(tmp_path, metadata=renamed | metadata, architecture=architecture)
+    file = write_llama_gguf(tmp_path, metadata=renamed | metadata, architecture=architecture)
     assert resolve(file, "auto").engine == "llamacpp"
     with pytest.raises(InfeasibleError, match=feature) as raised:
         resolve(file, "auto", engines=("mlx",))
@@ -333,17 +327,17 @@ def test_models_that_mlx_cannot_run_need_llamacpp(tmp_path, architecture, metada
 @pytest.mark.parametrize("name", ["blk.0.ssm.weight", "blk.0.output.weight", "attn_q.weight", "blk.0.attn_q.scale"])
 def test_unknown_tensors_are_rejected_before_placement(tmp_path, name):
     with pytest.raises(InfeasibleError, match=f"tensor '{name}'"):
-        resolve(write_model(tmp_path, TENSORS | {name: (np.ones(4, np.float32), Type.F32)}), "mlx")
+        resolve(write_llama_gguf(tmp_path, TENSORS | {name: (np.ones(4, np.float32), Type.F32)}), "mlx")
 
 
 def test_inconsistent_vocabulary_is_reported(tmp_path):
     with pytest.raises(EngineError, match=r"m\.gguf has an invalid vocabulary"):
-        convert_gguf(write_model(tmp_path, metadata={"tokenizer.ggml.merges": ["a z"]}), tmp_path / "out")
+        convert_gguf(write_llama_gguf(tmp_path, metadata={"tokenizer.ggml.merges": ["a z"]}), tmp_path / "out")
 
 
 @pytest.mark.parametrize("key", METADATA)
 def test_missing_metadata_is_optional_or_rejected_before_placement(tmp_path, key):
-    file = write_model(tmp_path, metadata={key: None})
+    file = write_llama_gguf(tmp_path, metadata={key: None})
     if key in ("llama.rope.freq_base", "tokenizer.ggml.bos_token_id"):
         assert resolve(file, "mlx").engine == "mlx"
         assert convert_gguf(file, tmp_path / "out").is_dir()
@@ -355,7 +349,7 @@ def test_missing_metadata_is_optional_or_rejected_before_placement(tmp_path, key
 @pytest.mark.parametrize("engine", ["auto", "mlx", "llamacpp"])
 def test_embedding_models_are_rejected_before_placement(tmp_path, engine):
     metadata = {key.replace("llama.", "bert."): value for key, value in METADATA.items()}
-    file = write_model(tmp_path, metadata=metadata | {"bert.attention.causal": False}, architecture="bert")
+    file = write_llama_gguf(tmp_path, metadata=metadata | {"bert.attention.causal": False}, architecture="bert")
     with pytest.raises(InfeasibleError, match="not a causal language model"):
         resolve(file, engine)
 

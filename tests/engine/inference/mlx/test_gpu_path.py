@@ -14,14 +14,14 @@ from tests.engine.inference.engine_worker import load_engines
 from tests.engine.inference.mlx.test_checkpoints import Server
 from tests.engine.inference.mlx.test_speculation import chat, enable_speculation
 from tests.engine.inference.rank_groups import compute_sharded_logits
-from tests.engine.inference.tiny_models import write_model
+from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.gpu_path
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return write_model(tmp_path_factory.mktemp("gpu") / "m", "llama", dtype="bfloat16")
+    return write_tiny_model(tmp_path_factory.mktemp("gpu") / "m", "llama", narrow=True, dtype="bfloat16")
 
 
 @pytest.fixture(scope="module")

@@ -22,8 +22,9 @@ from exo_cli.engine.inference.mlx.loading.loader import (
 from exo_cli.engine.inference.mlx.loading.shard_loader import negotiate_precision, reserved_cache_budget
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
-from tests.engine.inference.tiny_models import CONFIGS, LAYERS, split_weights, write_model
+from tests.engine.inference.tiny_models import CONFIGS, LAYERS, split_weights
 from tests.engine.runner.child_harness import make_instance
+from tests.support.tiny_architectures import write_tiny_model
 
 FAST_ARCHITECTURES = ("gemma3", "llama", "qwen3_moe")
 STORED, FLOAT32 = Precision(False, ""), Precision(True, "")
@@ -44,7 +45,7 @@ def flatten_weights(model):
 
 
 def test_only_shard_layers_are_loaded(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     first, last = load_shard(folder, range(2)), load_shard(folder, range(4, LAYERS))
     assert {name.split(".")[2] for name in flatten_weights(first) if ".layers." in name} == {"0", "1"}
     assert {name.split(".")[2] for name in flatten_weights(last)} == {"4", "5"}
@@ -56,7 +57,7 @@ def test_only_shard_layers_are_loaded(tmp_path):
 
 
 def test_load_reports_layer_progress_and_can_be_cancelled(tmp_path):
-    folder, updates = write_model(tmp_path / "m", "llama"), []
+    folder, updates = write_tiny_model(tmp_path / "m", "llama", narrow=True), []
     load_shard(folder, range(1, 4), progress=lambda loaded, total: updates.append((loaded, total)))
     assert list(dict.fromkeys(updates)) == [(1, 3), (2, 3), (3, 3)]
     with pytest.raises(OperationCancelledError):
@@ -71,7 +72,7 @@ def test_load_reports_layer_progress_and_can_be_cancelled(tmp_path):
     ],
 )
 def test_shard_needs_only_its_own_files(tmp_path, architecture):
-    folder = split_weights(write_model(tmp_path / "m", architecture), 2)
+    folder = split_weights(write_tiny_model(tmp_path / "m", architecture, narrow=True), 2)
     all_weights = flatten_weights(load_shard(folder))
     files = dict(enumerate(sorted(folder.glob("*.safetensors")), 1))
     for layers, needed in ((range(2), {1, 4}), (range(2, 5), {2, 3}), (range(5, 6), {3})):
@@ -99,21 +100,21 @@ def test_shard_needs_only_its_own_files(tmp_path, architecture):
     ],
 )
 def test_only_valid_generation_config_values_become_defaults(tmp_path, config, expected):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     (folder / "generation_config.json").write_text(json.dumps(config))
     assert open_model_directory(folder, tmp_path).sampling == expected
 
 
 @pytest.mark.parametrize("text", ["[]", "{", "[" * 100_000])
 def test_invalid_generation_config_error_names_file(tmp_path, text):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     (folder / "generation_config.json").write_text(text)
     with pytest.raises(EngineError, match=r"generation_config\.json(:\d+)*: (invalid JSON|expected a JSON object)"):
         open_model_directory(folder, tmp_path)
 
 
 def test_missing_weight_error_names_tensor(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     tensors = mx.load(str(folder / "model.safetensors"))
     tensors.pop("model.layers.3.mlp.up_proj.weight")
     mx.save_safetensors(str(folder / "model.safetensors"), tensors)
@@ -124,7 +125,7 @@ def test_missing_weight_error_names_tensor(tmp_path):
 
 @pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
 def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
-    folder = write_model(tmp_path / "m", architecture, quantized=True)
+    folder = write_tiny_model(tmp_path / "m", architecture, narrow=True, quantized=True)
     quantized, dequantized = load_shard(folder), load_shard(folder, precision=FLOAT32)
     assert {str(value.dtype) for value in flatten_weights(dequantized).values()} == {"mlx.core.float32"}
     assert 2 * model_bytes(quantized) < model_bytes(dequantized)
@@ -135,7 +136,7 @@ def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
 @pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
 def test_quantized_model_uses_float32_activations(tmp_path, architecture):
     """Most quantized models have 16-bit scales, and 16-bit CPU prefill is up to 35 times slower."""
-    folder = write_model(tmp_path / "m", architecture, quantized=True)
+    folder = write_tiny_model(tmp_path / "m", architecture, narrow=True, quantized=True)
     bfloat16_weights = {
         name: value.astype(mx.bfloat16) if mx.issubdtype(value.dtype, mx.floating) else value
         for name, value in mx.load(str(folder / "model.safetensors")).items()
@@ -149,7 +150,7 @@ def test_quantized_model_uses_float32_activations(tmp_path, architecture):
 
 
 def test_float16_weights_upcast_to_float32(tmp_path):
-    folder = write_model(tmp_path / "m", "qwen3")
+    folder = write_tiny_model(tmp_path / "m", "qwen3", narrow=True)
     half = {name: value.astype(mx.float16) for name, value in mx.load(str(folder / "model.safetensors")).items()}
     mx.save_safetensors(str(folder / "model.safetensors"), half)
     model = load_shard(folder, precision=FLOAT32)
@@ -158,7 +159,7 @@ def test_float16_weights_upcast_to_float32(tmp_path):
 
 @pytest.mark.long
 def test_unlisted_architecture_loads_through_mlx_lm(tmp_path):
-    folder = write_model(tmp_path / "m", "qwen2")
+    folder = write_tiny_model(tmp_path / "m", "qwen2")
     config = json.loads((folder / "config.json").read_text())
     native = load_shard(folder)
     config["model_type"] = "iquestcoder"  # mlx-lm maps this type to llama.
@@ -179,7 +180,7 @@ def test_unlisted_architecture_loads_through_mlx_lm(tmp_path):
     ],
 )
 def test_unloadable_model_is_rejected_with_reason(tmp_path, overrides, message):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     config = {**json.loads((folder / "config.json").read_text()), **overrides}
     (folder / "config.json").write_text(json.dumps(config))
     with pytest.raises(EngineError, match=message):
@@ -188,7 +189,7 @@ def test_unloadable_model_is_rejected_with_reason(tmp_path, overrides, message):
 
 @pytest.mark.parametrize("text", [None, "{", "[]"])
 def test_missing_or_invalid_config_is_rejected(tmp_path, text):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     (folder / "config.json").unlink()
     if text is not None:
         (folder / "config.json").write_text(text)
@@ -197,14 +198,14 @@ def test_missing_or_invalid_config_is_rejected(tmp_path, text):
 
 
 def test_tokenizer_with_remote_code_is_rejected(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     (folder / "tokenizer_config.json").write_text(json.dumps({"auto_map": {"AutoTokenizer": ["evil.Tokenizer", None]}}))
     with pytest.raises(EngineError, match="--trust-remote-code"):
         load_tokenizer(folder, CONFIGS["llama"])
 
 
 def test_truncated_weight_file_is_rejected(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     file = folder / "model.safetensors"
     file.write_bytes(file.read_bytes()[:100])
     with pytest.raises(EngineError, match="cannot be read"):
@@ -236,7 +237,7 @@ def test_cpu_dtype_option_selects_precision(tmp_path, assigned, cpu_dtype, is_fl
 @pytest.mark.parametrize(("dtype", "quantized"), [("float16", True), ("bfloat16", False), ("float32", False)])
 def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
     model, prompt = (
-        load_shard(write_model(tmp_path / "m", "llama", dtype=dtype, quantized=quantized)),
+        load_shard(write_tiny_model(tmp_path / "m", "llama", narrow=True, dtype=dtype, quantized=quantized)),
         mx.array([[1, 2]]),
     )
     model.apply(lambda value: value.astype(mx.float32) if value.ndim == 1 else value)
@@ -256,7 +257,7 @@ def test_kv_cache_budget_equals_the_reservation(on_gpu):
 
 
 def test_stale_index_loads_the_same_weights(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     expected = flatten_weights(load_shard(folder))
     stale = dict.fromkeys(expected, "model-00001-of-00005.safetensors")
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": stale}))

@@ -1,6 +1,5 @@
 """Adapters give the logits of PEFT, or of mlx-lm's tuner for its format, on every compute path and when split."""
 
-import json
 import re
 
 import mlx.core as mx
@@ -22,6 +21,7 @@ from tests.engine.inference.reference_logits import INT8_TOLERANCE
 from tests.engine.inference.tiny_models import write_tokenizer
 from tests.oracle import cases
 from tests.oracle.adapter_cases import create_weights, load_adapter_cases, write_adapter, write_case
+from tests.support.checkpoints import write_checkpoint
 
 CASES = load_adapter_cases()
 FLOAT16_KV_TOLERANCE = 2e-3
@@ -65,10 +65,7 @@ def write_mlx_lm_case(folder, name):
     module = import_model_module(model_type)
     model = module.Model(module.ModelArgs.from_dict(config))
     nn.quantize(model, 32, 4)
-    (base := folder / "base").mkdir(parents=True)
-    (base / "config.json").write_text(json.dumps(config))
-    mx.save_safetensors(str(base / "model.safetensors"), dict(tree_flatten(model.parameters())))
-    write_tokenizer(base)
+    write_checkpoint(folder / "base", config, dict(tree_flatten(model.parameters())))
     model.freeze()
     tokens, rows = mx.array([cases.TOKENS]), np.subtract(cases.CHUNK_ENDS, 1)
     unadapted = np.array(model(tokens))[0, rows, : cases.N_LOGITS]

@@ -8,7 +8,7 @@ import pytest
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 from tests.engine.inference.mlx.test_loader import FLOAT32, flatten_weights, load_shard
-from tests.engine.inference.tiny_models import write_model
+from tests.support.tiny_architectures import write_tiny_model
 
 SIZES = {"hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 64}
 
@@ -16,7 +16,7 @@ SIZES = {"hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 6
 @pytest.mark.long
 @pytest.mark.parametrize(("architecture", "bits", "tolerance"), [("llama", 4, 0.15), ("qwen3_moe", 8, 0.01)])
 def test_quantized_weights_are_close_to_original(tmp_path, architecture, bits, tolerance):
-    source = write_model(tmp_path / "m", architecture, dtype="bfloat16", **SIZES)
+    source = write_tiny_model(tmp_path / "m", architecture, narrow=True, dtype="bfloat16", **SIZES)
     (source / "modeling_evil.py").write_text("raise SystemExit")
     progress = []
     target = quantize_model(source, tmp_path / "quantized", bits, lambda *counts: progress.append(counts))
@@ -34,4 +34,6 @@ def test_quantized_weights_are_close_to_original(tmp_path, architecture, bits, t
 
 def test_quantized_model_cannot_be_requantized(tmp_path):
     with pytest.raises(EngineError, match="is already quantized"):
-        quantize_model(write_model(tmp_path / "m", "llama", quantized=True), tmp_path / "quantized", 4)
+        quantize_model(
+            write_tiny_model(tmp_path / "m", "llama", narrow=True, quantized=True), tmp_path / "quantized", 4
+        )

@@ -19,8 +19,9 @@ from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.fake_ring import MicrobatchRunner
 from tests.engine.inference.rank_worker import load_stage
-from tests.engine.inference.tiny_models import CONFIGS, CONTEXT, write_model
+from tests.engine.inference.tiny_models import CONFIGS, CONTEXT
 from tests.support.tiers import sample
+from tests.support.tiny_architectures import write_tiny_model
 
 BATCHING_ARCHITECTURES = [
     name for name, architecture in BASELINE_ARCHITECTURES.items() if architecture.supports_batching
@@ -43,7 +44,7 @@ def models(tmp_path_factory):
 
     def get_model(architecture):
         if architecture not in cache:
-            folder = write_model(root / architecture, architecture)
+            folder = write_tiny_model(root / architecture, architecture, narrow=True)
             cache[architecture] = (
                 load_stage(folder),
                 load_tokenizer(folder, open_model_directory(folder, folder).config),

@@ -9,7 +9,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.stages.split_check import find_cuts, verify_split
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference.local_pipeline import assert_splits_match, check_card
-from tests.support.split_architectures import CONFIGS, write_model
+from tests.support.split_architectures import CONFIGS, write_split_case
 from tests.support.tiers import sample
 
 LLAMA = CONFIGS["llama"] | {"num_hidden_layers": 4}
@@ -25,14 +25,14 @@ def _without_compiler():
 @pytest.mark.long
 @pytest.mark.parametrize("model_type", sample(CUTS, "deepseek_v41", "gemma4", rest=pytest.mark.accept))
 def test_layers_that_share_state_stay_together(tmp_path, model_type):
-    card = check_card(path := write_model(tmp_path / "model", model_type))
+    card = check_card(path := write_split_case(tmp_path / "model", model_type))
     assert (card.split_refusal, card.cuts) == (None, CUTS[model_type])
     assert assert_splits_match(path, card, 3) == (model_type != "deepseek_v41"), "only its cache cannot be batched"
 
 
 @pytest.mark.long
 def test_measured_sizes_replace_the_estimates(tmp_path):
-    card = check_card(path := write_model(tmp_path / "model", "kimi_k3"))
+    card = check_card(path := write_split_case(tmp_path / "model", "kimi_k3"))
     stored = mx.load(str(path / "model.safetensors"))
     for index, layer in enumerate(card.layout.layers):
         assert layer.weight_bytes == sum(value.nbytes for name, value in stored.items() if f"layers.{index}." in name)

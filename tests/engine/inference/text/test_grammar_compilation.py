@@ -10,8 +10,9 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
-from tests.engine.inference.tiny_models import LAYERS, write_model
+from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import make_chat_params, make_instance
+from tests.support.tiny_architectures import write_tiny_model
 
 SCHEMA = '{"enum": ["no", "yes"]}'
 JSON_PARAMS = ChatParams(messages=(ChatMessage(role="user", content="?"),), json_schema=SCHEMA)
@@ -81,7 +82,7 @@ def engine(tmp_path_factory):
     instance = make_instance("mlx", layers=LAYERS)
     engine = MlxEngine(EngineConfig(instance, instance.shards[0], 1, "stored", folder), "")
     engine.connect(["unused"], 0)
-    engine.load(write_model(folder / "m", "llama"), lambda _loaded, _total: None, lambda: False)
+    engine.load(write_tiny_model(folder / "m", "llama", narrow=True), lambda _loaded, _total: None, lambda: False)
     engine.warmup(lambda: False)
     return engine
 

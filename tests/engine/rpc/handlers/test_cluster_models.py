@@ -11,8 +11,9 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.core.protocol.rpc.validation import sanitize_item
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers, merge_downloads
-from tests.engine.store.test_locations import make_store, write_model
+from tests.engine.store.test_locations import make_store
 from tests.support.builders import make_node_facts, make_state
+from tests.support.fake_hub import write_stub_model
 
 PARTIAL_MODEL = {"model": "org/part", "state": "partial", "on_disk_bytes": 50, "total_bytes": 200, "path": "/p"}
 COMPLETE_MODEL = {"model": "org/whole", "state": "complete", "on_disk_bytes": 9, "total_bytes": 9, "path": "/w"}
@@ -71,7 +72,7 @@ class FakePeers:
     ],
 )
 async def test_unresponsive_node_is_reported(tmp_path, failure):
-    write_model(tmp_path / "models/org--tiny")
+    write_stub_model(tmp_path / "models/org--tiny")
     state = make_state(nodes={name: make_node_facts(name, addresses=(f"at_{name}",)) for name in "abc"})
     state.downloads = {"c": {"org/part": make_download("org/part", downloaded_bytes=1, total_bytes=4)}}
     peers = FakePeers(at_b=ControlResponse(result={"items": [COMPLETE_MODEL, "x", {}]}), at_c=failure)

@@ -10,7 +10,7 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.instances import decide_place
 from exo_cli.engine.rpc.handlers import instances
 from exo_cli.engine.store.models import ModelStore, hashing_error
-from tests.engine.store.test_locations import make_store, write_model
+from tests.engine.store.test_locations import make_store
 from tests.support.builders import (
     make_card,
     make_instance,
@@ -19,6 +19,7 @@ from tests.support.builders import (
     make_record,
     make_state,
 )
+from tests.support.fake_hub import write_stub_model
 
 
 @pytest.mark.parametrize(
@@ -98,7 +99,7 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path, 
 
 
 async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_name(monkeypatch, tmp_path):
-    store, first, second = make_store(tmp_path), *(str(write_model(tmp_path / run / "final")) for run in "ab")
+    store, first, second = make_store(tmp_path), *(str(write_stub_model(tmp_path / run / "final")) for run in "ab")
     card = (await store.resolve(first)).model_copy(update={"origin": "a"})
     state, options = (
         make_state(instances=[make_instance(card=card, engine="mlx")]),

@@ -8,9 +8,9 @@ from exo_cli.engine.core.errors import ConflictError, NotFoundError, UsageError
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.manifest import Manifest
-from tests.engine.store.test_locations import write_manifest, write_model
+from tests.engine.store.test_locations import write_manifest
 from tests.support.builders import make_card, make_instance, make_state
-from tests.support.fake_hub import COMMIT, REQUIRED_FILES, WEIGHTS_FILE
+from tests.support.fake_hub import COMMIT, REQUIRED_FILES, WEIGHTS_FILE, write_stub_model
 
 TOTAL_BYTES = sum(map(len, REQUIRED_FILES.values()))
 
@@ -18,7 +18,7 @@ TOTAL_BYTES = sum(map(len, REQUIRED_FILES.values()))
 @pytest.fixture
 def folder(tmp_path):
     """The directory of a fully downloaded model."""
-    folder = write_model(tmp_path / "models/org--tiny")
+    folder = write_stub_model(tmp_path / "models/org--tiny")
     write_manifest(folder)
     return folder
 
@@ -29,9 +29,9 @@ def make_handlers(tmp_path, *instances):
 
 
 async def test_model_listing_includes_all_copies_and_local_instances(tmp_path, folder):
-    other = write_model(tmp_path / ".lmstudio/models/org/tiny")
+    other = write_stub_model(tmp_path / ".lmstudio/models/org/tiny")
     (other / WEIGHTS_FILE).unlink()
-    write_model(tmp_path / "models/org--else")
+    write_stub_model(tmp_path / "models/org--else")
     instances = [make_instance("i", card=make_card("org/tiny")), make_instance("j", ("b",), card=make_card("org/tiny"))]
     managed, lm_studio = (await make_handlers(tmp_path, *instances).models({"model": "org/tiny"}, None))["items"]
     assert managed == {
@@ -72,7 +72,7 @@ async def ignore_event(_event):
 
 async def test_complete_copy_is_listed_first(tmp_path, folder):
     (folder / WEIGHTS_FILE).unlink()
-    other = write_model(tmp_path / ".lmstudio/models/org/tiny")
+    other = write_stub_model(tmp_path / ".lmstudio/models/org/tiny")
     items = (await make_handlers(tmp_path).models({"model": "org/tiny"}, None))["items"]
     assert [(item["path"], item["state"]) for item in items] == [(str(other), "complete"), (str(folder), "partial")]
 

@@ -15,9 +15,9 @@ from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.store.presets import Preset, PresetStore
-from tests.engine.store.test_locations import make_store, write_model
+from tests.engine.store.test_locations import make_store
 from tests.support.builders import INVALID_MODEL_NAMES, make_card, make_instance, make_state
-from tests.support.fake_hub import CONFIG
+from tests.support.fake_hub import CONFIG, write_stub_model
 
 MAX_CONTEXT = CONFIG["max_position_embeddings"]
 PRESET_PARAMS = {"name": "brief", "from": "org/tiny", "context_tokens": 64, "sampling": {"temperature": 0.2}}
@@ -30,7 +30,7 @@ def make_chat(*roles, **sampling):
 @pytest.fixture
 def node(tmp_path):
     """A node with two instances of a model, one limited to a 32-token context."""
-    write_model(tmp_path / "models/org--tiny")
+    write_stub_model(tmp_path / "models/org--tiny")
     card = make_card("org/tiny")
     small = make_instance("small", card=card).model_copy(update={"context_tokens": 32})
     state = make_state(
@@ -84,7 +84,7 @@ async def test_preset_inherits_unset_fields_from_parent(node):
     ],
 )
 async def test_invalid_preset_is_rejected(node, tmp_path, overrides, error_type, message):
-    write_model(tmp_path / "models/own")
+    write_stub_model(tmp_path / "models/own")
     await add_preset(node, **PRESET_PARAMS | {"name": "taken"})
     with pytest.raises(error_type, match=message):
         await add_preset(node, **PRESET_PARAMS | overrides)
@@ -111,7 +111,7 @@ async def test_removing_preset_keeps_model_files(node, tmp_path):
 
 
 async def test_preset_can_refer_to_model_path(node, tmp_path):
-    folder = write_model(tmp_path / "elsewhere/some")
+    folder = write_stub_model(tmp_path / "elsewhere/some")
     item = await add_preset(node, **PRESET_PARAMS | {"from": str(folder)})
     assert (item["from"], item["path"], item["state"]) == (str(folder), str(folder), "complete")
     for file in folder.iterdir():

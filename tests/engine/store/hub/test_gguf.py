@@ -9,7 +9,7 @@ from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.gguf import select_gguf_paths
 from exo_cli.engine.store.hub.metadata import fetch_card_metadata
 from exo_cli.engine.store.models import ModelStore
-from tests.engine.inference.mlx.test_gguf_conversion import write_model
+from tests.engine.inference.mlx.test_gguf_conversion import write_llama_gguf
 from tests.engine.store.hub.test_download import FAST_RETRIES
 from tests.support.fake_hub import FakeHub, serve_hub
 
@@ -79,7 +79,7 @@ def test_invalid_header_fails_at_lookup(content):
 
 @pytest.mark.long
 async def test_split_gguf_has_the_same_card_before_and_after_download(tmp_path):
-    source = write_model(tmp_path / "source", split_max_tensors=1).parent
+    source = write_llama_gguf(tmp_path / "source", split_max_tensors=1).parent
     parts = {file.name.replace("m-", "m-F32-"): file.read_bytes() for file in source.iterdir()}
     with serve_hub(FakeHub(files={f"F32/{name}": data for name, data in parts.items()} | {"m-Q8_0.gguf": b"x"})) as hub:
         store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path), "HF_ENDPOINT": hub.url})

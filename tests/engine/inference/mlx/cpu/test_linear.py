@@ -116,7 +116,8 @@ import mlx.core as mx
 from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
-from tests.engine.inference.tiny_models import CONFIGS, LAYERS, write_model
+from tests.engine.inference.tiny_models import CONFIGS, LAYERS
+from tests.support.tiny_architectures import write_tiny_model
 
 WIDTHS = {"intermediate_size": 64, "moe_intermediate_size": 32}  # Multiples of the quantization group size.
 
@@ -125,7 +126,7 @@ def logits(model):
 
 def max_error(name, quantized):
     path = Path(sys.argv[1]) / f"{name}-{quantized}"
-    write_model(path, name, quantized=quantized, dtype="bfloat16", **WIDTHS)
+    write_tiny_model(path, name, narrow=True, quantized=quantized, dtype="bfloat16", **WIDTHS)
     spec = StageSpec(range(LAYERS))
     reference, stored = (
         load_model(open_model_directory(path, path), spec, Precision(float32, ""), print, lambda: False)

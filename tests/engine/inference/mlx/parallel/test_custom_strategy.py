@@ -9,10 +9,11 @@ import pytest
 from exo_cli.engine.core.placement import list_plan_options, plan_placement
 from exo_cli.engine.core.strategies import STRATEGIES
 from tests.engine.inference.rank_groups import RunnerGroup, generate_single_rank
-from tests.engine.inference.tiny_models import LAYERS, write_model
+from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 from tests.support.even_split_strategy import STRATEGY_MODULES
+from tests.support.tiny_architectures import write_tiny_model
 
 MIB = 1 << 20
 
@@ -41,7 +42,7 @@ def test_custom_strategy_is_placed_and_listed():
 
 @pytest.mark.long
 def test_custom_strategy_output_matches_single_rank(tmp_path):
-    folder = write_model(tmp_path / "m", "llama")
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True)
     child = partial(
         RunnerProcess,
         module="tests.support.even_split_strategy.child",

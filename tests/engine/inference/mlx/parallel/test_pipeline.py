@@ -22,8 +22,9 @@ from exo_cli.engine.runner.protocol import Assign, Connect, Done, Generate
 from tests.engine.inference.fake_ring import FakeRing, FakeStage
 from tests.engine.inference.rank_groups import RunnerGroup, compute_sharded_logits, generate_single_rank
 from tests.engine.inference.rank_worker import CHUNK_TOKENS, PROMPT, compute_single_rank_logits, load_stage
-from tests.engine.inference.tiny_models import CONTEXT, write_model
+from tests.engine.inference.tiny_models import CONTEXT
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.support.tiny_architectures import write_tiny_model
 
 QUANTIZED = ("llama", "qwen3_moe")
 THREE_RANK_MODELS = ("llama", "qwen3", "qwen3_moe", "gemma3_text")
@@ -36,7 +37,9 @@ MODEL_NAMES = [*BASELINE_ARCHITECTURES, *(f"{name}-quantized" for name in QUANTI
 def folders(tmp_path_factory):
     root = tmp_path_factory.mktemp("models")
     return [
-        write_model(root / name, name.removesuffix("-quantized"), quantized=name.endswith("-quantized"))
+        write_tiny_model(
+            root / name, name.removesuffix("-quantized"), narrow=True, quantized=name.endswith("-quantized")
+        )
         for name in MODEL_NAMES
     ]
 

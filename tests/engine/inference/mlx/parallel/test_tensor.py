@@ -22,8 +22,9 @@ from tests.engine.inference.rank_groups import (
 )
 from tests.engine.inference.reference_logits import TENSOR_TOLERANCE, find_mismatches
 from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
-from tests.engine.inference.tiny_models import CONFIGS, LAYERS, write_model
+from tests.engine.inference.tiny_models import CONFIGS, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.support.tiny_architectures import write_tiny_model
 
 DIMENSIONS = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 128}
 
@@ -31,7 +32,7 @@ DIMENSIONS = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 128}
 @pytest.mark.long
 def test_tensor_parallel_runners_match_single_runner(tmp_path):
     """Covers concurrent greedy and sampled requests, and a cancellation."""
-    folder = write_model(tmp_path / "m", "llama", **DIMENSIONS)
+    folder = write_tiny_model(tmp_path / "m", "llama", narrow=True, **DIMENSIONS)
     prompts = {"t-1": "many words " * 20, "t-2": "short", "t-3": "neither"}
     sampling = {"t-1": {"temperature": 0}, "t-2": {"temperature": 1, "seed": 5}, "t-3": {"temperature": 0}}
     expected = [generate_single_rank(folder, prompts[name], max_tokens=12, **sampling[name]) for name in prompts]
@@ -51,7 +52,7 @@ def test_tensor_parallel_runners_match_single_runner(tmp_path):
 @pytest.mark.long
 def test_ranks_negotiate_common_precision(tmp_path):
     """An all-reduce over mismatched dtypes would silently produce garbage."""
-    folder = write_model(tmp_path / "m", "qwen3", dtype="float16")
+    folder = write_tiny_model(tmp_path / "m", "qwen3", narrow=True, dtype="float16")
     with ExitStack() as stack:
         group = RunnerGroup(stack, folder, 2, strategy="tensor", precisions=("float32", "stored"))
         notes = [
