@@ -13,7 +13,7 @@ from itertools import count
 import pytest
 
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.node.node import RING_PORTS
+from exo_cli.engine.core.topology import RING_PORTS
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
 from tests.engine.inference import smollm

@@ -6,14 +6,14 @@ point and are never logged. Text and image requests share this path.
 
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import trio
 
 from exo_cli.engine.core.chunks import Finish, FinishReason, Frame
 from exo_cli.engine.core.consensus.effects import Input, TaskAdmitted, TaskCancelled, TaskEnded
 from exo_cli.engine.core.desired_state import PAUSE_SECONDS
-from exo_cli.engine.core.errors import BadStateError
+from exo_cli.engine.core.errors import BadStateError, UnavailableError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.messages import (
     Ack,
@@ -68,6 +68,7 @@ class RequestManager:
         self._admitted_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
         self.on_abort: Callable[[GenerationTask], None] = lambda _task: None
         self._node_id, self._submit_input, self._send_request, self._state = node_id, submit_input, send_request, state
+        self._nursery = nursery
         self.remote = RemoteRequests(send_request, nursery)
 
     # Admission ---------------------------------------------------------------------------------------------------
@@ -237,6 +238,18 @@ class RequestManager:
             if (stream := self.streams.find(task_id)) is not None and stream.canceled_at is None:
                 stream.canceled_at = trio.current_time()
             await self._submit_input(TaskCancelled(task_id))
+
+    def abandon(self, task_id: str, address: str | None) -> None:
+        """Cancel, in the background, a request whose client is gone. `address` is its rank 0 node, or None if local."""
+        self.streams.close(task_id)
+        if address is None:
+            self._nursery.start_soon(self._submit_input, TaskCancelled(task_id))
+        else:
+            self._nursery.start_soon(self._cancel_remote, task_id, address)
+
+    async def _cancel_remote(self, task_id: str, address: str) -> None:
+        with suppress(UnavailableError):  # the peer cancels the request itself once polling stops
+            await self.remote.cancel(task_id, address)
 
     async def clean_up(self) -> None:
         """Cancel abandoned tasks, finish overdue cancellations and remove expired streams."""

@@ -27,10 +27,12 @@ from exo_cli.engine.net.addresses import find_free_base_port, join_address, pars
 from exo_cli.engine.net.addresses import parse_address_option as parse_address_option
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
+from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.files import atomic_write
-from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, NodeOptions
 from exo_cli.engine.system.paths import Paths
+from exo_cli.engine.system.resources import usable_cpu_count
 
 SOLO_ADDRESS = "127.0.0.1:1"
 _VOTE_FILE = "vote"
@@ -212,6 +214,16 @@ def _load_vote(file: Path) -> Vote:
 def persist_vote(paths: Paths, vote: Vote) -> None:
     """Write the vote to disk durably. Raises OSError."""
     atomic_write(paths.data / _VOTE_FILE, vote.model_dump_json().encode() + b"\n", fsync=True)
+
+
+def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
+    """Return the variables to add to a runner's environment. Setting up OpenBLAS may block."""
+    return {
+        **blas_environment(paths.blas, usable_cpu_count()),
+        "EXO_RUNNER_CACHE": str(paths.converted),
+        **paths.kernel_cache_environment(),
+        MAX_MEMORY_ENV: "1" if options.max_memory_bytes else "",
+    }
 
 
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ import trio
 from exo_cli.engine.core.consensus.effects import (
     Appended,
     AppendFailed,
+    CommandSubmitted,
     Effects,
     Input,
     JournalEntry,
@@ -31,6 +32,7 @@ from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_record
 from exo_cli.engine.core.protocol.messages import (
     CommandResult,
@@ -112,6 +114,7 @@ MAX_TAIL_BYTES = 1 << 20
 # Keep batches small: reads block appends.
 READ_BATCH_BYTES = 1 << 17
 RESPONSE_TIMEOUT_SECONDS = 10.0
+SUBMIT_TIMEOUT_SECONDS = 10.0
 ROTATE_RETRY_SECONDS = 60.0
 
 
@@ -173,6 +176,14 @@ class EventLoop:
 
     async def enqueue(self, event: Input) -> None:
         await self._send_input.send(event)
+
+    async def submit(self, submission: Submission) -> CommandResult:
+        """Submit a command to the master and wait for its result."""
+        future = ResponseFuture()
+        await self.enqueue(CommandSubmitted(submission, future, SUBMIT_TIMEOUT_SECONDS))
+        await future.done.wait()
+        assert isinstance(future.result, CommandResult), "a submission must yield a command result"
+        return future.result
 
     async def start(self) -> None:
         await self._apply_effects(self._state_machine.start(self.now()))

@@ -6,12 +6,14 @@ from collections.abc import Iterator
 
 import trio
 
+from exo_cli import __version__
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.scheduler.decider import reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
@@ -19,6 +21,20 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.rpc.context import RpcContext
+
+
+def hello_item(node: RpcContext) -> rpc.Hello:
+    """Build the first message on a control connection."""
+    return {
+        "product": "exo-cli",
+        "version": __version__,
+        "control": 1,
+        "protocol": PROTOCOL_VERSION,
+        "node_id": node.node_id,
+        "name": node.name,
+        "pid": os.getpid(),
+        "solo": node.options.solo,
+    }
 
 
 def master_link_item(node: RpcContext) -> rpc.MasterLink:
@@ -112,7 +128,7 @@ def local_node_item(node: RpcContext) -> rpc.Node:
         "read_only": node.log_write_error or None,
         "chaos": node.options.chaos,
         **link,
-        **node.discovery_status(),
+        **node.discovery.status_item(),
     }
 
 
@@ -180,7 +196,7 @@ def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]
         yield _problem_item(node.node_id, "is not a member of the cluster (joining)")
     elif not node.replica.is_master and not node.replica.follower.hears_master(trio.current_time()):
         yield _problem_item(node.node_id, "has lost contact with the master")
-    if isolation := node.isolation_problem():
+    if isolation := node.discovery.isolation_problem():
         yield _problem_item(node.node_id, isolation)
     for member in nodes:
         member_id = member["node_id"]

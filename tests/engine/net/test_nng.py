@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from exo_cli.engine.core.errors import ConflictError, UsageError
+from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.net.addresses import (
     DEFAULT_BASE_PORTS,
     find_free_base_port,
@@ -26,7 +27,6 @@ from exo_cli.engine.net.addresses import (
 from exo_cli.engine.net.blocking import BlockingRequester
 from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
-from exo_cli.engine.node.node import RING_PORTS
 from tests.support.ports import free_port
 
 

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import trio
 
 from exo_cli.engine.node.event_loop import EventLoop
+from exo_cli.engine.node.facts import FactsProbe
 from exo_cli.engine.node.node import Node
 from exo_cli.engine.rpc.node_json import local_node_item
 from exo_cli.engine.system.node_options import NodeOptions
@@ -21,12 +22,12 @@ def test_node_status_is_available_while_the_replica_starts(monkeypatch):
         items.append(local_node_item(node))
         await start(event_loop)
 
-    async def probe_facts(_address):
+    async def probe_facts(_probe, _address):
         return make_node_facts("a")
 
     monkeypatch.setattr(EventLoop, "start", query_then_start)
-    monkeypatch.setattr(node, "_probe_facts", probe_facts)
-    monkeypatch.setattr("exo_cli.engine.node.node.blas_environment", lambda *_: {})
+    monkeypatch.setattr(FactsProbe, "probe", probe_facts)
+    monkeypatch.setattr("exo_cli.engine.node.bootstrap.blas_environment", lambda *_: {})
     with ExitStack() as stack:
         trio.run(node.main, stack)
     assert [item["node_id"] for item in items] == [node.node_id]

@@ -284,7 +284,7 @@ class _Generation:
             raise
         finally:
             if not is_finished:
-                self._node.abandon_request(task_id, route.address)
+                self._node.requests.abandon(task_id, route.address)
         raise AssertionError("a stream ends with its terminal frame")
 
 

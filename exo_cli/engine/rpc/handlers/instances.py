@@ -423,7 +423,7 @@ class InstanceHandlers:
         if not isinstance(requested, list) or params.get("planned_at") is not None:
             return items
         missing = {str(name) for name in cast("list[object]", requested)} - {item["name"] for item in items}
-        names = await self._node.lost_peers() if missing - state.nodes.keys() else {}
+        names = await self._node.discovery.known_peers.lost_peers() if missing - state.nodes.keys() else {}
         for pending in state.pending_placements.values():
             names |= zip(pending.instance.node_ids, pending.node_names, strict=False)
         pinned = {

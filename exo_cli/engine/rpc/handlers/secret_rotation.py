@@ -51,7 +51,7 @@ class SecretRotationHandlers:
         with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
             await self._broadcast(alive, commit)
         self._activate(secret)
-        node.forget_lost_peers()
+        node.discovery.known_peers.forget_lost()
         unconfirmed = await self._await_confirmations(alive, commit)
         item: rpc.Rotation = {
             "cluster_id": node.state.cluster_id or None,
@@ -78,7 +78,7 @@ class SecretRotationHandlers:
             if len(alive) == len(peers) or now >= deadline:
                 break
             await trio.sleep(_RESPONSE_FLUSH_SECONDS)
-        lost = await node.lost_peers()  # lost nodes drop out of the node list after ten seconds
+        lost = await node.discovery.known_peers.lost_peers()  # lost nodes drop out of the node list after ten seconds
         unreachable = [peer for peer in peers if peer not in alive]
         return alive, unreachable + [{"node_id": node_id, "name": name} for node_id, name in lost.items()]
 
@@ -197,7 +197,7 @@ class SecretRotationHandlers:
     async def _activate_after_response(self, secret: Secret) -> None:
         await trio.sleep(_RESPONSE_FLUSH_SECONDS)
         self._activate(secret)
-        self._node.forget_lost_peers()
+        self._node.discovery.known_peers.forget_lost()
 
     def _activate(self, secret: Secret) -> None:
         """Replace the secret file with the staged one and rekey the node."""

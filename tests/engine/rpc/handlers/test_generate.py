@@ -53,7 +53,7 @@ class FakeNode:
         self.params, self.migration = params, migration
         self.admitted.append(instance_id)
 
-    def abandon_request(self, task_id, _address):
+    def abandon(self, task_id, _address):
         self.abandoned.append(task_id)
 
     async def read_frames(self, _task_id, _address, **_):

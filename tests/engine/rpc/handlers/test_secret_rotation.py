@@ -71,8 +71,7 @@ def make_rotation(nursery):
             request_peer=peers.request,
             replica=SimpleNamespace(membership=membership),
             lost=lost,
-            lost_peers=lost.lost,
-            forget_lost_peers=lost.forget_lost,
+            discovery=SimpleNamespace(known_peers=SimpleNamespace(lost_peers=lost.lost, forget_lost=lost.forget_lost)),
             rekey=lambda secret: setattr(node, "secret", secret),
         )
         return SecretRotationHandlers(node, nursery), node

@@ -1,0 +1,87 @@
+"""Probing and reporting of this node's facts: its hardware, free memory and disk, endpoints and speed."""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.topology import Endpoint, NodeFacts
+from exo_cli.engine.net.interfaces import list_endpoints
+from exo_cli.engine.node.bootstrap import has_dynamic_address
+from exo_cli.engine.node.event_loop import EventLoop
+from exo_cli.engine.node.speed_probe import SpeedProbe
+from exo_cli.engine.system.hardware import free_disk_bytes, probe_node
+from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.paths import Paths
+
+FACTS_REFRESH_SECONDS = 10.0
+INTERFACE_POLL_SECONDS = 1.0
+
+
+class FactsProbe:
+    """Reads the facts from the system. It needs no replica, which is created from its first result."""
+
+    def __init__(
+        self, name: str, options: NodeOptions, paths: Paths, secret: Callable[[], Secret | None], stopping: trio.Event
+    ) -> None:
+        self._name, self._options, self._paths = name, options, paths
+        self._secret, self._stopping = secret, stopping
+        self.speed_probe = SpeedProbe(paths, options.cpu_dtype)
+
+    @property
+    def has_dynamic_address(self) -> bool:
+        return has_dynamic_address(self._options, self._secret())
+
+    async def probe(self, address: str, runner_pids: tuple[int, ...] = ()) -> NodeFacts:
+        """Return the current facts of the node at `address`. Raises OSError."""
+        probe_hardware = partial(
+            probe_node,
+            self._name,
+            (address,),
+            log_dir=None if self._options.solo else str(self._paths.log),
+            cache=self._paths.cache,
+            runner_pids=runner_pids,
+            options=self._options,
+        )
+        facts = await trio.to_thread.run_sync(probe_hardware)
+        updates: dict[str, object] = {"endpoints": await self.list_endpoints(address), "speed": self.speed_probe.speed}
+        with suppress(OSError):
+            updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_disk_bytes, self._paths.models)
+        updates["is_stopping"] = self._stopping.is_set()
+        return facts.model_copy(update=updates)
+
+    async def list_endpoints(self, address: str) -> tuple[Endpoint, ...]:
+        if self._options.solo:
+            return ()
+        preferred, listens_on_all = self._options.preferred_links, self.has_dynamic_address
+        return await trio.to_thread.run_sync(partial(list_endpoints, address, preferred, listens_on_all=listens_on_all))
+
+
+class FactsReporter:
+    """Sends the replica new facts periodically, and as soon as a network interface changes."""
+
+    def __init__(self, probe: FactsProbe, event_loop: EventLoop, runner_pids: Callable[[], Iterable[int]]) -> None:
+        self._probe, self._event_loop, self._runner_pids = probe, event_loop, runner_pids
+
+    async def run(self) -> None:
+        while True:
+            with trio.move_on_after(FACTS_REFRESH_SECONDS):
+                await self._wait_for_endpoint_change()
+            await self.report()
+
+    async def report(self) -> None:
+        with suppress(OSError):  # e.g. too many open files; keep the previous facts
+            facts = await self._probe.probe(self._event_loop.replica.address, tuple(self._runner_pids()))
+            await self._event_loop.enqueue(FactsChanged(facts))
+
+    async def _wait_for_endpoint_change(self) -> None:
+        if not self._probe.has_dynamic_address:
+            await trio.sleep_forever()
+        replica = self._event_loop.replica
+        while True:
+            await trio.sleep(INTERFACE_POLL_SECONDS)
+            if await self._probe.list_endpoints(replica.address) != replica.facts.endpoints:
+                return

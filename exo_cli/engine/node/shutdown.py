@@ -1,0 +1,80 @@
+"""Graceful shutdown of a node: what triggers it, and its steps."""
+
+import logging
+import os
+import signal
+
+import trio
+
+from exo_cli.engine.core.consensus.effects import FactsChanged, StopNode
+from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.errors import ConflictError, ExoError
+from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.dataplane.requests import RequestManager
+from exo_cli.engine.node.event_loop import EventLoop
+from exo_cli.engine.node.executor import ActionExecutor
+from exo_cli.engine.rpc.server import ControlServer
+
+STOP_TIMEOUT_SECONDS = 12.0
+STOP_LOG_SECONDS = 1.0
+"""How long a stopping node waits for the log, which cannot advance without a master."""
+SOLO_GRACE_SECONDS = 30.0
+_LOG = logging.getLogger(__name__)
+
+
+class ShutdownTrigger:
+    """Sets `requested` on a signal, a client's request, a fatal error or the end of a solo node's use."""
+
+    def __init__(self) -> None:
+        self.requested = trio.Event()
+        self.fatal_error: ExoError | None = None
+
+    def handle_stop_effect(self, effect: StopNode) -> None:
+        """Stop because the replica has found another node with this node's ID."""
+        self.fatal_error = self.fatal_error or ConflictError(effect.reason, effect.hint, code="duplicate_id")
+        self.requested.set()
+
+    async def watch_signals(self) -> None:
+        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+            async for signum in signals:
+                if self.requested.is_set():
+                    os._exit(128 + signum)  # second signal: exit now; runners exit on EOF
+                _LOG.info("stopping on signal %d", signum)
+                self.requested.set()
+
+    async def watch_clients(self, control: ControlServer) -> None:
+        """Stop a solo node when its last client disconnects, or if none connects within the grace period."""
+        with trio.move_on_after(SOLO_GRACE_SECONDS):
+            await control.first_connected.wait()
+        while control.connections:
+            control.all_disconnected = trio.Event()
+            await control.all_disconnected.wait()
+        self.requested.set()
+
+
+async def shut_down(node_name: str, event_loop: EventLoop, requests: RequestManager, executor: ActionExecutor) -> None:
+    """Announce the stop, end open streams with an error, stop the runners, and wait until the log has all that."""
+    replica = event_loop.replica
+    has_peers = replica.is_member and len(replica.state.nodes) > 1
+    if has_peers:
+        await event_loop.enqueue(FactsChanged(replica.facts.model_copy(update={"is_stopping": True})))
+    for task_id in requests.streams.open_ids():
+        await requests.abort(EndTask(task_id, "node_stopping", f"node {node_name} is stopping"))
+    with trio.move_on_after(STOP_TIMEOUT_SECONDS):
+        await executor.shut_down_all()
+        with trio.move_on_after(STOP_LOG_SECONDS):
+            while _has_logged_runner(replica) or (has_peers and not _is_stop_logged(replica, trio.current_time())):
+                await event_loop.wait_changed(0.05)
+
+
+def _has_logged_runner(replica: Replica) -> bool:
+    """Return whether the state still has a runner of this node."""
+    shards = map(replica.state.shard_of_runner, replica.state.runners)
+    return any(shard is not None and shard.node_id == replica.node_id for shard in shards)
+
+
+def _is_stop_logged(replica: Replica, now: float) -> bool:
+    """Return whether the log has this node's announcement, and a master has replicated it."""
+    node = replica.state.nodes.get(replica.node_id)
+    is_replicated = not replica.is_master or replica.progress.replicated_index(now) >= replica.state.index
+    return node is None or (node.facts.is_stopping and is_replicated)
