@@ -5,11 +5,11 @@ Logprobs are reported before that adjustment.
 """
 
 import hashlib
-import math
 from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations, cycle, islice
 
 from exo_cli.engine.core.errors import FailedError
+from exo_cli.engine.core.lib.numerics import RMS, Comparison, Tolerance, compare
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -74,15 +74,22 @@ def build_forced_request(prompt: Tokens, mode: rpc.SelfTestMode) -> ChatParams:
     return build_speed_request().model_copy(update=fields)
 
 
-def measure_error(logprobs: Sequence[rpc.Logprob], reference: Reference) -> float:
-    """Return the RMS logprob error of the worst position. Raises FailedError if the tokens are not `OUTPUT`."""
-    if tuple(entry["token_id"] for entry in logprobs) != OUTPUT:
-        raise FailedError("wrong logits: the model did not generate the forced tokens")
-    errors = (
-        [each["logprob"] - expected[each["token_id"]] for each in (entry, *entry["top_logprobs"])]
-        for entry, expected in zip(logprobs, reference, strict=True)
-    )
-    return max(math.hypot(*position) / math.sqrt(len(position)) for position in errors)
+def compare_logprobs(
+    responses: Sequence[Sequence[rpc.Logprob]], references: Sequence[Reference], limit: float
+) -> Comparison:
+    """Judge responses by the RMS logprob error of their worst position.
+
+    Raises:
+        FailedError: The tokens of a response are not `OUTPUT`.
+    """
+    rows = []
+    for logprobs, reference in zip(responses, references, strict=True):
+        if tuple(entry["token_id"] for entry in logprobs) != OUTPUT:
+            raise FailedError("wrong logits: the model did not generate the forced tokens")
+        for entry, expected in zip(logprobs, reference, strict=True):
+            tokens = (entry, *entry["top_logprobs"])
+            rows.append(([each["logprob"] for each in tokens], [expected[each["token_id"]] for each in tokens]))
+    return compare(rows, Tolerance(RMS, limit))
 
 
 def combine_statuses(statuses: Collection[rpc.SelfTestStatus]) -> rpc.SelfTestStatus:

@@ -4,6 +4,7 @@
 code runs only then and may need packages that only some nodes have.
 """
 
+import logging
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
 from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_adapter_folder, is_diffusion_folder, read_diffusion_config
 from exo_cli.engine.system.files import read_json
 
+_LOG = logging.getLogger(__name__)
 HEADERS_ONLY_FLAG = "--headers-only"
 SPLIT_REPORT_FLAG = "--split-report"
 _RUNNER_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
@@ -67,6 +69,10 @@ def run_check(*arguments: str | Path) -> bool:
         )
     except subprocess.TimeoutExpired:
         return False
+    output = result.stderr.decode(errors="replace")
+    for line in output.splitlines():
+        if line.startswith("note: "):  # The reason of a self-check, such as why a cut is invalid.
+            _LOG.info("model check: %s", line.removeprefix("note: "))
     if code := _REFUSALS.get(result.returncode):
-        raise BadDataError(result.stderr.decode(errors="replace").strip().rpartition("\n")[2][:600], code=code)
+        raise BadDataError(output.strip().rpartition("\n")[2][:600], code=code)
     return result.returncode == 0

@@ -109,9 +109,12 @@ def test_unlisted_architecture_is_batched(tmp_path):
     assert {*progress} == {*range(1, LAYERS + 1)}
 
 
-@pytest.mark.parametrize("heads", [4, 6], ids=["raises", "wrong-logits"])
-def test_batching_check_rejects_a_misapplied_mask(tmp_path, heads):
+@pytest.mark.parametrize(
+    ("heads", "reason"), [(4, "ValueError: "), (6, "the RMS error")], ids=["raises", "wrong-logits"]
+)
+def test_batching_check_rejects_a_misapplied_mask(tmp_path, capsys, heads, reason):
     folder = write_tiny_model(tmp_path / "m", "gemma2", num_attention_heads=heads, num_key_value_heads=heads // 2)
     runner = LocalModelRunner(load_stage(folder))
     assert not decodes_batches_correctly(runner)
+    assert f"note: requests run one at a time: a trial batch fails: {reason}" in capsys.readouterr().err
     assert runner.kv_caches.size_bytes == 0

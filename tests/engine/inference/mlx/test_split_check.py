@@ -63,9 +63,10 @@ def leak_state(monkeypatch, source, target, *, is_global, is_active=lambda _conf
 
 
 @pytest.mark.parametrize("is_global", sample([False, True], True))
-def test_hidden_state_rules_out_the_cuts_that_it_crosses(monkeypatch, is_global):
+def test_hidden_state_rules_out_the_cuts_that_it_crosses(monkeypatch, capsys, is_global):
     leak_state(monkeypatch, 1, 3, is_global=is_global)
     assert find_cuts(LLAMA) == [1]
+    assert "note: no stage can start at layer 2: the relative maximum error is" in capsys.readouterr().err
     with pytest.raises(EngineError, match="across layer 2; --layers can cut it after 1 "):
         verify_split(LLAMA, [range(2), range(2, 4)])
 

@@ -7,7 +7,7 @@ import pytest
 
 from exo_cli import __version__
 from exo_cli.engine.core.errors import FailedError
-from exo_cli.engine.core.protocol.self_test import OUTPUT, VOCAB_SIZE, measure_error, plan_splits
+from exo_cli.engine.core.protocol.self_test import OUTPUT, VOCAB_SIZE, compare_logprobs, plan_splits
 from exo_cli.engine.rpc.handlers.self_test import describe_nodes
 from exo_cli.engine.rpc.handlers.self_test.privacy import redact_message
 from exo_cli.engine.rpc.handlers.self_test.trials import select_limit
@@ -18,9 +18,12 @@ def test_error_is_that_of_the_worst_position_and_needs_every_token():
     reference = [[-6.0] * VOCAB_SIZE] * len(OUTPUT)
     logprobs = [{"token_id": token, "logprob": -6.0, "top_logprobs": []} for token in OUTPUT]
     logprobs[9]["top_logprobs"] = [{"token_id": token, "logprob": -6.0 + token} for token in (0, 0, 2)]
-    assert measure_error(logprobs, reference) == 1.0
+    assert compare_logprobs([logprobs], [reference], 1.0) == (1.0, None)
+    assert compare_logprobs([logprobs], [reference], 0.5) == (1.0, "the RMS error is 1, above the limit of 0.5")
+    logprobs[20]["logprob"] = float("nan")
+    assert compare_logprobs([logprobs], [reference], 1.0).reason == "the result has a NaN"
     with pytest.raises(FailedError):
-        measure_error(logprobs[:-1], reference)
+        compare_logprobs([logprobs[:-1]], [reference], 1.0)
 
 
 @pytest.mark.parametrize(("nodes", "n_trials"), [("a", 0), ("ab", 4), ("abc", 4), ("abcde", 10)])

@@ -5,25 +5,32 @@ Mergeable caches are not enough: some mlx-lm models assume a scalar cache offset
 
 import mlx.core as mx
 
+from exo_cli.engine.core.lib.numerics import STANDARDIZED_RMS, Tolerance
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
+from exo_cli.engine.inference.mlx.self_checks import compare_arrays, describe_exception, log_fallback
 
 _PROMPT_LENGTHS = (2, 5, 9)
-_FLOAT32_TOLERANCE, _16_BIT_TOLERANCE = 0.002, 0.05
-"""The RMS error allowed for rounding, relative to the standard deviation of the logits."""
+_FLOAT32_TOLERANCE = Tolerance(STANDARDIZED_RMS, 0.002)
+_16_BIT_TOLERANCE = Tolerance(STANDARDIZED_RMS, 0.05)
+NO_BATCHING = "requests run one at a time"
 
 
 def decodes_batches_correctly(runner: ModelRunner) -> bool:
-    """Return whether prompts of different lengths get the same logits batched as alone. Clears all KV caches."""
+    """Return whether prompts of different lengths get the same logits batched as alone, and log the reason if not.
+
+    Clears all KV caches.
+    """
     try:
         expected = mx.concatenate([_decode_step(runner, (length,)) for length in _PROMPT_LENGTHS])
         tolerance = _FLOAT32_TOLERANCE if expected.dtype == mx.float32 else _16_BIT_TOLERANCE
-        expected = expected.astype(mx.float32)
-        error = (_decode_step(runner, _PROMPT_LENGTHS) - expected).square().mean(axis=-1).sqrt()
-        return bool(mx.all(error <= tolerance * expected.std(axis=-1)))
-    except Exception:  # Whatever the model raises, it still serves one request at a time.
-        return False
+        reason = compare_arrays(_decode_step(runner, _PROMPT_LENGTHS), expected, tolerance, by_row=True).reason
+    except Exception as error:  # Whatever the model raises, it still serves one request at a time.
+        reason = describe_exception(error)
     finally:
         runner.clear()
+    if reason:
+        log_fallback(NO_BATCHING, f"a trial batch fails: {reason}")
+    return reason is None
 
 
 def _decode_step(runner: ModelRunner, lengths: tuple[int, ...]) -> mx.array:

@@ -13,13 +13,15 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.core.cards import card_from_config
+from exo_cli.engine.core.lib.numerics import RELATIVE_MAX, Tolerance
 from exo_cli.engine.core.models.model_config import Config
 from exo_cli.engine.core.models.shrinking import N_TOKENS
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache, cache_state
-from exo_cli.engine.inference.mlx.generation.batching_check import decodes_batches_correctly
+from exo_cli.engine.inference.mlx.generation.batching_check import NO_BATCHING, decodes_batches_correctly
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage, StageSpec, prune_to_stage
+from exo_cli.engine.inference.mlx.self_checks import compare_arrays, describe_exception, log_fallback
 from exo_cli.engine.inference.mlx.stages.dataflow import get_dataflow
 from exo_cli.engine.inference.mlx.stages.partial_pass import Arrays, PartialPass
 from exo_cli.engine.inference.mlx.stages.shrunken_model import ShrunkenModel
@@ -29,8 +31,8 @@ _SINGLE_STEPS = ((1, 13), (1, 6), (1, 1), (1, 1))
 """The token shapes of two prefill chunks and two decode steps."""
 _BATCH_STEPS = ((1, 11), (1, 4), (2, 1), (2, 1), (1, 1))
 """Two prompts, which decode together until the first leaves."""
-_TOLERANCE = 1e-4
-"""The largest error, relative to the largest value. A correct split repeats the same operations in float32."""
+_TOLERANCE = Tolerance(RELATIVE_MAX, 1e-4, allows_masking=True)
+"""A correct split repeats the same operations in float32. A model may mask some logits."""
 _Forward = Callable[[Any, PromptCache], Any]
 
 
@@ -67,15 +69,24 @@ def verify_split(config: Config, layers: Sequence[range]) -> bool:
             nearest = min(cuts, key=lambda cut: abs(cut - min(invalid)))
             reason = f"layers share state across layer {min(invalid)}; --layers can cut it after {nearest} instead"
             raise EngineError(reason, "unsupported_model") from error
-        runner = LocalModelRunner(whole)
-        try:
-            return (
-                runner.kv_caches.supports_batching()
-                and decodes_batches_correctly(runner)
-                and _computes_same_logits(whole, stages, _run_batched, _BATCH_STEPS)
-            )
-        except Exception:  # Whatever the model raises, it still serves one request at a time.
+        return _splits_batches_correctly(whole, stages)
+
+
+def _splits_batches_correctly(whole: GenericModel, stages: Sequence[Stage]) -> bool:
+    """Return whether the model decodes batches correctly, both whole and in stages. Log the reason if not."""
+    runner = LocalModelRunner(whole)
+    try:
+        if not runner.kv_caches.supports_batching():
+            log_fallback(NO_BATCHING, "the model's caches cannot be merged")
             return False
+        if not decodes_batches_correctly(runner):
+            return False
+        reason = _compare_logits(whole, stages, _run_batched, _BATCH_STEPS)
+    except Exception as error:  # Whatever the model raises, it still serves one request at a time.
+        reason = describe_exception(error)
+    if reason:
+        log_fallback(NO_BATCHING, f"a trial batch fails when split: {reason}")
+    return reason is None
 
 
 @contextmanager
@@ -88,7 +99,7 @@ def _checking() -> Iterator[None]:
     except EngineError as error:
         raise EngineError(str(error), "unsupported_model") from error
     except Exception as error:  # A model fails in any way on a stage that lacks something.
-        raise EngineError(f"a trial split fails with {type(error).__name__}: {error}", "unsupported_model") from error
+        raise EngineError(f"a trial split fails with {describe_exception(error)}", "unsupported_model") from error
     finally:
         if device.on_gpu():
             mx.enable_compile()
@@ -102,17 +113,21 @@ def _list_cuts(model: Any) -> list[int]:
     whole = PartialPass(model, range(n_layers), [], list({each for activations in live for each in activations}))
     expected = _run_single(lambda x, cache: whole.run_layers(x, cache, {}), new_cache, tokens)
 
-    def reproduces_outputs(start: int, end: int) -> bool:
+    def compare_outputs(start: int, end: int) -> str | None:
+        """Return the reason why these layers cannot run on their own, if there is one."""
         segment, cache = PartialPass(model, range(start, end), live[start], live[end]), new_cache()
         for step_tokens, reference in zip(tokens, expected, strict=True):
             incoming: Arrays = {each: copy.copy(reference[each]) for each in live[start]}
             try:
                 actual = segment.run_layers(mx.zeros_like(step_tokens) if start else step_tokens, cache, incoming)
-                if not all(_is_close(actual[each], reference[each]) for each in live[end] if each not in incoming):
-                    return False
-            except Exception:  # A layer fails in any way without the state that it expects.
-                return False
-        return True
+                for each in live[end]:
+                    if each in incoming:
+                        continue
+                    if reason := compare_arrays(actual[each], reference[each], _TOLERANCE).reason:
+                        return reason
+            except Exception as error:  # A layer fails in any way without the state that it expects.
+                return describe_exception(error)
+        return None
 
     def overwrite_hidden_state(start: int, end: int) -> None:
         """Leave the state of a single token, lazily. Stale indexes into a longer context would corrupt memory."""
@@ -123,9 +138,12 @@ def _list_cuts(model: Any) -> list[int]:
     overwrite_hidden_state(0, n_layers)
     for cut in reversed(range(n_layers)):
         end = boundaries[0]
-        if is_valid := reproduces_outputs(cut, end):
+        if reason := compare_outputs(cut, end):
+            log_fallback(f"no stage can start at layer {cut}", reason)
+            overwrite_hidden_state(0, end)
+        else:
             boundaries.insert(0, cut)
-        overwrite_hidden_state(cut if is_valid else 0, end)
+            overwrite_hidden_state(cut, end)
     return boundaries[1:-1] if boundaries[0] == 0 else []
 
 
@@ -137,20 +155,23 @@ def _verify_logits(shrunken: ShrunkenModel, boundaries: Sequence[int]) -> tuple[
     for start, end in pairwise(boundaries):
         prune_to_stage(model := shrunken.build(), spec := StageSpec(range(start, end), is_first_rank=start == 0))
         stages.append(Stage(model, spec))
-    if not _computes_same_logits(whole, stages, _run_single, _SINGLE_STEPS):
-        raise EngineError("a trial split changes its output", "unsupported_model")
+    if reason := _compare_logits(whole, stages, _run_single, _SINGLE_STEPS):
+        raise EngineError(f"a trial split changes its output: {reason}", "unsupported_model")
     return whole, stages
 
 
-def _computes_same_logits(
+def _compare_logits(
     whole: GenericModel, stages: Sequence[Stage], run: Callable[..., list[Any]], steps: Sequence[tuple[int, int]]
-) -> bool:
+) -> str | None:
+    """Return the reason why the stages' logits are not those of the whole model, if there is one."""
     frames = tokens = _create_tokens(steps)
     expected = run(whole.forward_tokens, whole.new_cache, tokens)
     for stage in stages:
         frames = run(stage.forward_tokens if stage is stages[0] else stage.forward_hidden, stage.new_cache, frames)
-    pairs = zip(frames, expected, strict=True)
-    return all(_is_close(stages[0].compute_logits(frame), whole.compute_logits(logits)) for frame, logits in pairs)
+    for frame, output in zip(frames, expected, strict=True):
+        if reason := compare_arrays(stages[0].compute_logits(frame), whole.compute_logits(output), _TOLERANCE).reason:
+            return reason
+    return None
 
 
 def _run_single(forward: _Forward, new_cache: Callable[[], PromptCache], inputs: Sequence[mx.array]) -> list[Any]:
@@ -184,8 +205,3 @@ def _create_black_box(model: Any) -> GenericModel:
 
 def _create_tokens(steps: Sequence[tuple[int, int]]) -> list[mx.array]:
     return [mx.random.randint(1, N_TOKENS, shape, key=mx.random.key(seed)) for seed, shape in enumerate(steps)]
-
-
-def _is_close(actual: mx.array, expected: mx.array) -> bool:
-    limit = _TOLERANCE * mx.where(mx.isinf(expected), 0, mx.abs(expected)).max()  # A model may mask some logits.
-    return actual.shape == expected.shape and bool(mx.all((actual == expected) | (mx.abs(actual - expected) <= limit)))

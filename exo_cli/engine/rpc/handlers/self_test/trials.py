@@ -1,5 +1,6 @@
 """The trials of a self-test. Each places one model, compares its logprobs with the reference, and deletes it."""
 
+import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -26,7 +27,7 @@ from exo_cli.engine.core.protocol.self_test import (
     Reference,
     build_forced_request,
     build_speed_request,
-    measure_error,
+    compare_logprobs,
 )
 from exo_cli.engine.core.scheduler.placement_policy import resolve_transport
 from exo_cli.engine.core.tasks import ChatParams
@@ -43,6 +44,7 @@ from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.node_options import emulates_gpu
 
+_LOG = logging.getLogger(__name__)
 _CLIENT = "exo doctor"
 _STEP_SECONDS, _CLEANUP_SECONDS, _RETRY_SECONDS = 300, 20, 0.2
 # Limits on the error. For comparison, three stale positions in a cache cause 0.35 or more.
@@ -193,10 +195,16 @@ class TrialRunner:
 
     async def _measure(self, instance: Instance, trial: rpc.SelfTestTrial) -> None:
         """Fill in a trial's errors, drafts, speed and status."""
+        wrong = []
         for mode, prompts in PROMPTS.items():
             responses = await self._generate(instance, [build_forced_request(prompt, mode) for prompt in prompts])
             references = self._references[trial["model"]][mode]
-            trial["errors"][mode] = max(map(measure_error, (logprobs for logprobs, _ in responses), references))
+            comparison = compare_logprobs([logprobs for logprobs, _ in responses], references, trial["limit"])
+            trial["errors"][mode] = comparison.error
+            if comparison.reason:
+                wrong.append(mode)
+                nodes = "+".join(trial["nodes"])
+                _LOG.warning("self-test of %s on %s, %s: %s", trial["model"], nodes, mode, comparison.reason)
             if mode == "speculative":
                 [(_, usage)] = responses
                 trial["draft_tokens"] = usage.get("draft_tokens", 0)
@@ -205,7 +213,6 @@ class TrialRunner:
         trial["tokens_per_second"] = max(
             (usage["tokens"] - 1) / (usage["seconds"] - (usage["first_token_seconds"] or 0)) for [(_, usage)] in runs
         )
-        wrong = [mode for mode, error in trial["errors"].items() if not error <= trial["limit"]]
         trial["status"], trial["detail"] = ("failed", f"wrong logits: {', '.join(wrong)}") if wrong else ("ok", None)
 
     async def _generate(

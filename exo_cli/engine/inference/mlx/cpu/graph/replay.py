@@ -7,7 +7,7 @@ filler positions in front round their lengths up.
 
 import dataclasses
 import gc
-import sys
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -16,6 +16,7 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.core.lib.numerics import RELATIVE_RMS, Tolerance
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce, all_sum
@@ -28,6 +29,7 @@ from exo_cli.engine.inference.mlx.cpu.jit import converts_float16
 from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, numpy_view
 from exo_cli.engine.inference.mlx.model_runner import Stage
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
+from exo_cli.engine.inference.mlx.self_checks import compare_arrays, describe_exception, log_fallback
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 
 _MAX_PROGRAMS = 48
@@ -37,8 +39,8 @@ _CAPTURE_MULTIPLIES = 400_000_000
 """The multiplications that take as long as capturing one layer."""
 _MAX_STALE_ARENA_BYTES = 8 << 20
 _CHECK_LENGTHS = (4, 1, 1)
-_CHECK_TOLERANCE = 0.1
-"""The relative RMS error that rounding to int8 could explain."""
+_CHECK_TOLERANCE = Tolerance(RELATIVE_RMS, 0.1)
+"""The error that rounding to int8 could explain."""
 _IMAGE_FIELDS = [field.name for field in dataclasses.fields(ImageInputs)]
 
 
@@ -177,18 +179,20 @@ class ModelReplayer:
             return x
 
         caches, ordinary_caches = (self._adapter.new_cache() if has_caches else [] for _ in range(2))
-        errors, attributes = [], []
+        outputs, attributes = [], []
         for x in _create_inputs(example):
             with self._running_model(skip_sum):
                 expected = forward([x], ordinary_caches).astype(mx.float32)
                 mx.eval(expected)  # This also evaluates constants that the model built lazily.
             if (actual := self._replay(forward, [x], caches, skip_sum)) is None:
                 return False
-            errors.append(float(mx.linalg.norm(actual - expected) / mx.linalg.norm(expected)))
+            outputs.append((actual, expected))
             attributes.append(_list_attributes(self._model))
+        comparisons = [compare_arrays(actual, expected, _CHECK_TOLERANCE) for actual, expected in outputs[-2:]]
+        best, worst = sorted(comparisons, key=lambda comparison: comparison.error)
         # A near tie in an MoE router can spoil any one step, but state that a program misses spoils all later ones.
-        if not min(errors[-2:]) <= _CHECK_TOLERANCE:
-            self._report(CaptureError(f"a program differs from the model by {errors[-1]:.0%}"))
+        if best.reason or math.isinf(worst.error):
+            self._report(CaptureError(f"a program differs from the model: {worst.reason}"))
         elif list(map(id, attributes[-1])) != list(map(id, attributes[-2])):
             self._report(CaptureError("the model keeps state outside its caches"))
         else:
@@ -196,10 +200,10 @@ class ModelReplayer:
         return False
 
     def _report(self, error: Exception) -> None:
-        reason = str(error) if isinstance(error, CaptureError) else f"{type(error).__name__}: {error}"
+        reason = str(error) if isinstance(error, CaptureError) else describe_exception(error)
         if reason not in self.failures:
             self.failures.append(reason)
-            sys.stderr.write(f"note: a forward pass runs without graph capture: {reason}\n")
+            log_fallback("a forward pass runs without graph capture", reason)
 
 
 def _create_inputs(example: mx.array) -> Iterator[mx.array]:

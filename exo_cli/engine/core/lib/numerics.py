@@ -1,0 +1,93 @@
+"""The comparison behind every numerical self-check: batching, pipeline splits, graph capture and the self-test.
+
+It takes lists of floats, because the node runs the self-test without NumPy or MLX.
+"""
+
+import math
+import operator
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+Row = Sequence[float]
+
+
+class Metric(NamedTuple):
+    """A measure of the error of one finite row, as a function of the actual and the expected values."""
+
+    name: str
+    measure: Callable[[Row, Row], float]
+
+
+class Tolerance(NamedTuple):
+    """The largest error that rounding explains. `allows_masking` accepts an infinity that both sides have."""
+
+    metric: Metric
+    limit: float
+    allows_masking: bool = False
+
+
+class Comparison(NamedTuple):
+    """The error of the worst row, which is never NaN, and the reason for rejecting it, if it is rejected."""
+
+    error: float
+    reason: str | None = None
+
+
+def compare(rows: Iterable[tuple[Row, Row]], tolerance: Tolerance) -> Comparison:
+    """Compare pairs of actual and expected rows. A NaN, an infinity or a wrong length is an infinite error."""
+    worst = 0.0
+    for actual, expected in rows:
+        if len(actual) != len(expected):
+            return Comparison(math.inf, f"{len(actual)} values instead of {len(expected)}")
+        for side, row in (("reference", expected), ("result", actual)):
+            if any(map(math.isnan, row)):
+                return Comparison(math.inf, f"the {side} has a NaN")
+        finite_rows = _drop_masked(actual, expected) if tolerance.allows_masking else (actual, expected)
+        for side, row in zip(("result", "reference"), finite_rows, strict=True):
+            if any(map(math.isinf, row)):
+                return Comparison(math.inf, f"the {side} has an infinity")
+        if finite_rows[0]:
+            worst = max(worst, tolerance.metric.measure(*finite_rows))
+    if worst <= tolerance.limit:
+        return Comparison(worst)
+    return Comparison(worst, f"{tolerance.metric.name} is {worst:.3g}, above the limit of {tolerance.limit:g}")
+
+
+def _drop_masked(actual: Row, expected: Row) -> tuple[Row, Row]:
+    kept = [index for index, value in enumerate(expected) if math.isfinite(value) or value != actual[index]]
+    return [actual[index] for index in kept], [expected[index] for index in kept]
+
+
+def _rms_error(actual: Row, expected: Row) -> float:
+    return math.dist(actual, expected) / math.sqrt(len(expected))
+
+
+def _relative_rms_error(actual: Row, expected: Row) -> float:
+    norm = math.hypot(*expected)
+    return math.dist(actual, expected) / norm if norm else math.inf  # Agreement on zeros shows nothing.
+
+
+def _standardized_rms_error(actual: Row, expected: Row) -> float:
+    means = [sum(expected) / len(expected)] * len(expected)
+    return _divide(_rms_error(actual, expected), _rms_error(means, expected))
+
+
+def _relative_max_error(actual: Row, expected: Row) -> float:
+    differences = map(operator.sub, actual, expected)
+    return _divide(max(map(abs, differences)), max(map(abs, expected)))
+
+
+def _divide(error: float, scale: float) -> float:
+    if error == 0:
+        return 0.0
+    return error / scale if scale else math.inf
+
+
+RMS = Metric("the RMS error", _rms_error)
+"""For logprobs, which have a unit: nats."""
+RELATIVE_RMS = Metric("the relative RMS error", _relative_rms_error)
+"""For activations of any scale."""
+STANDARDIZED_RMS = Metric("the RMS error in standard deviations", _standardized_rms_error)
+"""For logits, whose mean is arbitrary."""
+RELATIVE_MAX = Metric("the relative maximum error", _relative_max_error)
+"""For a repetition of the same operations, in which no single value may change."""
