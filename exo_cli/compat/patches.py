@@ -71,7 +71,7 @@ PATCHES = {
     ),
     "model_fixes": Patch(
         "mlx-lm",
-        ".inference.mlx_lm_fixes.layers .inference.mlx_lm_fixes.rope",
+        ".inference.mlx_lm_fixes.layers .inference.mlx_lm_fixes.rope .inference.mlx_lm_fixes.families",
         "Replaces RoPE, masks, routers and `sanitize` in built models, where mlx-lm differs from transformers.",
     ),
     "lora_modules": Patch(

@@ -1,22 +1,27 @@
 """Corrections that make mlx-lm's models compute what transformers does. tests/oracle compares the two.
 
-They apply to a model that is already built, so mlx-lm is imported by then.
+The modules here are mechanisms that name no family. What one family needs is in `families/NAME.py`, as the hooks of
+`family_fixes.FamilyFixes`. All apply to a model that is already built, so mlx-lm is imported by then.
 """
 
 from functools import partial
 from typing import Any
 
 from exo_cli.engine.core.models.model_config import Config, get_family, get_text_fields
-from exo_cli.engine.core.models.settings_support import is_verified
-from exo_cli.engine.inference.mlx_lm_fixes.layers import fix_layers, fix_tied_head
+from exo_cli.engine.core.models.settings_support import is_verified, list_masked_windows
+from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import find_fixes
 from exo_cli.engine.inference.mlx_lm_fixes.rope import fix_rope
 from exo_cli.engine.inference.mlx_lm_fixes.weights import convert_weights
+from exo_cli.engine.inference.mlx_lm_fixes.windows import mask_windows
 
 
 def apply_fixes(model: Any, config: Config) -> None:
     """Adjust a newly built model to its normalized config, and extend its `sanitize` to transformers' layouts."""
-    fix_tied_head(model, config.get("model_type", ""))
+    fields, family = get_text_fields(config), get_family(config)
+    fixes = find_fixes(family)
     if is_verified(config):
-        fix_rope(model, get_text_fields(config), get_family(config))
-        fix_layers(model, get_text_fields(config), get_family(config))
-        model.sanitize = partial(convert_weights, model, config)
+        fix_rope(model, fields, fixes.rope)
+        mask_windows(model, list_masked_windows(fields, family))
+        model.sanitize = partial(convert_weights, model, config, fixes)
+    if fixes.fix_layers:
+        fixes.fix_layers(model, fields)

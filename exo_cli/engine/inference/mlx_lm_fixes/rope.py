@@ -8,42 +8,48 @@ import mlx.core as mx
 
 from exo_cli.engine.core.models.model_config import Config, get_rope_parameters, has_rope_per_layer_type
 from exo_cli.engine.core.models.weight_files import LAYER_PATTERN
+from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import RopeQuirks
 
 _REPLACEABLE = {"RoPE", "YarnRoPE", "SuScaledRoPE", "DeepseekV2YarnRotaryEmbedding"}
-_SCALES_ONLY_FULL_ATTENTION = {"gemma3", "gemma3n", "olmo3"}
-_IGNORES_PARTIAL_FACTOR = {"glm", "recurrent_gemma"}
 _OTHER_BASE_KEYS = {"attn_config", "layer_rope_theta", "swa_rope_theta"}
 """Keys from which mlx-lm takes a layer's base, in place of `rope_theta`."""
 
 
-def fix_rope(model: Any, fields: Config, family: str) -> None:
+def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
     """Replace the RoPE modules of the decoder layers."""
-    is_per_type = has_rope_per_layer_type(fields)
     for path, module in model.named_modules():
-        built, layer = module.get("rope"), LAYER_PATTERN.search(f"{path}.")
-        if (kind := type(built).__name__) not in _REPLACEABLE:
+        built = module.get("rope")
+        kind = type(built).__name__
+        if kind not in _REPLACEABLE:
             continue
-        if kind == "RoPE" and family in _SCALES_ONLY_FULL_ATTENTION and not is_per_type:
+        if kind == "RoPE" and quirks.scales_only_full_attention and not has_rope_per_layer_type(fields):
             continue
-        layer_types = fields.get("layer_types") if is_per_type else None
-        parameters = get_rope_parameters(
-            fields, layer_types[int(layer[1])] if layer_types and layer else "full_attention"
-        )
-        if is_per_type:  # transformers reads this only from a flat `rope_parameters`.
-            parameters.pop("truncate", None)
-        if fields.keys() & _OTHER_BASE_KEYS or "rope_theta" not in parameters:
-            parameters["rope_theta"] = getattr(built, "base", None)
+        parameters = _read_parameters(fields, path, built)
         if kind == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
             built._scale = parameters.get("attention_factor") or built._scale
         # Dynamic NTK scaling starts beyond max_position_embeddings.
         elif parameters["rope_theta"] and parameters["rope_type"] != "dynamic":
             dims = getattr(built, "dims", None) or getattr(built, "dim", None) or fields["qk_rope_head_dim"]
-            if family in _IGNORES_PARTIAL_FACTOR:
-                dims = int(module.head_dim * parameters.get("partial_rotary_factor", 0.5))
-            traditional = getattr(built, "traditional", family == "deepseek_v2")
+            if quirks.default_partial_factor is not None:
+                dims = int(module.head_dim * parameters.get("partial_rotary_factor", quirks.default_partial_factor))
+            traditional = getattr(built, "traditional", quirks.is_traditional)
             if "kv_a_layernorm" in module:  # Only latent attention has this setting.
                 traditional = fields.get("rope_interleave", traditional)
             module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
+
+
+def _read_parameters(fields: Config, path: str, built: Any) -> Config:
+    """Return the RoPE settings of the attention module at `path`, to which mlx-lm gave the RoPE `built`."""
+    if has_rope_per_layer_type(fields):
+        layer_types, layer = fields.get("layer_types"), LAYER_PATTERN.search(f"{path}.")
+        layer_type = layer_types[int(layer[1])] if layer_types and layer else "full_attention"
+        parameters = get_rope_parameters(fields, layer_type)
+        parameters.pop("truncate", None)  # transformers reads this only from a flat `rope_parameters`.
+    else:
+        parameters = get_rope_parameters(fields)
+    if fields.keys() & _OTHER_BASE_KEYS or "rope_theta" not in parameters:
+        parameters["rope_theta"] = getattr(built, "base", None)
+    return parameters
 
 
 def _create_rope(dims: int, traditional: bool, parameters: Config, max_positions: int | None) -> Any:

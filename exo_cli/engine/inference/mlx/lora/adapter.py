@@ -21,6 +21,7 @@ from exo_cli.engine.inference.mlx.loading.partial_reads import take_ranges
 from exo_cli.engine.inference.mlx.lora.layers import LowRankUpdate, attach_head_updates, attach_update, is_adaptable
 from exo_cli.engine.inference.mlx.lora.weights import StoredUpdate, convert_layer, pad_rank, pair_factors, weight_shape
 from exo_cli.engine.inference.mlx.parallel.tensor_slicing import Cut
+from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import find_model_fixes
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.model_files import load_model_json, load_optional_model_json
 from exo_cli.engine.inference.text.tokenizer import read_chat_templates
@@ -121,12 +122,13 @@ class Adapter:
             index = layer_index(stored.name)
             by_layer[index][stored.name if index is None else LAYER_PATTERN.split(stored.name, 1)[2]] = stored
         paths = {id(module): path for path, module in model.named_modules()}
+        interleaved = find_model_fixes(model).interleaves_gate_up
         for index, by_path in by_layer.items():
             if index is None:
                 for stored in by_path.values():
                     self._add_outer_update(model, stored, paths)
             else:
-                for name, module, update in convert_layer(layers[index], by_path):
+                for name, module, update in convert_layer(layers[index], by_path, interleaved=interleaved):
                     _check_update(name, module, update)
                     if is_adaptable(module):
                         self._add_update(name, paths[id(module)], update)

@@ -67,10 +67,13 @@ def weight_shape(module: Any) -> tuple[int, ...]:
     return *outer, columns * 32 // module.bits if "scales" in module else columns
 
 
-def convert_layer(layer: Any, updates: Mapping[str, StoredUpdate]) -> Iterator[tuple[str, Any, LowRankUpdate]]:
+def convert_layer(
+    layer: Any, updates: Mapping[str, StoredUpdate], *, interleaved: bool
+) -> Iterator[tuple[str, Any, LowRankUpdate]]:
     """Yield (name in the adapter, module or None, update), given the updates by their path within `layer`.
 
-    This does for low-rank factors what the architectures' `sanitize` does for weights.
+    This does for low-rank factors what the architectures' `sanitize` does for weights. `interleaved` is whether the
+    rows of a fused `gate_up_proj` alternate.
     """
     experts = next((each for each in layer.modules() if type(each).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
     by_projection, fused = defaultdict[str, dict[int, StoredUpdate]](dict), list[StoredUpdate]()
@@ -89,7 +92,6 @@ def convert_layer(layer: Any, updates: Mapping[str, StoredUpdate]) -> Iterator[t
         module = _find_module(experts, projection)
         yield next(iter(by_expert.values())).name, module, _stack_experts(module, by_expert)
     for stored in fused:
-        interleaved = type(layer).__module__.endswith(".gpt_oss")
         yield from _split_fused_experts(experts, stored, is_alone=len(fused) == 1, interleaved=interleaved)
 
 

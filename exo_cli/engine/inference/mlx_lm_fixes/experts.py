@@ -1,0 +1,56 @@
+"""Stack the weights of experts, and the parts from which families build their own routers."""
+
+import re
+from collections import defaultdict
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.core.models.weight_files import parse_layer_index
+from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import Weights
+
+_EXPERT_TENSOR = re.compile(r"(.+)\.experts\.(?:(\d+)\.(\w+_proj\.\w+)|(gate_up_proj|down_proj))")
+
+
+def find_moe_blocks(model: Any) -> list[Any]:
+    """Return the modules that hold a router and its experts."""
+    return [module for module in model.modules() if "switch_mlp" in module]
+
+
+def top_k(scores: mx.array, k: int) -> mx.array:
+    """Return the indexes [..., k] of the highest scores, in no order."""
+    return mx.argpartition(-scores, k - 1, axis=-1)[..., :k]
+
+
+def mix_experts(moe: Any, x: mx.array, experts: mx.array, weights: mx.array) -> mx.array:
+    """Return the weighted sum of the selected experts' outputs. `experts` and `weights` are [B, L, K]."""
+    outputs: mx.array = moe.switch_mlp(x, experts)
+    return (outputs * weights[..., None]).sum(axis=-2).astype(outputs.dtype)
+
+
+def list_fused_experts(weights: Weights) -> list[tuple[str, str]]:
+    """Return the names of each layer's unquantized [E, ., .] tensors, `gate_up_proj` and `down_proj`."""
+    prefixes = [name.removesuffix("gate_up_proj") for name in weights if name.endswith(".experts.gate_up_proj")]
+    return [(f"{prefix}gate_up_proj", f"{prefix}down_proj") for prefix in prefixes]
+
+
+def stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
+    """Give each layer's `SwitchGLU` the experts that are still fused or one tensor each."""
+    targets = {
+        parse_layer_index(path): path for path, module in modules.items() if type(module).__name__ == "SwitchGLU"
+    }
+    separate = defaultdict[str, dict[int, mx.array]](dict)
+    for match in filter(None, map(_EXPERT_TENSOR.fullmatch, list(weights))):
+        if (target := targets.get(parse_layer_index(match[0]))) is None:
+            continue
+        value, (_, expert, parameter, fused) = weights.pop(match[0]), match.groups()
+        n_experts = modules[target].down_proj.weight.shape[0]
+        if fused == "gate_up_proj":
+            half = value.shape[1] // 2
+            weights[f"{target}.gate_proj.weight"] = mx.contiguous(value[:n_experts, :half])
+            weights[f"{target}.up_proj.weight"] = mx.contiguous(value[:n_experts, half:])
+        elif fused:
+            weights[f"{target}.down_proj.weight"] = value
+        elif int(expert) < n_experts:  # LongCat also stores tensors for its identity experts.
+            separate[f"{target}.{parameter}"][int(expert)] = value
+    weights.update({name: mx.stack([rows[index] for index in sorted(rows)]) for name, rows in separate.items()})

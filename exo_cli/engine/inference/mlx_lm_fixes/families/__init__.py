@@ -1,0 +1,1 @@
+"""One module per family that needs corrections, named as `get_family` names it. Each defines `FIXES`."""

@@ -1,0 +1,34 @@
+"""Phi-3.5-MoE: the SparseMixer router, and the names that transformers 5 gives the experts."""
+
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.core.models.model_config import Config
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx_lm_fixes.experts import find_moe_blocks, mix_experts
+from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import FamilyFixes
+from exo_cli.engine.inference.mlx_lm_fixes.layers import override_forward
+
+
+def _fix_layers(model: Any, fields: Config) -> None:
+    for moe in find_moe_blocks(model):
+        override_forward(moe, _route_sparse_mixer, jitter=fields.get("router_jitter_noise", 0.01))
+
+
+def _route_sparse_mixer(moe: Any, _inner: patches.Method, x: mx.array) -> mx.array:
+    """Pick two experts in turn, each weighted only against its near ties (SparseMixer, arXiv:2409.12136)."""
+    scores = moe.gate(x).astype(mx.float32)
+    remaining, experts, weights = scores, [], []
+    for _ in range(2):
+        best = remaining.max(axis=-1, keepdims=True)
+        is_near = best - scores <= 2 * moe.jitter * mx.maximum(mx.abs(scores), best)
+        weights.append(mx.softmax(mx.where(is_near, remaining, -mx.inf), axis=-1).max(axis=-1))
+        experts.append(remaining.argmax(axis=-1))
+        remaining = mx.where(mx.arange(scores.shape[-1]) == experts[-1][..., None], -mx.inf, remaining)
+    return mix_experts(moe, x, mx.stack(experts, axis=-1), mx.stack(weights, axis=-1))
+
+
+FIXES = FamilyFixes(
+    fix_layers=_fix_layers, renames={r"\.mlp\.router\.": ".mlp.gate.", r"\.mlp\.": ".block_sparse_moe."}
+)
