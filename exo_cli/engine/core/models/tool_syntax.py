@@ -12,7 +12,16 @@ TO_FUNCTIONS = "to=functions."
 XML_FUNCTION_CLOSER = "</parameter></function>"
 
 Parser = Literal[
-    "json", "keyed_json", "header_json", "list_or_header_json", "tagged", "key_value", "python", "channel", "mlx_lm"
+    "json",
+    "keyed_json",
+    "header_json",
+    "list_or_header_json",
+    "tagged",
+    "elements",
+    "key_value",
+    "python",
+    "channel",
+    "mlx_lm",
 ]
 
 

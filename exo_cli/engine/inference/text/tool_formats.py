@@ -22,6 +22,7 @@ from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated
+from exo_cli.engine.inference.text.tool_elements import parse_element_calls
 from exo_cli.engine.inference.text.tool_parser import (
     PYTHON_TAG,
     ToolCallFormat,
@@ -136,6 +137,7 @@ _PARSERS: dict[Parser, Callable[..., Any]] = {
     "header_json": _parse_header_calls,
     "list_or_header_json": _parse_list_or_header_calls,
     "tagged": _parse_tagged_calls,
+    "elements": parse_element_calls,
     "key_value": _parse_key_value_call,
     "python": _parse_python_calls,
     "channel": _parse_harmony_call,

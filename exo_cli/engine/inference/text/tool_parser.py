@@ -27,7 +27,7 @@ def coerce_to_schema(value: Any, schema: Any, root_schema: Any) -> Any:
 
     Values that cannot be coerced are returned unchanged, not rejected. `$ref` is resolved against `root_schema`.
     """
-    choices = list(_iter_allowed_types(schema, root_schema, set()))
+    choices = list_allowed_types(schema, root_schema)
     for json_type, choice in choices:
         if _has_json_type(value, json_type):
             return _coerce_children(value, choice, root_schema)
@@ -43,6 +43,11 @@ def _coerce_children(value: Any, schema: Mapping[str, Any], root_schema: Any) ->
     if isinstance(value, list):
         return [coerce_to_schema(item, schema.get("items"), root_schema) for item in value]
     return value
+
+
+def list_allowed_types(schema: Any, root_schema: Any) -> list[tuple[str, Mapping[str, Any]]]:
+    """Return (type, subschema) for each JSON type that `schema` allows, or nothing if it does not say."""
+    return list(_iter_allowed_types(schema, root_schema, set()))
 
 
 def _iter_allowed_types(schema: Any, root_schema: Any, visited: set[int]) -> Iterator[tuple[str, Mapping[str, Any]]]:
@@ -82,12 +87,16 @@ def _convert_type(value: Any, json_type: str) -> Any:
 
 
 def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers_json: bool = False) -> Any:
-    """Decode an argument from a format that does not quote strings, using the tool's `schema`.
+    """Decode the argument `key` from a format that does not quote strings, using the tool's `schema`."""
+    allowed_types = list_allowed_types(schema.get("properties", {}).get(key), schema)
+    return decode_typed_value(text, {json_type for json_type, _ in allowed_types}, prefers_json)
 
-    If the schema allows both a string and another type, the value is a string unless `prefers_json` is set.
+
+def decode_typed_value(text: str, json_types: set[str], prefers_json: bool = False) -> Any:
+    """Decode unquoted text as one of `json_types`, or as any type if there are none.
+
+    If both a string and another type are allowed, the value is a string unless `prefers_json` is set.
     """
-    allowed_types = _iter_allowed_types(schema.get("properties", {}).get(key), schema, set())
-    json_types = {json_type for json_type, _ in allowed_types}
     is_null = text == "null" and "null" in json_types
     if is_null or "string" not in json_types or (prefers_json and len(json_types) > 1):
         with suppress(ValueError):

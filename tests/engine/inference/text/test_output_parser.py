@@ -26,6 +26,7 @@ CALL = '<tool_call>\n{"name": "weather", "arguments": {"city": "Rome", "days": "
 DEFAULT_MARKERS = ReasoningMarkers()
 ARGUMENTS = '{"city": "Rome", "days": 3}'
 JSON_CALL = f'{{"name": "weather", "arguments": {ARGUMENTS}}}'
+ELEMENTS = '@<invoke name="weather">@<city>Rome@</city>@<days>3@</days>@</invoke>'
 INVOKE = (
     '<@invoke name="weather"><@parameter name="city">Rome</@parameter><@parameter name="days">3</@parameter></@invoke>'
 )
@@ -150,6 +151,7 @@ def test_stop_string_or_call_limit_finishes_parsing(text, options, expected, is_
         ("inkling", f'weather<|content_invoke_tool_json|>{{"name":"weather","args":{ARGUMENTS}}}<|end_message|>'),
         ("deepseek_v4", f"<@tool_calls>{INVOKE}</@tool_calls>".replace("@", "\uff5cDSML\uff5c")),
         ("minimax_m2", f"<minimax:tool_call>{INVOKE}</minimax:tool_call>".replace("@", "")),
+        ("minimax_m3", f"@<tool_call>\n{ELEMENTS}\n@</tool_call>".replace("@", "]<]minimax[>[")),
         ("muse", f" to=weather<|message|><@function_calls>{INVOKE}</@function_calls>".replace("@", "atem:")),
         (
             "seed",

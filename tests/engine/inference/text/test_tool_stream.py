@@ -25,6 +25,7 @@ BODIES = {
     **dict.fromkeys(("mistral_nemo", "cohere", "nemotron"), f"[{JSON_CALL}]"),
     **dict.fromkeys(("deepseek_v32", "deepseek_v4"), INVOKE.replace("@", "\uff5cDSML\uff5c")),
     "minimax_m2": INVOKE.replace("@", ""),
+    "minimax_m3": '@<invoke name="write">@<n>3@</n>@<text>$raw@</text>@</invoke>'.replace("@", "]<]minimax[>["),
     "muse": INVOKE.replace("@", "atem:"),
     "qwen3_coder": "\n<function=write>\n<parameter=n>\n3\n</parameter>\n"
     "<parameter=text>\n$raw\n</parameter>\n</function>\n",

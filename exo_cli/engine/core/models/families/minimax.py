@@ -10,9 +10,11 @@ from exo_cli.engine.core.models.families.record import (
     Rule,
     SettingLimits,
 )
-from exo_cli.engine.core.models.tool_syntax import (
-    create_invoke_syntax,
-)
+from exo_cli.engine.core.models.tool_syntax import ToolSyntax, create_invoke_syntax
+
+_TAG = "]<]minimax[>["
+"""The token that precedes each tag of a tool call."""
+_M3_CALLS = ToolSyntax(f"{_TAG}<tool_call>", f"{_TAG}</tool_call>", "elements", (_TAG,), closers=(f"{_TAG}</invoke>",))
 
 
 def _derive_rotary_dim(fields: Config) -> None:
@@ -45,5 +47,6 @@ FAMILIES = (
         is_verified=True,
         config=ConfigRules(derive=_derive_rotary_dim),
         limits=SettingLimits(hidden_act=None),
+        tool_formats={"minimax_m3": _M3_CALLS},
     ),
 )
