@@ -23,12 +23,7 @@ from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated
 from exo_cli.engine.inference.text.tool_elements import parse_element_calls
-from exo_cli.engine.inference.text.tool_parser import (
-    PYTHON_TAG,
-    ToolCallFormat,
-    ToolCallParser,
-    decode_untyped_value,
-)
+from exo_cli.engine.inference.text.tool_parser import PYTHON_TAG, ToolCallFormat, ToolCallParser, decode_untyped_value
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.text.chat_template import ChatTemplate

@@ -3,21 +3,9 @@
 from collections.abc import Collection
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-)
-from exo_cli.engine.core.models.families.common import (
-    DENSE_LAYERS_FIRST,
-    NO_ATTENTION_BIAS,
-    add_default_rope_scaling,
-)
-from exo_cli.engine.core.models.families.record import (
-    Architecture,
-    CacheLayout,
-    ConfigRules,
-    Family,
-    SettingLimits,
-)
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.families.common import DENSE_LAYERS_FIRST, NO_ATTENTION_BIAS, add_default_rope_scaling
+from exo_cli.engine.core.models.families.record import Architecture, CacheLayout, ConfigRules, Family, SettingLimits
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Settings, Target, Tensors
 from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, SOFTMAX_GATING, GgufMetadata
 from exo_cli.engine.core.models.tool_syntax import (

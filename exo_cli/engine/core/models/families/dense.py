@@ -2,9 +2,7 @@
 
 from dataclasses import replace
 
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-)
+from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import (
     DEFAULT_HEAD_DIM,
     LONGROPE_NOTE,

@@ -1,10 +1,6 @@
 """Encoders, which embed and rerank text."""
 
-from exo_cli.engine.core.models.families.record import (
-    ConfigRules,
-    EmbeddingModel,
-    Family,
-)
+from exo_cli.engine.core.models.families.record import ConfigRules, EmbeddingModel, Family
 
 # RoBERTa's positions start after its padding index.
 _ROBERTA = EmbeddingModel("xlm_roberta", is_encoder=True, reserved_positions=2)

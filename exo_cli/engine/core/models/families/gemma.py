@@ -3,10 +3,7 @@
 from collections.abc import Collection
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-    read_size,
-)
+from exo_cli.engine.core.models.config_fields import Config, read_size
 from exo_cli.engine.core.models.families.common import (
     ANY_GELU,
     DEFAULT_HEAD_DIM,
@@ -29,9 +26,7 @@ from exo_cli.engine.core.models.families.record import (
 )
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Target, Tensors
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
-from exo_cli.engine.core.models.tool_syntax import (
-    create_mlx_lm_syntax,
-)
+from exo_cli.engine.core.models.tool_syntax import create_mlx_lm_syntax
 
 _FIXED = {"hidden_activation": TANH_GELU, **NO_ATTENTION_BIAS}
 _CAUSAL = {"use_bidirectional_attention": (False,)}

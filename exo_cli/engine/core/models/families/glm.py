@@ -3,24 +3,12 @@
 from collections.abc import Collection
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-)
-from exo_cli.engine.core.models.families.common import (
-    DENSE_LAYERS_FIRST,
-)
-from exo_cli.engine.core.models.families.record import (
-    Architecture,
-    CacheLayout,
-    ConfigRules,
-    Family,
-    SettingLimits,
-)
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.families.common import DENSE_LAYERS_FIRST
+from exo_cli.engine.core.models.families.record import Architecture, CacheLayout, ConfigRules, Family, SettingLimits
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Tensors
 from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, GgufMetadata
-from exo_cli.engine.core.models.tool_syntax import (
-    ToolSyntax,
-)
+from exo_cli.engine.core.models.tool_syntax import ToolSyntax
 
 _MAX_LAYERS = 10_000
 _GLM4_TENSORS: Tensors = {

@@ -1,15 +1,8 @@
 """OpenAI's gpt-oss and GPT-2, and the families that descend from GPT-2."""
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-)
-from exo_cli.engine.core.models.families.common import (
-    ANY_GELU,
-    NO_ATTENTION_BIAS,
-    TANH_GELU,
-    TIED_HEAD,
-)
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.families.common import ANY_GELU, NO_ATTENTION_BIAS, TANH_GELU, TIED_HEAD
 from exo_cli.engine.core.models.families.record import (
     Architecture,
     CacheLayout,
@@ -20,11 +13,7 @@ from exo_cli.engine.core.models.families.record import (
     SettingLimits,
 )
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Target
-from exo_cli.engine.core.models.tool_syntax import (
-    NAME,
-    TO_FUNCTIONS,
-    ToolSyntax,
-)
+from exo_cli.engine.core.models.tool_syntax import NAME, TO_FUNCTIONS, ToolSyntax
 
 _DEFAULT_INNER_SIZE = Rule("n_inner", "4 * n_embd", lambda size, fields: size == 4 * fields["n_embd"])
 _GPT_OSS_GGUF = GgufArchitecture(

@@ -3,12 +3,8 @@
 from collections.abc import Collection
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-)
-from exo_cli.engine.core.models.families.common import (
-    has_interval,
-)
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.families.common import has_interval
 from exo_cli.engine.core.models.families.record import (
     Architecture,
     CacheLayout,
@@ -20,10 +16,7 @@ from exo_cli.engine.core.models.families.record import (
 )
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, flag_all_but_every
-from exo_cli.engine.core.models.tool_syntax import (
-    NAME,
-    ToolSyntax,
-)
+from exo_cli.engine.core.models.tool_syntax import NAME, ToolSyntax
 
 _IDEFICS3 = Architecture(
     "llama",

@@ -1,15 +1,7 @@
 """MiniMax."""
 
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-)
-from exo_cli.engine.core.models.families.record import (
-    Architecture,
-    ConfigRules,
-    Family,
-    Rule,
-    SettingLimits,
-)
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.families.record import Architecture, ConfigRules, Family, Rule, SettingLimits
 from exo_cli.engine.core.models.tool_syntax import ToolSyntax, create_invoke_syntax
 
 _TAG = "]<]minimax[>["

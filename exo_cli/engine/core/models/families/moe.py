@@ -2,18 +2,8 @@
 
 import re
 
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-    as_mapping,
-    get_rope_parameters,
-    list_moe_flags,
-    read_size,
-)
-from exo_cli.engine.core.models.families.common import (
-    LONGROPE_NOTE,
-    NO_ATTENTION_BIAS,
-    is_layer_above_limit,
-)
+from exo_cli.engine.core.models.config_fields import Config, as_mapping, get_rope_parameters, list_moe_flags, read_size
+from exo_cli.engine.core.models.families.common import LONGROPE_NOTE, NO_ATTENTION_BIAS, is_layer_above_limit
 from exo_cli.engine.core.models.families.record import (
     Architecture,
     CacheLayout,
@@ -25,10 +15,7 @@ from exo_cli.engine.core.models.families.record import (
     Rule,
     SettingLimits,
 )
-from exo_cli.engine.core.models.tool_syntax import (
-    ToolSyntax,
-    create_mlx_lm_syntax,
-)
+from exo_cli.engine.core.models.tool_syntax import ToolSyntax, create_mlx_lm_syntax
 
 
 def _derive_exaone_moe(fields: Config) -> None:

@@ -4,9 +4,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-)
+from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import (
     NO_ATTENTION_BIAS,
     is_even_layer_below_limit,

@@ -2,16 +2,8 @@
 
 import math
 
-from exo_cli.engine.core.models.config_fields import (
-    Config,
-    as_sequence,
-)
-from exo_cli.engine.core.models.families.common import (
-    DENSE_LAYERS_FIRST,
-    NO_ATTENTION_BIAS,
-    TIED_HEAD,
-    has_interval,
-)
+from exo_cli.engine.core.models.config_fields import Config, as_sequence
+from exo_cli.engine.core.models.families.common import DENSE_LAYERS_FIRST, NO_ATTENTION_BIAS, TIED_HEAD, has_interval
 from exo_cli.engine.core.models.families.record import (
     Architecture,
     CacheLayout,
@@ -21,9 +13,7 @@ from exo_cli.engine.core.models.families.record import (
     Rule,
     SettingLimits,
 )
-from exo_cli.engine.core.models.tool_syntax import (
-    ToolSyntax,
-)
+from exo_cli.engine.core.models.tool_syntax import ToolSyntax
 
 _NEMOTRON_BLOCKS = {
     "mamba": "M",
