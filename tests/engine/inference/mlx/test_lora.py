@@ -148,6 +148,24 @@ def test_no_tensor_is_ignored(tmp_path, tensors, message):
         loader.load_model(folder, StageSpec(range(4)), loader.Precision(False, ""), lambda *_: None, bool, bind)
 
 
+@pytest.mark.parametrize("model_type", ["llama", "smollm3"])
+def test_peft_adapter_is_refused_for_permuted_heads(tmp_path, model_type):
+    """A GGUF conversion keeps llama.cpp's order of rows, for which the adapter's updates would be wrong."""
+    _, adapter = write_case(tmp_path, CASES["llama"])
+    case = cases.load_cases(model_type)["base"]
+    base = cases.write_checkpoint(tmp_path / "permuted", case["config"] | {"rope_traditional": True}, case["tensors"])
+    folder = loader.open_model_directory(base, tmp_path)
+    with pytest.raises(EngineError, match="permuted"):
+        loader.load_model(
+            folder,
+            StageSpec(range(4)),
+            loader.Precision(False, ""),
+            lambda *_: None,
+            bool,
+            Adapter(adapter, folder).bind,
+        )
+
+
 def test_adapter_brings_its_own_tokenizer(tmp_path):
     base, adapter = write_case(tmp_path, CASES["llama"])
     folder = loader.open_model_directory(base, tmp_path)

@@ -99,7 +99,7 @@ class Adapter:
         parts = get_model_parts(model)
         if not tensors:
             raise ValueError(f"{file.name} has no tensors")
-        if config.is_peft and parts.architecture.module == "llama" and parts.language_model.args.rope_traditional:
+        if config.is_peft and _has_permuted_heads(parts.language_model.args):
             raise ValueError("the model's queries and keys are permuted (rope_traditional), as in a GGUF file")
         layers, embedding_name = parts.backbone.layers, parts.architecture.embedding_name
         is_first_rank = isinstance(getattr(parts.backbone, embedding_name), nn.Module)
@@ -211,3 +211,8 @@ def _materialize(update: LowRankUpdate) -> LowRankUpdate:
     update = LowRankUpdate(mx.contiguous(update.a), mx.contiguous(update.b))
     mx.eval(update.a, update.b)
     return update
+
+
+def _has_permuted_heads(args: Any) -> bool:
+    """Return whether a model's config switches its architecture to interleaved RoPE."""
+    return bool(getattr(args, "rope_traditional", False) and not getattr(type(args), "rope_traditional", True))
