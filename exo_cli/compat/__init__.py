@@ -102,7 +102,7 @@ def _alias_globals(module: ModuleType) -> None:
         if name in renames:
             new, keywords = renames[name]
             home, _, attribute = new.rpartition(":")
-            namespace[name] = _accept_keywords(getattr(_import(home) if home else module, attribute), keywords)
+            namespace[name] = _make_alias(name, getattr(_import(home) if home else module, attribute), keywords)
             return namespace[name]
         if name == "__all__":  # for `import *`
             return [key for key in namespace | renames if not key.startswith("_")]
@@ -122,8 +122,13 @@ def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str
     for old, new, keywords in renames:
         # Sharing the function or property, rather than forwarding to it, lets an override call `super().old()`.
         member = next((vars(base)[new] for base in cls.__mro__ if new in vars(base)), None)
-        is_descriptor = hasattr(member, "__get__")
-        setattr(cls, old, _accept_keywords(member, keywords) if is_descriptor else _forward_to(new))
+        if type(member) is property:  # unlike a function, it does not know its name
+            doc = f"An alias of `{new}`. {member.__doc__ or ''}".strip()
+            setattr(cls, old, property(member.fget, member.fset, member.fdel, doc))
+        elif hasattr(member, "__get__"):
+            setattr(cls, old, _make_alias(old, member, keywords))
+        else:
+            setattr(cls, old, _forward_to(new))
     own_hook = vars(cls).get("__init_subclass__")
 
     def init_subclass(subclass: Any, /, **kwargs: object) -> None:
@@ -148,13 +153,34 @@ def _pass_old_keywords(cls: type, name: str, new_names: Mapping[str, str]) -> No
 
 
 def _forward_to(name: str) -> property:
-    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+    return property(
+        lambda self: getattr(self, name), lambda self, value: setattr(self, name, value), doc=f"An alias of `{name}`."
+    )
 
 
-def _accept_keywords(function: Any, new_names: Mapping[str, str]) -> Callable[..., object] | Any:
-    """Wrap a function so that it also accepts the old keywords in `new_names`, if there are any."""
+def _make_alias(old_name: str, target: Any, new_names: Mapping[str, str]) -> Any:
+    """Return `target` itself or, if it has renamed keywords, a wrapper whose docstring gives the current names.
+
+    The wrapper's docstring also has the signature. As `__signature__`, that would deny that the old keywords work.
+    """
     if not new_names:
-        return function
+        return target
+    import inspect
+
+    notes = [] if old_name == target.__name__ else [f"`{old_name}` is an alias of `{target.__name__}`."]
+    notes += [f"The keyword `{old}` is an alias of `{new}`." for old, new in new_names.items()]
+    paragraphs = [
+        f"{target.__name__}{inspect.signature(target)}",
+        inspect.cleandoc(target.__doc__ or ""),
+        "\n".join(notes),
+    ]
+    alias = _accept_keywords(target, new_names)
+    alias.__doc__ = "\n\n".join(filter(None, paragraphs))
+    return alias
+
+
+def _accept_keywords(function: Any, new_names: Mapping[str, str]) -> Callable[..., object]:
+    """Wrap a function so that it also accepts the old keywords in `new_names`."""
 
     def call(*args: object, **kwargs: object) -> object:
         return function(*args, **{new_names.get(key, key): value for key, value in kwargs.items()})
