@@ -30,6 +30,7 @@ from exo_cli.engine.inference.mlx.loading.model_check import STORED_DTYPES
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.net import nng_patches
+from exo_cli.engine.net.nng_patches import PYNNG_REQUIREMENT
 from exo_cli.engine.runner import blas
 
 ROOT = Path(__file__).parent.parent
@@ -60,6 +61,10 @@ def test_bounds_match_pyproject():
     declared = {(item.name, item.specifier) for item in map(Requirement, lines) if item.name in VERSION_BOUNDS}
     assert declared == {(name, SpecifierSet(bound)) for name, bound in VERSION_BOUNDS.items()}
     assert all("<" in bound for bound in VERSION_BOUNDS.values())
+
+
+def test_reinstall_hint_names_the_supported_pynng():
+    assert f"pynng{VERSION_BOUNDS['pynng']}" == PYNNG_REQUIREMENT
 
 
 def test_only_registered_modules_patch_dependencies():

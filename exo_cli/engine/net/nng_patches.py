@@ -9,12 +9,11 @@ from typing import Any
 
 import pynng
 
-from exo_cli.compat.patches import VERSION_BOUNDS
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.system.installation import pip_command
 
-PYNNG_REQUIREMENT = f"pynng{VERSION_BOUNDS['pynng']}"
+PYNNG_REQUIREMENT = "pynng>=0.9,<0.10"  # as in pyproject.toml
 _PSK_IDENTITY = b"exo"  # required by TLS and sent in cleartext
 # Time for a preempted nng thread to finish with a closed endpoint. The shorter one applies where the caller waits.
 GRACE_SECONDS = 0.25
