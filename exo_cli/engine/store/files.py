@@ -14,6 +14,7 @@ from exo_cli.engine.core.errors import BadDataError, FailedError
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter, select_adapter_weights
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
 from exo_cli.engine.store import diffusers_layout
+from exo_cli.engine.system.file_identity import FileIdentity, identify_file
 from exo_cli.engine.system.files import create_once, parse_json_object, read_json
 
 CONFIG = "config.json"
@@ -211,12 +212,11 @@ def _is_complete_safetensors(file: Path) -> bool:
 
 def safetensors_size(file: Path) -> int:
     """Return the size that the header of a safetensors file implies. Raises OSError or ValueError."""
-    stat = file.stat()
-    return _safetensors_size_memoized(file, stat.st_size, stat.st_mtime_ns)
+    return _safetensors_size_memoized(file, identify_file(file))
 
 
 @lru_cache(maxsize=1024)
-def _safetensors_size_memoized(file: Path, _size_bytes: int, _mtime_ns: int) -> int:
+def _safetensors_size_memoized(file: Path, _identity: FileIdentity) -> int:
     header_bytes, tensors = read_safetensors_header(file)
     return 8 + header_bytes + safetensors_data_bytes(tensors)
 

@@ -4,6 +4,8 @@ import hashlib
 import re
 from pathlib import Path
 
+from exo_cli.engine.system.file_identity import identify_file
+
 _FORMAT_VERSION = 3
 """Part of the cache key. Increment it when the converter's output changes."""
 
@@ -14,7 +16,12 @@ def cache_names(parts: list[Path]) -> list[str]:
 
 
 def _cache_name(parts: list[Path], version: int) -> str:
-    """Return the directory name of one conversion; it changes when any part does. Raises OSError."""
-    key = "".join(f"{part.resolve()}\x1f{part.stat().st_size}\x1f{part.stat().st_mtime_ns}\x1f" for part in parts)
+    """Return the directory name of one conversion. Raises OSError.
+
+    It covers only the size and mtime of each part. More would rename existing conversions, whose names are also the
+    keys of their saved prefixes.
+    """
+    identities = [(part.resolve(), identify_file(part)) for part in parts]
+    key = "".join(f"{path}\x1f{identity.size_bytes}\x1f{identity.mtime_ns}\x1f" for path, identity in identities)
     digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()
     return f"{re.sub(r'[^A-Za-z0-9._-]', '_', parts[0].stem)[:64]}-{digest[:16]}"

@@ -6,6 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from exo_cli.engine.core.models.gguf_header import Header, ShortHeaderError, parse_header
+from exo_cli.engine.system.file_identity import FileIdentity, identify_file
 
 _FIRST_READ_BYTES, MAX_HEADER_BYTES = 1 << 22, 1 << 26
 
@@ -59,11 +60,10 @@ def read_header(file: Path, arrays: Collection[str] = ()) -> Header:
 
 
 def _cached_header(file: Path) -> Header:
-    stat = file.stat()
-    return _read_header_memoized(file, stat.st_size, stat.st_mtime_ns)
+    return _read_header_memoized(file, identify_file(file))
 
 
 @lru_cache(maxsize=128)
-def _read_header_memoized(file: Path, _size_bytes: int, _mtime_ns: int) -> Header:
+def _read_header_memoized(file: Path, _identity: FileIdentity) -> Header:
     # Cached because skipping over the vocabulary takes about 0.1 s.
     return read_header(file)

@@ -10,7 +10,6 @@ import logging
 import re
 import tempfile
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -25,6 +24,7 @@ from exo_cli.engine.core.models.split_report import SplitReport
 from exo_cli.engine.store.diagnosis import diagnose_folder
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, SPLIT_REPORT_FLAG, run_check
+from exo_cli.engine.system.file_identity import identify_folder
 from exo_cli.engine.system.files import atomic_write, quote_path
 from exo_cli.engine.system.hardware import install_fingerprint
 
@@ -79,10 +79,8 @@ class ModelChecker:
     def _marker(self, card: ModelCard, folder: Path | None) -> Path:
         """Return the file that records a pass for this content and these library versions."""
         content: list[object] = [card.model_id, card.revision, _needs_report(card)]
-        for file in sorted(folder.glob("[!.]*")) if folder and not card.revision else ():
-            with suppress(OSError):
-                status = file.stat()
-                content.append((str(file), status.st_size, status.st_mtime_ns))
+        if folder and not card.revision:
+            content += [(str(file), *identity) for file, identity in identify_folder(folder).items()]
         return self._cache / hashlib.sha256(ascii([__version__, install_fingerprint(), content]).encode()).hexdigest()
 
     async def _run(self, card: ModelCard, folder: Path | None, marker: Path) -> None:

@@ -18,7 +18,6 @@ import trio
 
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file
-from exo_cli.engine.store.checksums import stat_signature
 from exo_cli.engine.store.files import FULL_MODEL, is_weight_file
 from exo_cli.engine.store.integrity import blob_checksum
 from exo_cli.engine.store.manifest import (
@@ -32,6 +31,7 @@ from exo_cli.engine.store.manifest import (
     prepare_download,
     read_manifest,
 )
+from exo_cli.engine.system.file_identity import FileIdentity, identify_file
 
 TRANSFER_CHUNK_BYTES = 1 << 21
 # Bounds the unsynced data when a download finishes or is cancelled.
@@ -91,10 +91,10 @@ class ExternalSource(TransferSource):
             if is_weight_file(name) or blob_checksum(file) or file.resolve().as_posix().endswith(f"/{name}")
             if not is_code_file(name)
         }
-        self._signatures = {name: stat_signature(target.stat()) for name, target in self._targets.items()}
+        self._identities = {name: identify_file(target) for name, target in self._targets.items()}
 
     def _may_serve(self, file: str, stat: os.stat_result, /) -> bool:
-        return stat_signature(stat) == self._signatures[file]
+        return FileIdentity.from_stat(stat) == self._identities[file]
 
     def _readable_extent(self, file: str) -> tuple[Path, int]:
         return (self._targets[file], self.manifest.files[file]) if file in self._targets else (self.folder, 0)

@@ -1,6 +1,7 @@
 """A model that cannot be loaded is refused before its weights are downloaded, and a pass is remembered."""
 
 import json
+import shutil
 from collections import Counter
 
 import pytest
@@ -102,6 +103,15 @@ async def test_pass_is_remembered_until_a_file_changes(tmp_path, jobs):
         await check(make_store(tmp_path), folder)
     assert len(jobs) == 1
     edit_config(folder, rope_theta=1.0)
+    await check(make_store(tmp_path), folder)
+    assert len(jobs) == 2
+
+
+async def test_pass_expires_when_a_file_is_replaced_by_one_of_equal_size_and_mtime(tmp_path, jobs):
+    folder = write_model(tmp_path / "m")
+    await check(make_store(tmp_path), folder)
+    shutil.copy2(folder / "config.json", tmp_path / "copy")
+    (tmp_path / "copy").replace(folder / "config.json")
     await check(make_store(tmp_path), folder)
     assert len(jobs) == 2
 

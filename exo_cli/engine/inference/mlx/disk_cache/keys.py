@@ -9,21 +9,21 @@ from typing import Literal
 
 from exo_cli.engine.core.models.settings_support import may_need_correction
 from exo_cli.engine.inference.model_files import load_optional_model_json
+from exo_cli.engine.system.file_identity import identify_file, identify_folder
 
 BLOCK_TOKENS = 256
 _REPLACED_FILES = ".replaced.json"
-_CORRECTIONS_VERSION = "corrections 1"
-"""Change this when `model_config` or `mlx_lm_fixes` changes what a model computes, so that saved prefixes expire."""
+_CORRECTIONS_VERSION = 1
+"""Increment this when a change in exo alters what any model computes. The saved prefixes of all models then expire."""
 
 
 def identify_files(folder: Path) -> list[tuple[object, ...]]:
-    """Describe a model's files without reading them. Hidden files hold only download state.
-
-    Sizes and modification times are not enough: fine-tunes have equal sizes, and archives, container images and Nix
-    give all files the same time.
-    """
-    statuses = ((file, file.stat()) for file in sorted(folder.glob("[!.]*.*")))
-    return [(str(file.resolve()), status.st_size, status.st_mtime_ns, status.st_ctime_ns) for file, status in statuses]
+    """Describe the files of a model that have an extension. The real path stands in for the inode."""
+    return [
+        (str(file.resolve()), identity.size_bytes, identity.mtime_ns, identity.ctime_ns)
+        for file, identity in identify_folder(folder).items()
+        if "." in file.name
+    ]
 
 
 def identify_conversion(folder: Path) -> list[tuple[object, ...]]:
@@ -35,7 +35,8 @@ def identify_legacy_files(folder: Path) -> list[tuple[object, ...]]:
     """Describe a model's files as 0.1.0 and 0.2.0 did. A GGUF conversion answers for the one that it replaced."""
     if replaced := load_optional_model_json(folder, _REPLACED_FILES).get("files"):
         return list(map(tuple, replaced))
-    return [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(folder.glob("*.*"))]
+    identities = {file.name: identify_file(file) for file in sorted(folder.glob("*.*"))}
+    return [(name, identity.size_bytes, identity.mtime_ns) for name, identity in identities.items()]
 
 
 def inherit_legacy_identity(folder: Path, replaced: Path) -> None:
@@ -54,8 +55,9 @@ def fingerprint_model(
     if adapter is not None:
         compute_mode += f", adapter {fingerprint_model(adapter, str(adapter), None, identify)}"
     libraries = [version(name) for name in ("mlx", "mlx-lm")]
-    if may_need_correction(load_optional_model_json(model, "config.json")):
-        libraries.append(_CORRECTIONS_VERSION)
+    # A model that version 1 does not correct keeps the key that it had before there were corrections.
+    if _CORRECTIONS_VERSION > 1 or may_need_correction(load_optional_model_json(model, "config.json")):
+        libraries.append(f"corrections {_CORRECTIONS_VERSION}")
     return _hash([identify(model), libraries, compute_mode])
 
 
