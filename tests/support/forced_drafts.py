@@ -16,7 +16,7 @@ from exo_cli.engine.inference.mlx.loading import shard_loader
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank
 from exo_cli.engine.inference.mlx.spec_decode import speculation
 from exo_cli.engine.inference.mlx.spec_decode.draft_costs import MAX_DRAFT_TOKENS, WindowCost
-from tests.engine.inference.fake_ring import FixedCosts
+from tests.engine.inference.fake_ring import FixedCosts, UnlimitedBudget
 
 ACCEPTANCE = float(os.environ["ACCEPTANCE"])
 rng, sequences, windows = random.Random(0), [], itertools.count(1)
@@ -67,5 +67,5 @@ if __name__ == "__main__":
     )
     if "FIXED_COSTS" in os.environ:
         costs = PipelineCosts(dict.fromkeys((1, 3, MAX_DRAFT_TOKENS), 1.1))
-        shard_loader.SpeculationConfig = partial(speculation.SpeculationConfig, costs)
+        shard_loader.SpeculationConfig = partial(speculation.SpeculationConfig, costs, budget=UnlimitedBudget())
     runpy.run_module("exo_cli.engine.runner.child", run_name="__main__")

@@ -5,6 +5,7 @@ from contextlib import nullcontext
 
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from exo_cli.engine.inference.mlx.parallel.ring import Op
+from exo_cli.engine.inference.mlx.spec_decode.draft_budget import DraftBudget
 from exo_cli.engine.inference.mlx.spec_decode.draft_costs import DraftCosts, WindowCost
 
 
@@ -65,11 +66,11 @@ class FakeStage:
 
 
 class FixedCosts(DraftCosts):
-    """Verification costs by draft length, which no timing or loss changes."""
+    """Verification costs by draft length, which no timing changes."""
 
     def __init__(self, latencies):
         super().__init__()
-        self._latencies, self.budget = latencies, math.inf
+        self._latencies = latencies
 
     def estimate_windows(self, *, explore):
         return {length: WindowCost(latency, latency) for length, latency in self._latencies.items()}
@@ -77,7 +78,16 @@ class FixedCosts(DraftCosts):
     def record_window(self, length, *_):
         return self._latencies[length]
 
-    start_request = record_draft_token = lambda *_: None
+    def record_draft_token(self, _seconds):
+        pass
+
+
+class UnlimitedBudget(DraftBudget):
+    def __init__(self):
+        super().__init__(math.inf)
+
+    def start_request(self):
+        pass
 
 
 class MicrobatchRunner(LocalModelRunner):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.inference.mlx.spec_decode import speculation
+from exo_cli.engine.inference.mlx.spec_decode.draft_budget import DraftBudget
 from exo_cli.engine.inference.mlx.spec_decode.draft_costs import DraftCosts, WindowCost
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
 
@@ -31,10 +32,10 @@ def measure_speedup(monkeypatch):
     clock = SimpleNamespace(now=1.0)
     monkeypatch.setattr(speculation, "time", SimpleNamespace(perf_counter=lambda: clock.now))
 
-    def measure(text, verify_cost, costs=None):
+    def measure(text, verify_cost, config=None):
         output, start = [], clock.now
         request = SimpleNamespace(prompt=PROMPT, output_tokens=output, remaining_tokens=len(text))
-        drafter = Drafter(request, SpeculationConfig(costs or DraftCosts()))
+        drafter = Drafter(request, config or SpeculationConfig())
         while remaining := text[len(output) :]:
             request.remaining_tokens = len(remaining)
             draft = drafter.propose() if drafter.is_promising() else []
@@ -59,40 +60,40 @@ def test_long_copy_approaches_the_best_speedup(measure_speedup, device, speedup)
 
 
 def test_speculation_resumes_after_a_period_of_slow_verification(measure_speedup):
-    costs = DraftCosts()
-    assert measure_speedup(copy_runs(100, 100), lambda _: 20, costs) < 1
-    assert measure_speedup(copy_runs(2000, 2000), DEVICES["bound by memory"], costs) > 1.5
+    config = SpeculationConfig()
+    assert measure_speedup(copy_runs(100, 100), lambda _: 20, config) < 1
+    assert measure_speedup(copy_runs(2000, 2000), DEVICES["bound by memory"], config) > 1.5
 
 
 def test_copy_is_drafted_soon_after_a_busy_moment(measure_speedup):
     costs = DraftCosts()
-    costs.advance(len(PROMPT), 0)
+    costs.set_context(len(PROMPT))
     for _ in range(5):
         costs.record_step(1)
         for length in (1, 3, 7):
             costs.record_window(length, 2 * DEVICES["experts"](length), math.inf)
-    assert measure_speedup(copy_runs(300, 300), DEVICES["experts"], costs) > 1.25
+    assert measure_speedup(copy_runs(300, 300), DEVICES["experts"], SpeculationConfig(costs)) > 1.25
 
 
 @pytest.mark.parametrize("device", ["bound by memory", "experts"])
 def test_steps_timed_during_a_slow_period_do_not_make_rejected_drafts_pay(measure_speedup, device):
     costs = DraftCosts()
-    costs.advance(len(PROMPT), 0)
+    costs.set_context(len(PROMPT))
     for _ in range(5):
         costs.record_step(20)
     for _ in range(3):
         costs.record_window(1, DEVICES[device](1), math.inf)
-    assert measure_speedup(copy_runs(1), DEVICES[device], costs) >= 0.97
+    assert measure_speedup(copy_runs(1), DEVICES[device], SpeculationConfig(costs)) >= 0.97
 
 
 def test_every_request_tries_the_draft_model_once_despite_a_debt():
     costs, model = DraftCosts(), SimpleNamespace(context_tokens=4000, token_cost=1, propose=lambda _, n, *__: [-1] * n)
-    costs.advance(len(PROMPT), 0)
+    costs.set_context(len(PROMPT))
     for _ in range(2):
         costs.record_step(1)
     for _ in range(2):
-        costs.budget, request = -1000, SimpleNamespace(prompt=PROMPT, output_tokens=[], remaining_tokens=500)
-        drafter, drafts = Drafter(request, SpeculationConfig(costs, model)), []
+        request = SimpleNamespace(prompt=PROMPT, output_tokens=[], remaining_tokens=500)
+        drafter, drafts = Drafter(request, SpeculationConfig(costs, model, DraftBudget(-1000))), []
         for token in copy_runs(1, 100) + copy_runs(100, 100):
             request.output_tokens.append(token)
             drafts.append(drafter.propose() if drafter.is_promising() else [])
@@ -102,7 +103,7 @@ def test_every_request_tries_the_draft_model_once_despite_a_debt():
 
 def test_first_pass_is_ignored_and_another_context_is_measured_again():
     costs = DraftCosts()
-    costs.advance(100, 0)
+    costs.set_context(100)
     for seconds in (9, 0.5, 0.5):
         costs.record_step(seconds)
     for seconds in (30, 0.75):
@@ -113,7 +114,7 @@ def test_first_pass_is_ignored_and_another_context_is_measured_again():
     assert costs.estimate_windows(explore=False)[1].latency == 1.125, "the longer draft suggests another try"
     costs.record_window(1, 0.75, 0.5)
     assert costs.estimate_windows(explore=False)[1].latency == 1.5
-    costs.advance(30_000, 0)
+    costs.set_context(30_000)
     assert costs.estimate_windows(explore=True) == {}
 
 

@@ -12,10 +12,11 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference.mlx.caches.kv_cache import iter_leaf_caches
 from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler
 from exo_cli.engine.inference.mlx.spec_decode.draft_model import DraftModel, has_same_vocabulary
-from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, PromptLookup, SpeculationConfig
+from exo_cli.engine.inference.mlx.spec_decode.proposers import PromptLookup
+from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
-from tests.engine.inference.fake_ring import FixedCosts
+from tests.engine.inference.fake_ring import FixedCosts, UnlimitedBudget
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, write_model
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.rank_worker import load_stage
@@ -39,7 +40,8 @@ def chat(**sampling):
 
 def enable_speculation(server, draft_model=None):
     server.runner.clear()
-    config = replace(server.scheduler._config, speculation=SpeculationConfig(FixedCosts(COSTS), draft_model))
+    speculation = SpeculationConfig(FixedCosts(COSTS), draft_model, UnlimitedBudget())
+    config = replace(server.scheduler._config, speculation=speculation)
     server.scheduler = Scheduler(server.runner, server.scheduler._tokenizer, config)
     return server
 
@@ -184,7 +186,7 @@ def test_lookup_resumes_after_an_edit(edit):
 
 def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
     request = Server(llama).submit(chat(max_tokens=900))
-    drafter, drafts = Drafter(request, SpeculationConfig(FixedCosts(COSTS))), []
+    drafter, drafts = Drafter(request, SpeculationConfig(FixedCosts(COSTS), budget=UnlimitedBudget())), []
     noise = random.Random(0).choices(range(10), k=800)
     for token in noise + noise[:20]:
         request.output_tokens.append(token)

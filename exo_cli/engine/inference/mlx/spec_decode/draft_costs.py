@@ -17,7 +17,6 @@ _EXPIRY_PASSES, _COPY_EXPIRY_PASSES = 1024, 64
 """A draft length that has not been timed for this long gets another chance; the longest sooner during a copy."""
 _MAX_CONTEXT_RATIO, _CONTEXT_OFFSET_TOKENS = 1.5, 2048
 """Measurements hold until the context changes by this ratio. The offset stands for the cost of the weights."""
-_INITIAL_BUDGET, _BUDGET_PER_TOKEN, _MAX_DEBT = 2.0, 0.01, 8.0
 
 
 class WindowCost(NamedTuple):
@@ -28,14 +27,9 @@ class WindowCost(NamedTuple):
 
 
 class DraftCosts:
-    """The measurements of one instance.
-
-    `budget` is the time that speculation may still lose. Drafts are paid from it and accepted tokens refund it, so
-    misleading text spends about 1% on drafts. A limited debt carries over to the next request.
-    """
+    """The measurements of one instance."""
 
     def __init__(self) -> None:
-        self.budget = _INITIAL_BUDGET
         self._scale = 1
         self._step_seconds: deque[float] = deque(maxlen=_MAX_SAMPLES)
         self._token_costs: deque[float] = deque(maxlen=_MAX_SAMPLES)
@@ -43,12 +37,8 @@ class DraftCosts:
         self._last_timed: dict[int, int] = {}
         self._n_passes = 0
 
-    def start_request(self) -> None:
-        self.budget = min(max(self.budget, -_MAX_DEBT), _INITIAL_BUDGET)
-
-    def advance(self, context_tokens: int, n_generated: int) -> None:
-        """Add the allowance for newly generated tokens, and forget what was measured at a different context length."""
-        self.budget += _BUDGET_PER_TOKEN * n_generated
+    def set_context(self, context_tokens: int) -> None:
+        """Forget what was measured at a different context length."""
         scale = context_tokens + _CONTEXT_OFFSET_TOKENS
         if max(scale / self._scale, self._scale / scale) > _MAX_CONTEXT_RATIO:
             self._scale, self._windows = scale, {}
@@ -68,11 +58,9 @@ class DraftCosts:
         samples.append(WindowCost(seconds / step_seconds, min(seconds, stage_seconds) / step_seconds))
         self._last_timed[length] = self._n_passes
         self._count_pass()
-        return (
-            median_low(each.latency for each in samples)
-            if len(samples) >= _MIN_SAMPLES
-            else min(samples[0].latency, length + 1)
-        )
+        if len(samples) < _MIN_SAMPLES:
+            return min(samples[0].latency, length + 1)
+        return median_low(each.latency for each in samples)
 
     def record_draft_token(self, seconds: float) -> None:
         """Record the time that the draft model took per token."""
@@ -80,6 +68,10 @@ class DraftCosts:
 
     def estimate_draft_token(self, prior: float) -> float:
         return median_low(self._token_costs) if len(self._token_costs) >= _MIN_SAMPLES else prior
+
+    def retry_longest(self) -> None:
+        """Forget the cost of the longest draft, unless it was timed recently."""
+        self._expire(MAX_DRAFT_TOKENS, _COPY_EXPIRY_PASSES)
 
     def estimate_windows(self, *, explore: bool) -> dict[int, WindowCost]:
         """Return the cost of each draft length that may be tried.
@@ -89,8 +81,6 @@ class DraftCosts:
         """
         if len(self._step_seconds) < _MIN_SAMPLES:
             return {}
-        if explore and self.budget > 0:  # A busy moment may have made every length look too slow.
-            self._expire(MAX_DRAFT_TOKENS, _COPY_EXPIRY_PASSES)
         measured = {
             length: WindowCost(*map(median_low, zip(*samples, strict=True)))
             for length, samples in self._windows.items()

@@ -1,0 +1,136 @@
+"""The sources of one request's draft tokens. Each predicts tokens, and estimates how likely they are to be accepted."""
+
+import sys
+from collections.abc import Sequence
+from itertools import cycle, islice
+from typing import cast
+
+import mlx.core as mx
+
+from exo_cli.engine.inference.mlx.generation.request import Request
+from exo_cli.engine.inference.mlx.spec_decode.draft_costs import MAX_DRAFT_TOKENS
+from exo_cli.engine.inference.mlx.spec_decode.draft_model import DraftModel
+from exo_cli.engine.inference.mlx.spec_decode.mtp import MtpDrafter
+
+_LEARNING_RATE = 0.08
+_LOOKUP_PRIORS = (0.0, 0.1, 0.2, 0.4, 0.55, 0.7, 0.8, 0.85, 0.93)
+"""The initial acceptance rate by the length of the matched n-gram. Longer matches share the last entry."""
+_MAX_NGRAM_TOKENS = 32
+_EDIT_TOKENS = 8
+"""After a match of this length ends, the text may resume within as many tokens, as when a name is replaced."""
+_RESUMED_MATCH_TOKENS = 6
+"""The match length that such a resumption counts as."""
+_MODEL_PRIOR = 0.75
+_PROBE_INTERVAL_TOKENS = 48
+"""How often a draft model that has backed off is tried again."""
+
+
+class PromptLookup:
+    """Predicts that the longest repeated suffix of a sequence continues as it did the last time.
+
+    Every prediction is scored, drafted or not, so the acceptance rates stay current while speculation is backed off.
+    `n_correct` is the length of the current run of correct predictions.
+    """
+
+    def __init__(self, tokens: Sequence[int]) -> None:
+        self.tokens = list(tokens)
+        # With one character per token, `str.rfind` does the search and no index is needed.
+        self._text = "".join(chr(token % sys.maxunicode) for token in tokens)
+        self._rates = list(_LOOKUP_PRIORS)
+        self.n_correct = 0
+        self._match_length = self._match_end = 0
+        self._resume_start = self._resume_deadline = 0
+        self._find_match()
+
+    def append(self, token: int) -> None:
+        """Score the current prediction and extend the sequence."""
+        is_correct = self._match_length > 0 and token == self.tokens[self._match_end]
+        self.n_correct = self.n_correct + 1 if is_correct else 0
+        bucket = self._bucket(0)
+        self._rates[bucket] = _update_rate(self._rates[bucket], is_correct)
+        self.tokens.append(token)
+        self._text += chr(token % sys.maxunicode)
+        if is_correct:
+            self._match_length, self._match_end = self._match_length + 1, self._match_end + 1
+        else:
+            if self._match_length >= _EDIT_TOKENS:
+                self._resume_start, self._resume_deadline = self._match_end, len(self.tokens) + _EDIT_TOKENS
+            self._find_match()
+        self._resume_match()
+
+    def acceptance_rates(self, length: int = MAX_DRAFT_TOKENS) -> list[float]:
+        """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
+        return [self._rates[self._bucket(offset)] for offset in range(length)]
+
+    def propose(self, length: int) -> list[int]:
+        """Return the tokens after the match, repeating them if they reach the end of the sequence."""
+        return list(islice(cycle(self.tokens[self._match_end : self._match_end + length]), length))
+
+    def _bucket(self, offset: int) -> int:
+        return min(self._match_length + offset, len(self._rates) - 1)
+
+    def _find_match(self) -> None:
+        self._match_length, self._match_end = 0, len(self._text) - 1
+        for length in range(1, _MAX_NGRAM_TOKENS + 1):
+            if (start := self._text.rfind(self._text[-length:], 0, self._match_end)) < 0:
+                break
+            self._match_length, self._match_end = length, start + length
+
+    def _resume_match(self) -> None:
+        """Prefer the place where the last long match ended, if the latest token occurs there."""
+        if len(self.tokens) < self._resume_deadline and self._match_length < _RESUMED_MATCH_TOKENS:
+            end = min(self._resume_start + _EDIT_TOKENS, len(self._text) - 1)
+            if (index := self._text.find(self._text[-1], self._resume_start, end)) >= 0:
+                self._match_length, self._match_end, self._resume_deadline = _RESUMED_MATCH_TOKENS, index + 1, 0
+
+
+class ModelProposer:
+    """Drafts with a draft model or an MTP head. Only drafts can be scored, so a model that backs off is probed."""
+
+    def __init__(self, model: DraftModel | MtpDrafter, request: Request) -> None:
+        self._model, self._request = model, request
+        self.prior_token_cost = model.token_cost
+        self._rate = _MODEL_PRIOR
+        self._unscored: list[int] = []
+        self._next_probe = 0
+
+    @property
+    def has_drafted(self) -> bool:
+        return self._next_probe > 0
+
+    @property
+    def is_probe_due(self) -> bool:
+        return len(self._request.output_tokens) >= self._next_probe
+
+    def can_continue(self, tokens: Sequence[int]) -> bool:
+        """Return whether the longest draft after `tokens` fits the model's context."""
+        return len(tokens) + MAX_DRAFT_TOKENS <= self._model.context_tokens
+
+    def score(self, token: int) -> None:
+        """Compare the next emitted token with the last draft."""
+        if self._unscored:
+            is_accepted = token == self._unscored[0]
+            self._rate = _update_rate(self._rate, is_accepted)
+            self._unscored = self._unscored[1:] if is_accepted else []
+
+    def acceptance_rates(self) -> list[float]:
+        """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
+        rate = max(self._rate, _MODEL_PRIOR) if self.is_probe_due else self._rate
+        return [rate] * MAX_DRAFT_TOKENS
+
+    def propose(self, tokens: list[int], length: int) -> list[int]:
+        """Return `length` tokens that continue the request's `tokens`, or none while the model catches up."""
+        position = len(self._request.output_tokens)
+
+        def sample(logits: mx.array, offset: int) -> int:
+            return cast("int", self._request.draft_sampler.sample(logits, position + offset)[0].item())
+
+        self._unscored = self._model.propose(tokens, length, sample, len(self._request.prompt))
+        if self._unscored:
+            self._next_probe = position + _PROBE_INTERVAL_TOKENS
+        return list(self._unscored)
+
+
+def _update_rate(rate: float, is_correct: bool) -> float:
+    """Add one prediction to an exponential moving average."""
+    return rate + _LEARNING_RATE * (float(is_correct) - rate)
