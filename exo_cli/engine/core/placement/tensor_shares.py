@@ -26,7 +26,8 @@ def split_shares(problem: PlacementProblem, ranks: Sequence[NodeCapacity]) -> tu
     limits = [int(total * each.share_limit(is_first=rank == 0)) for rank, each in enumerate(ranks)]
     weights = [capacity.speed for capacity in ranks]
     if min(limits) < 1 or sum(limits) < total:
-        weights = [max(1, each.spare_bytes - (rank == 0) * each.embedding_bytes) for rank, each in enumerate(ranks)]
+        first, *others = ranks
+        weights = [max(1, first.spare_bytes - first.embedding_bytes), *(max(1, each.spare_bytes) for each in others)]
         limits = [total] * len(ranks)
     elif not 0 < MIN_SPEED_RATIO * min(weights) <= max(weights):
         if min(limits) * len(ranks) >= total:
@@ -49,5 +50,6 @@ def _estimate_fixed_work(card: ModelCard, *, on_cpu: bool) -> float:
     specs = card.layout.layers
     replicated_bytes = sum(spec.replicated_bytes for spec in specs)
     divided_bytes = sum(spec.active_bytes for spec in specs) - replicated_bytes
-    overhead_bytes = on_cpu * card.n_layers * _CPU_LAYER_OVERHEAD_WEIGHTS * bits_per_weight(card) / 8
+    overhead_weights = card.n_layers * _CPU_LAYER_OVERHEAD_WEIGHTS if on_cpu else 0
+    overhead_bytes = overhead_weights * bits_per_weight(card) / 8
     return (replicated_bytes + overhead_bytes) / max(1, divided_bytes)

@@ -35,7 +35,8 @@ def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) ->
             read_json(folder / CONFIG)
         has_code = (folder / TOKENIZER).is_file() and "auto_map" in read_json(folder / TOKENIZER)
         if has_code or not (folder / "tokenizer.json").is_file():
-            run_check("--check-tokenizer", folder, *[TRUST_REMOTE_CODE_FLAG] * trusts_code)
+            flags = [TRUST_REMOTE_CODE_FLAG] if trusts_code else []
+            run_check("--check-tokenizer", folder, *flags)
         else:
             _load_tokenizer_json(folder / "tokenizer.json")
     except (ValueError, BadDataError) as error:

@@ -77,9 +77,12 @@ class KVCacheManager:
         """Load the request's longest saved prefix into memory, if that is faster than prefilling it."""
         if self._disk is None or request.is_benchmark:
             return
-        tokens, in_memory = request.tokens, self._prefixes.find_longest(request.tokens)[1]
+        tokens = request.tokens
+        _, in_memory = self._prefixes.find_longest(tokens)
         min_length = in_memory + max(MIN_PREFIX_TOKENS, in_memory // _RESTORE_SPEEDUP)
-        for _ in range(_MAX_RESTORE_ATTEMPTS if min_length < len(tokens) else 0):
+        if min_length >= len(tokens):
+            return
+        for _ in range(_MAX_RESTORE_ATTEMPTS):
             if not (length := self._disk.find_longest(tokens[:-1], min_length)):
                 return
             self.evict_prefixes([*self._running_lengths(), length])
@@ -131,9 +134,11 @@ class KVCacheManager:
         """
         if request not in self.checkpoint_positions:
             return
-        branch, positions = self._prefixes.find_branch(request.tokens), list[int]()
-        is_new_branch = request.num_computed_tokens < branch < len(request.tokens)
-        for position in (*self.checkpoint_positions[request], branch * is_new_branch):
+        candidates, positions = list(self.checkpoint_positions[request]), list[int]()
+        branch = self._prefixes.find_branch(request.tokens)
+        if request.num_computed_tokens < branch < len(request.tokens):
+            candidates.append(branch)
+        for position in candidates:
             if position > 0 and all(abs(position - other) >= MIN_PREFIX_TOKENS for other in (0, *positions)):
                 positions.append(position)
         self.checkpoint_positions[request] = positions[:MAX_CHECKPOINTS]

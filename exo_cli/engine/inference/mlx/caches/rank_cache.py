@@ -66,10 +66,13 @@ class RankCache:
 
     def shrink(self, spare_bytes: Sequence[int]) -> None:
         """Follow the plan until the caches exceed the reservation by at most this rank's `spare_bytes`."""
-        excess_bytes = self._store.size_bytes - self._reserved_bytes - spare_bytes[self._rank] if self._plan else 0
+        if not self._plan:
+            return
+        excess_bytes = self._store.size_bytes - self._reserved_bytes - spare_bytes[self._rank]
         applied: list[Sequence[int]] = []
         while self._plan and excess_bytes > 0:
-            applied += (trims := self._plan.popleft())
+            trims = self._plan.popleft()
+            applied += trims
             excess_bytes -= sum(self._trim_lazily(*trim) for trim in trims)
             self._n_evictions += 1
         self._release_memory(applied)

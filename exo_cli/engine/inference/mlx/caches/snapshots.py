@@ -45,14 +45,16 @@ class SnapshotLog:
 
     def rewind(self, leaves: Sequence[Any], count: int) -> int:
         """Discard at least `count` tentative positions and return their number. All others become final."""
-        snapshots, self.snapshots, target = self.snapshots, {}, self._position - count
+        target = self._position - count
+        snapshots, self.snapshots = self.snapshots, {}
         if are_windows(leaves):
             position = min((position for position in snapshots if position >= target), default=self._position)
         else:
             position = target = max(position for position in snapshots if position <= target)
         if position in snapshots:
             restore_snapshot(leaves, snapshots[position])
-        for leaf in leaves if position > target else ():
-            _trim_window(leaf, position - target)
+        if position > target:
+            for leaf in leaves:
+                _trim_window(leaf, position - target)
         count, self._position = self._position - target, target
         return count

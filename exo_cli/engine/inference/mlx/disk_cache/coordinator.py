@@ -12,7 +12,8 @@ class DiskCoordinator:
     """Saves and restores the detached caches of all ranks. Other ranks get hashes, never tokens."""
 
     def __init__(self, model_runner: ModelRunner) -> None:
-        self._model_runner, self._has_state = model_runner, model_runner.kv_caches.needs_checkpoints()
+        self._model_runner = model_runner
+        self._has_state = model_runner.kv_caches.needs_checkpoints()
 
     def save_chunk(self, cache_id: int, tokens: list[int], start: int, end: int) -> None:
         """Save the blocks that a prefill chunk has completed, so that little is left to write during decode."""
@@ -24,9 +25,10 @@ class DiskCoordinator:
 
     def save(self, cache_id: int, tokens: list[int], prompt_length: int = 0) -> None:
         """Save a cache that holds `tokens`. Given `prompt_length`, also save what a repeated prompt needs."""
-        keys = self._keys(tokens)
-        can_rewind = not self._has_state and prompt_length <= len(tokens)
-        for length in (can_rewind * (prompt_length - 1), len(tokens)):
+        keys, lengths = self._keys(tokens), [len(tokens)]
+        if not self._has_state and 0 < prompt_length <= len(tokens):
+            lengths.insert(0, prompt_length - 1)  # The last token of a prompt always runs again, for its logits.
+        for length in lengths:
             if length >= MIN_PREFIX_TOKENS:
                 self._model_runner.broadcast("save", cache_id, keys.prefix(length), 0)
 

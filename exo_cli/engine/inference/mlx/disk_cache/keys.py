@@ -82,12 +82,17 @@ class PrefixKeys:
 
     def prefix(self, length: int) -> list[str]:
         """Return all keys needed to continue after `length` tokens."""
-        return [*self.blocks(length), *[self.last(length)] * self._has_state]
+        keys = self.blocks(length)
+        if self._has_state:
+            keys.append(self._key("state", length))
+        return keys
 
     def _key(self, kind: Literal["block", "state"], end: int) -> str:
-        return f"{kind}-{end}-{self._hash_prefix(end) if end % BLOCK_TOKENS else self._chain[end // BLOCK_TOKENS]}"
+        digest = self._hash_prefix(end) if end % BLOCK_TOKENS else self._chain[end // BLOCK_TOKENS]
+        return f"{kind}-{end}-{digest}"
 
     def _hash_prefix(self, end: int) -> str:
+        """Hash the block that ends at `end` together with the hash of all earlier blocks."""
         index = (end - 1) // BLOCK_TOKENS
         return _hash([self._chain[index], self._tokens[index * BLOCK_TOKENS : end]])
 

@@ -38,7 +38,8 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
             continue
         if remaining_bytes <= 0 or not files.wait_for_room(deadline):
             return
-        parts = encode_tree(_select_block(layers, key_positions(key)) if is_block(key) else _select_states(layers))
+        tree = _select_block(layers, key_positions(key)) if is_block(key) else _select_states(layers)
+        parts = encode_tree(tree)
         remaining_bytes -= sum(part.nbytes for part in parts)
         files.write(name, parts, used_at_ns)
 
@@ -65,8 +66,10 @@ def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
 
 def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
     """Fill the empty caches `layers` from `keys`. Return False if a file is missing or damaged."""
-    found, length = find_files(files, layers), key_positions(keys[-1]).stop
-    is_intact, arrays = all(key in found for key in keys), dict[int, Any]()
+    found = find_files(files, layers)
+    length = key_positions(keys[-1]).stop
+    is_intact = all(key in found for key in keys)
+    arrays: dict[int, Any] = {}
     wanted = [(key, name) for key in keys for name in found.get(key, ())]
     files.touch([name for _, name in wanted])
     for key, name in wanted:
@@ -83,7 +86,8 @@ def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
                 layers[index].state = to_device(tree)
     while is_intact and arrays:
         index, tree = arrays.popitem()
-        (layers[index].keys, layers[index].values), layers[index].offset = to_device(tree), length
+        layers[index].keys, layers[index].values = to_device(tree)
+        layers[index].offset = length
     mx.eval(cache_state(list(layers.values())))
     return is_intact
 
