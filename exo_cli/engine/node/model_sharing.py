@@ -35,9 +35,11 @@ from exo_cli.engine.node.peer_download import (
     query_peers,
     read_peer_headers,
 )
+from exo_cli.engine.store.hashing import hashing_error
 from exo_cli.engine.store.hub.client import monotonic_progress
+from exo_cli.engine.store.lookup import file_selection
 from exo_cli.engine.store.manifest import parse_manifest
-from exo_cli.engine.store.models import HASH_WAIT_SECONDS, ModelStore, file_selection, hashing_error, manual_copy_hint
+from exo_cli.engine.store.models import HASH_WAIT_SECONDS, ModelStore, manual_copy_hint
 from exo_cli.engine.system.concurrency import run_with_background
 
 HUB_HEAD_START_SECONDS = 4.0

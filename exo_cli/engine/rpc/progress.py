@@ -5,7 +5,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.core.state import State
-from exo_cli.engine.store.models import is_hub_model
+from exo_cli.engine.store.lookup import is_hub_model
 
 _PHASES = {
     "RunnerIdle": "waiting",

@@ -17,7 +17,7 @@ from exo_cli.engine.core.protocol.messages import ErrorResponse, GetFileChunk
 from exo_cli.engine.node import model_server, model_sharing, peer_download
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
-from exo_cli.engine.store import checksums, models
+from exo_cli.engine.store import checksums, hub_source, models
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.manifest import Manifest, read_manifest
 from exo_cli.engine.store.pinned import content_digest
@@ -407,7 +407,7 @@ async def test_hub_outage_is_retried_when_peers_cannot_supply_model(cluster, tmp
     async def time_out(*_args, **_kwargs):
         raise UnavailableError("timed out", details={"permanent": False})
 
-    monkeypatch.setattr(models.client, "call_hub", time_out)
+    monkeypatch.setattr(hub_source.client, "call_hub", time_out)
     write_files(cluster.folder("a"))
     await cluster.place_path("org/tiny")
     cluster.nodes["b"] = models.ModelStore(tmp_path / "b/models", {"HOME": str(tmp_path / "b")})

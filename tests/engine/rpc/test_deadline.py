@@ -9,7 +9,7 @@ from exo_cli.engine.rpc.handlers import router
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.server import discard_event
-from exo_cli.engine.store.models import hashing_error
+from exo_cli.engine.store.hashing import hashing_error
 from tests.engine.rpc.handlers.test_watch import CREATED, INSTANCE, FakeNode, make_status_event, run_wait
 
 

@@ -134,7 +134,7 @@ def test_hub_cache_revisions_resolve_to_snapshots(home):
     write_hub_snapshot(home, OTHER_COMMIT, "v2")
     store = make_store(home)
     assert [model.name for model in store.models()] == ["org/tiny", f"org/tiny@{OTHER_COMMIT}"]
-    folders = {name: next(store._find_folders(name), None) for name in ("org/tiny", "org/tiny@v2", "org/tiny@v3")}
+    folders = {name: next(store.find_folders(name), None) for name in ("org/tiny", "org/tiny@v2", "org/tiny@v3")}
     assert [folder and folder.name for folder in folders.values()] == [COMMIT, OTHER_COMMIT, None]
 
 

@@ -34,7 +34,8 @@ from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.inventory import not_stored_error, read_capabilities
-from exo_cli.engine.store.models import ModelStore, file_selection, is_hub_model
+from exo_cli.engine.store.lookup import file_selection, is_hub_model
+from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.concurrency import run_with_background
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins

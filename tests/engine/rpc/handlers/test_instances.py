@@ -9,7 +9,8 @@ from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.instances import decide_place
 from exo_cli.engine.rpc.handlers import instances
-from exo_cli.engine.store.models import ModelStore, hashing_error
+from exo_cli.engine.store.hashing import hashing_error
+from exo_cli.engine.store.models import ModelStore
 from tests.engine.store.test_locations import make_store
 from tests.support.builders import (
     make_card,

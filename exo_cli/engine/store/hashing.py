@@ -1,0 +1,96 @@
+"""Hash a model's files: to pin a local model to its content, and to find damage before a model loads."""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import PERMANENT, BadDataError, UnavailableError
+from exo_cli.engine.store import integrity
+from exo_cli.engine.store.files import is_weight_file
+from exo_cli.engine.store.lookup import ModelLookup, file_selection
+from exo_cli.engine.store.manifest import read_manifest
+from exo_cli.engine.store.pinned import stored_name
+from exo_cli.engine.system.files import quote_path
+
+_LOG = logging.getLogger(__name__)
+
+
+async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> ModelCard:
+    """Return the card of a local model with the digest of its files, and any other card unchanged.
+
+    Raises:
+        UnavailableError: with code `hashing` after `wait_seconds`. Hashing continues, so call again.
+        BadDataError: a file is unreadable or is being written.
+    """
+    if card.revision:
+        return card
+    path, percent = await trio.to_thread.run_sync(lookup.model_path, card), 0
+
+    def on_progress(read_bytes: int, total_bytes: int) -> None:
+        nonlocal percent
+        percent = 100 * read_bytes // max(1, total_bytes)
+
+    hint = f"ls -l {quote_path(path)}"
+    try:
+        files = await trio.to_thread.run_sync(lambda: integrity.list_model_files(path, code=bool(card.own_code)))
+        with trio.fail_after(wait_seconds):
+            await integrity.hash_files(lookup.checksums, files.values(), on_progress)
+    except trio.TooSlowError:
+        raise hashing_error(f"hashing {card.model_id}: {percent} %") from None
+    except (OSError, ValueError) as error:
+        raise BadDataError(f"cannot hash {card.model_id}: {error}", hint) from None
+    if (manifest := await trio.to_thread.run_sync(lookup.pinned.describe, card, files)) is None:
+        raise BadDataError(f"{path} changed while it was read", hint)
+    return card.model_copy(update={"digest": manifest.commit})
+
+
+async def check_files(
+    lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
+) -> None:
+    """Hash the files for `layers` that are new or changed, and delete the damaged ones that exo downloaded.
+
+    Raises:
+        BadDataError: a file in another program's directory is damaged.
+    """
+    if card.digest:
+        if await trio.to_thread.run_sync(lookup.find, card, layers):
+            return
+        if await _hash_originals(lookup, card, on_progress):
+            return
+    if (copy := await trio.to_thread.run_sync(lookup.describe_copy, card, layers)) is None:
+        return
+    folder, manifest = copy
+    names = manifest.select(file_selection(card, layers)).files
+    # Users do edit the config of a hub model, which is fine if they do so on every rank.
+    files = [folder / name for name in names if card.digest or is_weight_file(name)]
+    await integrity.hash_files(lookup.checksums, files, on_progress)
+
+    def repair() -> None:
+        damaged = integrity.find_damaged(lookup.checksums, folder, manifest, files)
+        if folder in lookup.own_folders(stored_name(card)) and read_manifest(folder):
+            integrity.discard_damaged(damaged)
+            integrity.fill_checksums(lookup.checksums, folder, manifest, save=True)
+        elif damaged:
+            hint = f"delete {quote_path(damaged[0].resolve())} and place the model again"
+            raise BadDataError(f"{damaged[0]} does not match its checksum", hint, details=PERMANENT)
+
+    await trio.to_thread.run_sync(repair)
+
+
+async def _hash_originals(lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None]) -> bool:
+    """Hash the possible originals of a pinned model until one matches, and return whether one did."""
+    for path, files in (await trio.to_thread.run_sync(lookup.pinned.candidates, card)).items():
+        with suppress(PermissionError):
+            await integrity.hash_files(lookup.checksums, files.values(), on_progress)
+        if await trio.to_thread.run_sync(lookup.pinned.find_original, card):
+            return True
+        _LOG.warning("not using %s: it differs from the model that was placed", path)
+    return False
+
+
+def hashing_error(message: str) -> UnavailableError:
+    """Build the error that asks a client to repeat its request while a model is hashed."""
+    return UnavailableError(message, "run the command again; hashing continues in the background", code="hashing")

@@ -1,0 +1,123 @@
+"""The hub as a source of model cards and files. Requests run in a subprocess, so that a hung one can be killed."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import cast
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, NotFoundError, UnavailableError
+from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.models.gguf_header import Header
+from exo_cli.engine.core.models.hub_names import parse_hub_name
+from exo_cli.engine.store import inventory
+from exo_cli.engine.store.files import missing_files
+from exo_cli.engine.store.hub import client
+from exo_cli.engine.store.locations import choose_download_folder
+from exo_cli.engine.store.lookup import ModelLookup, file_selection
+
+OFFLINE_VARIABLES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
+
+
+class HubSource:
+    """Looks up, searches and downloads hub models. Offline, each request raises UnavailableError."""
+
+    def __init__(self, lookup: ModelLookup, environment: Mapping[str, str]) -> None:
+        self._lookup, self._environment = lookup, environment
+        self._commits = set[str | None]()
+        self._last_result: tuple[ModelCard, list[Header]] | None = None
+
+    @property
+    def is_offline(self) -> bool:
+        return self._offline_variable() is not None
+
+    def has_supplied(self, card: ModelCard) -> bool:
+        """Return whether this node has looked up the card's commit on the hub."""
+        return card.commit in self._commits
+
+    async def read_card(self, name: str) -> ModelCard:
+        card, _ = await self._look_up(name, name)
+        return card
+
+    async def read_gguf_headers(self, card: ModelCard) -> list[Header]:
+        if self._last_result and self._last_result[0] == card:
+            return self._last_result[1]
+        _, headers = await self._look_up(card.model_id, f"{card.model_id.partition('@')[0]}@{card.commit}")
+        return headers
+
+    async def _look_up(self, name: str, reference: str) -> tuple[ModelCard, list[Header]]:
+        self._require_online(name)
+        metadata = await client.call_hub("config", reference, self._environment, "--gguf")
+        card, headers = await trio.to_thread.run_sync(inventory.card_from_hub_metadata, metadata, name)
+        self._last_result = card, headers
+        self._commits.add(card.commit)
+        return card, headers
+
+    async def search(self, query: str) -> list[Mapping[str, object]]:
+        """Search the hub for MLX models. Each result has `repository`, `bytes`, `downloads` and `gated`.
+
+        Raises:
+            ExoError: the node is offline or the request failed.
+        """
+        if variable := self._offline_variable():
+            raise UnavailableError("offline", f"unset {variable}", details=PERMANENT)
+        result = await client.call_hub("search", query, self._environment)
+        models = cast("list[Mapping[str, object]]", result["models"])
+        return [candidate for candidate in models if not validate_model_name(str(candidate["repository"]))]
+
+    async def download(self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None) -> None:
+        """Download the files needed for `layers`, resuming any partial download."""
+        name = self._lookup.expand_name(card.model_id)
+        import_hint = f"exo models import PATH {name}  # on this machine too"
+        if card.commit is None and "/" not in name:
+            raise NotFoundError(f"{name} is a local model of another machine", import_hint, details=PERMANENT)
+        self._require_online(card.model_id)
+        folder = self._lookup.download_folder(card)
+        copies = self._find_other_copies(card, name, folder)
+        if card.commit:
+            name = f"{name.partition('@')[0]}@{card.commit}"
+        arguments: list[str | Path] = [file_selection(card, layers).argument, folder, *copies]
+        try:
+            await client.call_hub(
+                "files", name, self._environment, *arguments, on_progress=client.monotonic_progress(on_progress)
+            )
+        except (AuthError, NotFoundError) as error:
+            if card.commit:
+                raise
+            # Converted and imported models have no commit, but may be named like a repository.
+            message = f"{name} is a local model of another machine; tried the hub: {error.message}"
+            raise type(error)(message, import_hint, *error.hints, details=error.details) from None
+        if not await trio.to_thread.run_sync(self._lookup.find, card, layers):
+            # Possible only for a card without a commit, built from another program's copy.
+            message = f"the hub's weights for {card.model_id} differ from the copy that was placed"
+            raise BadDataError(message, "copy the directory to each machine and place its path", details=PERMANENT)
+
+    def _find_other_copies(self, card: ModelCard, name: str, folder: Path) -> list[Path]:
+        """Return the directories besides `folder` that may already hold some of a model's files."""
+        copies = list(self._lookup.find_folders(card.model_id, card.commit))
+        if card.source == "gguf":  # Another tag, or none, may have selected the same files.
+            repository = parse_hub_name(name).repository
+            copies += self._lookup.find_folders(repository, card.commit)
+            copies += folder.parent.glob(f"{repository.replace('/', '--')}--*")
+        return [copy for copy in copies if copy != folder]
+
+    def _offline_variable(self) -> str | None:
+        return next((variable for variable in OFFLINE_VARIABLES if is_truthy(self._environment.get(variable))), None)
+
+    def _require_online(self, name: str) -> None:
+        if (variable := self._offline_variable()) is None:
+            return
+        folder = choose_download_folder(self._lookup.locations, self._lookup.expand_name(name), 0)
+        missing = ", ".join(missing_files(folder)[:3])
+        reason = (
+            f"{folder} is missing {missing}"
+            if folder.is_dir()
+            else f"{name} is not in {self._lookup.format_search_paths()}"
+        )
+        raise UnavailableError(f"offline, and {reason}", f"unset {variable}", details=PERMANENT)
+
+
+def is_truthy(value: str | None) -> bool:
+    """Parse an environment variable as the hub's own libraries do."""
+    return (value or "").strip().lower() in ("1", "true", "yes", "on")

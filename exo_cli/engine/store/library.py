@@ -1,0 +1,109 @@
+"""List, verify, name and delete the models on this machine, as `exo models` does."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from exo_cli.engine.core.errors import PERMANENT, ConflictError, UsageError
+from exo_cli.engine.store import inventory
+from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
+from exo_cli.engine.store.conversions import ConversionCache, conversion_names
+from exo_cli.engine.store.inventory import StoredModel, Verification
+from exo_cli.engine.store.locations import choose_download_folder, find_gguf_file, load_path, writable_folders
+from exo_cli.engine.store.lookup import ModelLookup, is_path
+
+
+class ModelLibrary(ModelLookup):
+    """Manages the local models. Its methods block on disk I/O."""
+
+    def __init__(self, models: Path, environment: Mapping[str, str], conversions: Path | None = None) -> None:
+        """`conversions` is the directory where runners cache converted GGUF files."""
+        super().__init__(models, environment)
+        self.conversions = ConversionCache(conversions)
+
+    def models(self, name: str | None = None) -> list[StoredModel]:
+        """List the local copies of a model in order of precedence, or all models if `name` is None."""
+        requested, name = name, name and self.resolve_preset(name)
+        # Inspect only paths from presets, which were validated as models; callers must not probe arbitrary paths.
+        if name and name != requested and is_path(name):
+            return [inventory.inspect_path(Path(name))] if Path(name).exists() else []
+        stored = list(inventory.scan_models(self.locations))
+        if name is None:
+            return stored
+        if by_path := [model for model in stored if str(model.folder) == name]:
+            return by_path[:1]
+        paths = {find_gguf_file(self.locations, name), *self.find_folders(name)}
+        matches = [model for model in stored if model.folder in paths]
+        if not any(model.is_complete for model in matches):
+            paths.update(self.pinned.list_replicas(name).values())
+            matches = [model for model in stored if model.folder in paths]
+        matches.sort(key=lambda model: model.name != name)  # Ollama's tags share blobs
+        return sorted(matches, key=inventory.precedence_key)
+
+    def names(self) -> set[str]:
+        return {
+            *load_catalog(),
+            *self.presets.names(),
+            *(name for location in self.locations for name, _ in location.models()),
+        }
+
+    def verify(self, name: str, on_progress: Callable[[int, int], None]) -> Verification:
+        """Verify the checksums of a local model, calling `on_progress(read_bytes, total_bytes)`.
+
+        Raises:
+            NotFoundError: the model is not on this machine.
+        """
+        if not (copies := self.models(name)):
+            raise inventory.not_stored_error(name)
+        return inventory.verify_checksums(copies[0], on_progress)
+
+    def new_folder(self, name: str, needed_bytes: int) -> Path:
+        """Return the directory for a newly imported or converted model. Raises as `check_name_available`."""
+        self.check_name_available(name)
+        return choose_download_folder(self.locations, name, needed_bytes)
+
+    def check_name_available(self, name: str) -> None:
+        """Check that `name` can be given to a new model or preset.
+
+        Raises:
+            UsageError: the name is invalid or is a catalog short name.
+            ConflictError: the name is taken.
+        """
+        self.check_name(name)
+        if ":" in name:
+            raise UsageError(f"{name!a} has a tag, which only hub models can have", details=PERMANENT)
+        if preset := self.presets.get(name):
+            raise ConflictError(f"{name} is a preset for {preset.model}", f"exo models rm {name}", details=PERMANENT)
+        if (repository := resolve_short_name(name)) != name:
+            raise UsageError(f"{name} is the short name of {repository}", "exo models search", details=PERMANENT)
+        if existing := find_gguf_file(self.locations, name) or next(self.find_folders(name), None):
+            raise ConflictError(f"{name} already exists in {existing}", f"exo models rm {name}", details=PERMANENT)
+
+    def is_download(self, name: str) -> bool:
+        """Return whether `remove` would delete something, and only files that the hub can supply again."""
+        self.check_name(name)
+        name = self.expand_name(name)
+        folders = [folder for folder in writable_folders(self.locations, name) if folder.exists()]
+        return bool(folders) and all(inventory.is_hub_download(folder, name) for folder in folders)
+
+    def remove(self, name: str) -> list[Path]:
+        """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.
+
+        A GGUF model is deleted with its cached conversion. `name` may also be that of a conversion.
+
+        Raises:
+            NotFoundError: the model is in no writable location.
+            ConflictError: the model is being downloaded.
+        """
+        if deleted := self.conversions.remove(name):
+            return deleted
+        self.check_name(name)
+        writable = [location for location in self.locations if location.is_writable]
+        paths = map(load_path, writable_folders(writable, self.expand_name(name)))
+        cached = conversion_names(
+            find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, paths), None)
+        )
+        if deleted := inventory.remove_model(self.locations, self.expand_name(name)):
+            return deleted + [folder for conversion in cached for folder in self.conversions.remove(conversion)]
+        if replicas := self.pinned.list_replicas(name):
+            return [folder for replica in replicas for folder in self.remove(replica)]
+        raise inventory.not_stored_error(name, self.models(name))

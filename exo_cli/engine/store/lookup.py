@@ -1,0 +1,204 @@
+"""Find the files of models on this machine, by name or by card.
+
+A name is a catalog short name, a hub `org/name[:TAG][@revision]` or URL, a preset, the name of a GGUF file in a search
+path, or an absolute or ./relative path to an mlx-lm directory or GGUF file.
+"""
+
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import PERMANENT, ExoError, NotFoundError, UsageError
+from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.models.hub_names import normalize_hub_name
+from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges
+from exo_cli.engine.store import integrity, inventory
+from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name, suggest_model_names
+from exo_cli.engine.store.checksums import ChecksumCache
+from exo_cli.engine.store.diagnosis import MODEL_NAME_HINT, diagnose_folder
+from exo_cli.engine.store.files import missing_files
+from exo_cli.engine.store.locations import (
+    choose_download_folder,
+    find_gguf_file,
+    find_model_folders,
+    load_path,
+    model_locations,
+    read_commit,
+    writable_folders,
+)
+from exo_cli.engine.store.manifest import (
+    Manifest,
+    count_downloaded_bytes,
+    read_manifest,
+    runnable_layers,
+    total_weight_bytes,
+)
+from exo_cli.engine.store.pinned import PinnedModels, stored_name
+from exo_cli.engine.store.presets import PresetStore
+from exo_cli.engine.system.files import quote_path
+
+_MAX_PATH_LENGTH = 4096
+
+
+class ModelLookup:
+    """Resolves names and cards to local paths. It changes no model, and its methods block on disk I/O."""
+
+    def __init__(self, models: Path, environment: Mapping[str, str]) -> None:
+        """Search `models` and the directories that `environment` names. Raises UsageError if one is relative."""
+        self.locations = model_locations(models, environment)
+        self.presets = PresetStore.in_model_directory(models)
+        self.checksums = ChecksumCache(models / ".checksums")
+        self.pinned = PinnedModels(self.locations, self.checksums)
+
+    # Names
+
+    def resolve_preset(self, name: str) -> str:
+        """Return the model of the preset called `name`, else `name` with any hub URL or tag normalized."""
+        preset = self.presets.get(name)
+        return preset.model if preset else normalize_hub_name(name)
+
+    def expand_name(self, name: str) -> str:
+        """Expand a short name, unless a local model had that name before the catalog did."""
+        expanded = resolve_short_name(name)
+        flat = [location for location in self.locations if location.layout == "flat"]
+        return name if expanded != name and "/" not in name and any(find_model_folders(flat, name)) else expanded
+
+    def check_name(self, name: str) -> None:
+        """Raise UsageError for an invalid model name. Valid names cannot traverse out of a directory."""
+        if is_path(name):
+            hint = f"exo models import {quote_path(name)}"
+            raise UsageError(f"{name!a} is a path, not a model name", "exo models", hint, details=PERMANENT)
+        if error := validate_model_name(name):
+            suggestions = suggest_model_names(name, load_catalog())[:1]
+            hint = f"exo place {name}/" if name in {".", ".."} else MODEL_NAME_HINT
+            raise UsageError(
+                error, *[f"exo place {candidate}" for candidate in suggestions] or [hint], details=PERMANENT
+            )
+
+    def stored_card(self, name: str) -> ModelCard | None:
+        """Return the card of the model that this machine stores as `name`, if any."""
+        if name in self.pinned.list_replicas(name):
+            return self.pinned.replica_card(name)
+        if file := find_gguf_file(self.locations, name):
+            return inventory.card_from_gguf_file(file, name)
+        return self._local_card(self.expand_name(name))
+
+    def _local_card(self, name: str) -> ModelCard | None:
+        """Build a card from a complete local copy, else from a partial one whose layers can be placed offline."""
+        paths = list(self.find_folders(name))
+        complete = (folder for folder in paths if not missing_files(folder))
+        folder = next(complete, None) or next(filter(runnable_layers, paths), None)
+        return inventory.card_from_folder(folder, name, "hub") if folder else None
+
+    def diagnose_copy(self, name: str) -> ExoError | None:
+        """Explain why a model that was copied into a models directory by hand is unusable."""
+        flat = [location for location in self.locations if location.layout == "flat"]
+        copies = (folder for folder in find_model_folders(flat, name) if not read_manifest(folder))
+        return next((diagnose_folder(folder) for folder in copies if any(folder.glob("[!.]*"))), None)
+
+    # Cards
+
+    def find(self, card: ModelCard, layers: range | None = None) -> Path | None:
+        """Return the path with all files needed for `layers` (default: all), or None."""
+        if card.digest:
+            return self.pinned.find(card, file_selection(card, layers))
+        if is_hub_model(card):
+            paths, selection = self.find_folders(card.model_id, card.commit), file_selection(card, layers)
+            complete = (folder for folder in paths if not missing_files(folder, selection))
+            return next((load_path(folder) for folder in complete if _folder_matches_card(folder, card)), None)
+        path = Path(card.path) if card.path else None
+        if card.source == "gguf":
+            # The card may come from a node that has the same file at a different path.
+            files = (path if path and path.is_absolute() else None, find_gguf_file(self.locations, card.model_id))
+            return next((file for file in files if file and inventory.gguf_matches_card(file, card)), None)
+        return None if path is None or not path.is_absolute() or missing_files(path) else path
+
+    def model_path(self, card: ModelCard, layers: range | None = None) -> Path:
+        """Return the directory or GGUF file that a runner loads.
+
+        Raises:
+            NotFoundError: required files are missing.
+        """
+        if path := self.find(card, layers):
+            return path
+        if is_hub_model(card):
+            location, hint = self.format_search_paths(), f"exo place {card.model_id}  # downloads it"
+        else:
+            location, hint = str(card.path), "copy it to the same path on each machine that runs a shard"
+            if card.source == "gguf":
+                hint += f", or run there: exo models import FILE {card.model_id}"
+        raise NotFoundError(f"{card.model_id} is not in {location}", hint, details=PERMANENT)
+
+    def local_layers(self, card: ModelCard) -> LayerRanges | None:
+        """Return the runnable layers of a partial download, or None for a complete model."""
+        if card.digest:
+            return None if self.find(card) else self.pinned.replica_layers(card)
+        return runnable_layers(self.download_folder(card)) if is_hub_model(card) and self.find(card) is None else None
+
+    def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
+        """Return the downloaded and total bytes of the files needed for `layers`."""
+        complete = self.find(card, layers)
+        folder = complete or (self.download_folder(card) if card.revision else None)
+        if folder and (manifest := read_manifest(folder)) and manifest.commit == card.revision:
+            required = manifest.select(file_selection(card, layers))
+            return count_downloaded_bytes(folder, required), required.total_bytes
+        return (card.storage_bytes, card.storage_bytes) if complete else (0, 0)
+
+    def describe_copy(self, card: ModelCard, layers: range | None) -> tuple[Path, Manifest] | None:
+        """Return the directory that `layers` are loaded from or downloaded to, and its manifest."""
+        if card.digest:
+            folder, manifest = self.pinned.replica(card)
+        elif (path := self.find(card, layers)) and path.is_dir():
+            return path, integrity.describe_folder(path, card.model_id, card.commit or "")
+        else:
+            manifest = read_manifest(folder := path.parent if path else self.download_folder(card))
+        return (folder, manifest) if manifest and manifest.commit == card.revision else None
+
+    # Directories
+
+    def find_folders(self, name: str, commit: str | None = None) -> Iterator[Path]:
+        self.check_name(name)
+        return find_model_folders(self.locations, self.expand_name(name), commit)
+
+    def own_folders(self, name: str) -> list[Path]:
+        """Return the directories that exo may have downloaded a model to."""
+        folders = writable_folders(self.locations, self.expand_name(name))
+        return [folder for folder in folders if not folder.is_symlink()]
+
+    def complete_folder(self, name: str, commit: str) -> Path | None:
+        """Return a directory in any location that has all files of a hub commit."""
+        folders = self.find_folders(name, commit)
+        return next((folder for folder in folders if read_commit(folder) == commit and not missing_files(folder)), None)
+
+    def download_folder(self, card: ModelCard) -> Path:
+        return choose_download_folder(self.locations, self.expand_name(stored_name(card)), card.storage_bytes)
+
+    def format_search_paths(self) -> str:
+        return ", ".join(
+            str(location.root)
+            for location in self.locations
+            if location.is_writable or os.access(location.root, os.R_OK)
+        )
+
+
+def is_hub_model(card: ModelCard) -> bool:
+    """Return whether a model is stored under its name and can be downloaded. Only hub GGUF models have a commit."""
+    return card.source == "hub" or (card.source == "gguf" and card.commit is not None)
+
+
+def file_selection(card: ModelCard, layers: range | None = None) -> FileSelection:
+    """Return the selection of files needed to run `layers` of a model (default: all)."""
+    return FileSelection(layers, code=bool(card.own_code))
+
+
+def is_path(name: str) -> bool:
+    """Return whether a model is given by an absolute or ./relative path."""
+    return name.startswith(("/", "./")) and name.isprintable() and len(name) <= _MAX_PATH_LENGTH
+
+
+def _folder_matches_card(folder: Path, card: ModelCard) -> bool:
+    """Return whether a directory has the card's commit, comparing weight sizes if either commit is unknown."""
+    if card.commit and (commit := read_commit(folder)):
+        return commit == card.commit
+    return card.source != "gguf" and total_weight_bytes(folder) == card.storage_bytes
