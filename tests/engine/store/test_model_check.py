@@ -108,7 +108,7 @@ async def test_pass_is_remembered_until_a_file_changes(tmp_path, jobs):
 
 
 async def test_pass_expires_when_a_file_is_replaced_by_one_of_equal_size_and_mtime(tmp_path, jobs):
-    folder = write_model(tmp_path / "m")
+    folder = write_stub_model(tmp_path / "m")
     await check(make_store(tmp_path), folder)
     shutil.copy2(folder / "config.json", tmp_path / "copy")
     (tmp_path / "copy").replace(folder / "config.json")
