@@ -17,8 +17,10 @@ from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import LimitCache, Memory, Step
 from exo_cli.engine.store.inventory import card_from_folder
+from tests.engine.inference import prefix_worker
 from tests.engine.inference.mlx.test_checkpoints import FIRST, SECOND_TURN, Server, chat, write_model
-from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.inference.rank_groups import RunnerGroup, compute_sharded_logits
+from tests.engine.inference.tensor_splits import write_wide_model
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import CONFIGS, VARIANTS
@@ -108,6 +110,21 @@ def test_new_process_continues_a_conversation(tmp_path, name):
     server.assert_matches_cold_run(request, params)
 
 
+@pytest.mark.usefixtures("small_blocks")
+def test_equal_blocks_after_different_beginnings_restore_their_own_values(tmp_path):
+    start = partial(Server, write_model(tmp_path / "m", "llama"), disk=tmp_path / "p")
+    first, second = (
+        FIRST.model_copy(update={"raw": True, "prompt_token_ids": (beginning,) * 16 + tuple(range(40, 80))})
+        for beginning in (7, 8)
+    )
+    server = start()
+    assert [server.run(params).cached_tokens for params in (first, second)] == [0, 0]
+    server = start()
+    request = server.run(second)
+    assert request.cached_tokens == len(request.prompt) - 1
+    server.assert_matches_cold_run(request, second)
+
+
 DAMAGE = {
     "truncated": lambda data, _: data[: len(data) // 2],
     "empty": lambda *_: b"",
@@ -185,6 +202,16 @@ def test_pipeline_restores_what_all_ranks_hold(tmp_path):
     for file in tmp_path.glob("b/*/block-256-*"):
         file.write_bytes(file.read_bytes()[:-1])
     assert 0 < cluster.run_once("ab", LONG_NEXT, borders=(0, 1, 6)) < 256
+
+
+@pytest.mark.long
+def test_tensor_ranks_on_one_disk_restore_only_their_own_heads(tmp_path):
+    """With equal shares, another rank's values have the right shape."""
+    folder = write_wide_model(tmp_path / "m", "llama", 4, quantized=False)
+    runs = compute_sharded_logits(2, [folder], "tensor", prefix_worker.__name__, env=blas_environment(tmp_path, 1))
+    n_restored, (cold, *others) = zip(*(runs[name] for name in prefix_worker.RUNS), strict=True)
+    assert n_restored == (0, len(prefix_worker.PROMPT) - 1) * 2
+    assert others == [pytest.approx(cold, abs=5e-6)] * 3
 
 
 @pytest.mark.accept
