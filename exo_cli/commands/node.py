@@ -320,7 +320,9 @@ def check_node_options(options: NodeOptions) -> None:
     from exo_cli.engine.net.addresses import DEFAULT_BASE_PORTS, parse_address_option, parse_advertised_address
     from exo_cli.engine.net.faults import parse_chaos_spec
     from exo_cli.engine.system.engine_plugins import validate_engine
+    from exo_cli.engine.system.graph_options import read_graph_options
 
+    read_graph_options()  # Otherwise an invalid value would fail only when a runner loads a model.
     if options.listen is not None:
         parse_address_option(options.listen, "--listen")
     if options.advertise is not None:

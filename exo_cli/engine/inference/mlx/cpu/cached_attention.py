@@ -55,6 +55,11 @@ class _CachedAttention(AttentionOperation):
         self._window, self._is_shared = window, is_shared
         self._buffers: Buffers | None = None
 
+    def describe(self) -> str:
+        window = "" if self._window == _NO_WINDOW else f" window={self._window}"
+        softcap = f" softcap={self.kind.softcap:g}" if self.kind.softcap else ""
+        return f"CachedAttention scale={self.kind.scale:g}{window}{softcap}"
+
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         (queries, keys, values, *sinks), bounds = inputs, outputs[2]
         self._key_shape, self._value_width, self._buffers = keys.shape, values.shape[3], None

@@ -72,6 +72,13 @@ class WeightMatrix:
         """The addresses of each tensor."""
         return [range(array.ctypes.data, array.ctypes.data + array.nbytes) for array in self._arrays]
 
+    def describe(self) -> str:
+        """Return the shape, the weight format and the layout, for a dump of a program."""
+        experts = f"{self.experts}x" if self.experts > 1 else ""
+        weights = f"{self._format.bits}-bit {self._format.mode}" if self._format.bits else self._format.dtype
+        layout = f"panels, {self.input_format.dtype} input" if self.is_interleaved else "rows"
+        return f"{experts}{self.rows}x{self.columns} ({weights}, {layout})"
+
     def interleave(self, module: Any) -> None:
         """Interleave the weights in place, if they suit the panel kernel. No other module may share their memory."""
         isa = dot_products.host_instruction_set()

@@ -32,6 +32,10 @@ class Operation:
     is_collective = False
     """Whether other ranks take part, so that the operation must keep its order and cannot be dropped."""
 
+    def describe(self) -> str:
+        """Return the operation's name and settings, for a dump of a program."""
+        return type(self).__name__.lstrip("_")
+
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         """Return the steps that fill the contiguous `outputs`. The contents of all buffers are still undefined.
 
@@ -74,7 +78,10 @@ def apply(
     if cache is not None:
         operation.bind(cache)
     for step in steps:
-        step() if callable(step) else pool.run(step)
+        if callable(step):
+            step()
+        else:
+            pool.run(step)
     operation.finish()
     return [from_numpy(result, dtype) for result, (_, dtype) in zip(results, outputs, strict=True)]
 

@@ -65,8 +65,15 @@ def compile_interleave(layout: Interleaving) -> CompiledKernel:
 class InputFormat(NamedTuple):
     """How a kernel reads activations: as float32, as bfloat16, or as int8 in blocks.
 
-    An int8 block starts with its scale, its dequantized sum, which multiplies the weight bias, and its integer sum
-    times -FP4_ZERO_POINT. The values follow in the order in which the weights are unpacked.
+    An int8 block has these 32-bit words:
+
+        SCALE_WORD     float32   The largest magnitude in the block, divided by 127.
+        SUM_WORD       float32   The sum of the dequantized values, which multiplies the weights' bias.
+        OFFSET_WORD    int32     The sum of the integers times -FP4_ZERO_POINT, with which an FP4 dot product starts.
+        the others     4 x int8  Word i of a run has its columns i, i + 8, i + 16 and i + 24, which is the order in
+                                 which shifts unpack the weights.
+
+    A float32 or bfloat16 block has no header, and keeps the order of the columns.
     """
 
     dtype: str = "float32"
@@ -100,11 +107,23 @@ def select_interleaving(weight_format: WeightFormat, input_format: InputFormat, 
     return Interleaving(1, 1, 4 if input_format.dtype == "bfloat16" else item_bytes)
 
 
+def _list_unpacking_order(columns: int) -> list[int]:
+    """Return the column of each byte of an int8 block: every run [4 octets, 8] is transposed to [8, 4 octets]."""
+    order = []
+    for run_start in range(0, columns, RUN_COLUMNS):
+        for index in range(8):
+            order += [run_start + 8 * octet + index for octet in range(4)]
+    return order
+
+
 @cache
 def compile_convert(input_format: InputFormat) -> CompiledKernel:
-    """Compile a kernel that rounds activations. It takes float32 x, the output and the number of values."""
+    """Compile a kernel that rounds activations. It takes float32 x, the output and the number of values.
+
+    The output is a sequence of blocks, as `InputFormat` describes them.
+    """
     columns = input_format.block_columns
-    order = [run + 8 * octet + i for run in range(0, columns, RUN_COLUMNS) for i in range(8) for octet in range(4)]
+    order = _list_unpacking_order(columns)
 
     @jit(2, 1)
     def kernel(emitter: Emitter) -> None:
@@ -113,7 +132,9 @@ def compile_convert(input_format: InputFormat) -> CompiledKernel:
             values, block = (x + index * columns).load(columns), out + index * input_format.block_words
             if input_format.dtype == "bfloat16":
                 bits = values.view(INT, columns)
-                block.store(((bits + 0x7FFF + (bits >> 16 & 1)) >> 16).convert("trunc", SHORT))  # Ties go to even.
+                is_odd = bits >> 16 & 1
+                upper_half = (bits + 0x7FFF + is_odd) >> 16  # Rounds to the nearest, and ties to even.
+                block.store(upper_half.convert("trunc", SHORT))
             else:
                 scale = values.math("fabs").reduce(Value.at_least).at_least(1e-30) * (1 / 127)
                 rounded = (values * (scale.like(1.0) / scale)).math("rint")

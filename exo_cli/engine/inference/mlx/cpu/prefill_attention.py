@@ -49,24 +49,41 @@ def compile_prefill_attention(kind: AttentionKind) -> CompiledKernel:
 
 
 class _PrefillEmitter:
-    """Emits the kernel. A tile is two registers of queries; a word is one float32 or two int16."""
+    """Emits the kernel. A tile is two registers of queries; a word is one float32 or two int16.
+
+    A task packs its operands into the thread's scratch buffer. Each array is row-major and starts on a cache line:
+
+        queries  [tile, word, lane]        A lane is a query, and a word has adjacent features.
+        sums     [tile, feature, lane]     The weighted values so far, in float32.
+        keys     [key, word]               One block of `_KEY_BLOCK` keys.
+        values   [vector, word, feature]   The same block. A vector is `_row_lanes` features; a word has adjacent keys.
+        scores   [key, lane]               One tile against the block, in float32. The weights replace them in place,
+                                           as [word, lane], where a word has adjacent keys.
+        bias     [key, lane]               The additive mask of those scores.
+
+    The others have one entry per key of the block (scales), or per query (scale, highest score, sum of weights, and the
+    range of visible keys). A `tile` argument is the index of its first query, and `low` is an index in the block.
+    """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
         self._emitter, self._kind = emitter, kind
         self._row, self._kv_head, self._first_query, self._count = emitter.integers
         self._operands = AttentionOperands(emitter, kind, self._row, self._kv_head)
-        self._lanes, self._row_lanes = 2 * vector_lanes(), vector_lanes(*kind[1:4])
+        self._lanes, self._row_lanes = (
+            2 * vector_lanes(),
+            vector_lanes(kind.key_width, kind.rope_width, kind.value_width),
+        )
         self._is_int16 = kind.kv_dtype == "float16" and "avx2" in host_features() and self._row_lanes > 1
-        self._per_word = 1 + self._is_int16
+        self._per_word = 2 if self._is_int16 else 1
         self._key_words = kind.query_width // self._per_word
         self._key_tile = self._lanes // 4  # Accumulators that fill half of the registers.
         self._value_tile = math.gcd(self._key_tile, self._row_lanes)
         self._free = emitter.scratch
-        self._queries = self._allocate(MAX_TASK_QUERIES * self._key_words)  # [tile, word, lane]
-        self._sums = self._allocate(MAX_TASK_QUERIES * kind.value_width)  # [tile, feature, lane]
-        self._keys = self._allocate(_KEY_BLOCK * self._key_words)  # [key, word]
-        self._values = self._allocate(_KEY_BLOCK * kind.value_width)  # [vector of features, word, feature]
-        self._scores = self._allocate(_KEY_BLOCK * self._lanes)  # [key, lane], then the weights as [word, lane]
+        self._queries = self._allocate(MAX_TASK_QUERIES * self._key_words)
+        self._sums = self._allocate(MAX_TASK_QUERIES * kind.value_width)
+        self._keys = self._allocate(_KEY_BLOCK * self._key_words)
+        self._values = self._allocate(_KEY_BLOCK * kind.value_width)
+        self._scores = self._allocate(_KEY_BLOCK * self._lanes)
         self._bias = self._allocate(_KEY_BLOCK * self._lanes)
         self._key_scales, self._value_scales = self._allocate(_KEY_BLOCK), self._allocate(_KEY_BLOCK)
         self._query_scales, self._highest, self._totals = (self._allocate(MAX_TASK_QUERIES) for _ in range(3))
@@ -82,7 +99,7 @@ class _PrefillEmitter:
                 tile_first = (self._firsts + tile).load(lanes).reduce(Value.at_most).convert("sext", LONG)
                 tile_end = (self._ends + tile).load(lanes).reduce(Value.at_least).convert("sext", LONG)
                 low = (tile_first - start).at_least(0) & -self._key_tile
-                count = ((tile_end - start).at_most(_KEY_BLOCK) - low + (self._key_tile - 1)) & -self._key_tile
+                count = self._round_up_keys((tile_end - start).at_most(_KEY_BLOCK) - low)
                 with emitter.when(count.like(0).less_than(count)):
                     if self._kind.has_bias:
                         self._load_bias(tile, start + low, count, end)
@@ -93,6 +110,10 @@ class _PrefillEmitter:
     def _allocate(self, words: int) -> Pointer:
         pointer, self._free = self._free, self._free + (words + -words % 16)
         return pointer
+
+    def _round_up_keys(self, count: Value) -> Value:
+        """Round up to a multiple of the keys that are multiplied together, which is a power of two."""
+        return (count + (self._key_tile - 1)) & -self._key_tile
 
     def _locate(self, query: Value) -> tuple[Value, Value]:
         """Return the head and position of one of the task's queries. The last one also fills the last tile."""
@@ -148,7 +169,7 @@ class _PrefillEmitter:
     def _load_block(self, start: Value, end: Value) -> None:
         """Pack the keys and values from `start`. The last one also fills the last tile."""
         emitter, lanes, width = self._emitter, self._row_lanes, self._kind.value_width
-        count = ((end - start).at_most(_KEY_BLOCK) + (self._key_tile - 1)) & -self._key_tile
+        count = self._round_up_keys((end - start).at_most(_KEY_BLOCK))
         with emitter.loop(count) as key:
             index = (start + key).at_most(end - 1)
             parts = [(rows[0], offset, size) for rows, offset, size in self._operands.key_parts([index])]
@@ -178,12 +199,16 @@ class _PrefillEmitter:
                 (self._bias + key * self._lanes + lane).store((source + (start + key).at_most(end - 1)).load())
 
     def _compute_scores(self, tile: Value, start: Value, low: Value, count: Value) -> Value:
-        """Store a tile's scores for `count` keys of the block from `low`, and return each query's highest so far."""
+        """Store a tile's scores for `count` keys of the block from `low`, and return each query's highest so far.
+
+        The block begins at key `start` of the cache. Row 0 of the scores [key, lane] belongs to key `start + low`.
+        """
         emitter, lanes, words = self._emitter, self._lanes, self._key_words
         highest = Variable((self._highest + tile).load(lanes))
         with emitter.loop(count, self._key_tile) as key:
             rows = [self._keys + (low + key) * words + index * words for index in range(self._key_tile)]
-            for index, product in enumerate(self._multiply(self._queries + tile * words, rows, 1, words)):
+            products = self._multiply(self._queries + tile * words, rows, stride=1, depth=words)
+            for index, product in enumerate(products):
                 (self._scores + (key + index) * lanes).store(product)
         firsts, ends, query_scales = (
             (each + tile).load(lanes) for each in (self._firsts, self._ends, self._query_scales)
@@ -193,8 +218,10 @@ class _PrefillEmitter:
             score = self._kind.cap(score)
             if self._kind.has_bias:
                 score += (self._bias + key * lanes).load(lanes) * LOG2_E
-            position, masked = firsts.like((start + low + key).convert("trunc", INT)), score.like(2 * MASKED_SCORE)
-            score = masked.replace(position.less_than(ends), score).replace(position.less_than(firsts), masked)
+            position = firsts.like((start + low + key).convert("trunc", INT))
+            masked = score.like(2 * MASKED_SCORE)
+            score = masked.replace(position.less_than(ends), score)  # Mask the keys after each query's range,
+            score = score.replace(position.less_than(firsts), masked)  # and those before it.
             (self._scores + key * lanes).store(score)
             highest.value = highest.value.at_least(score)
         return highest.value
@@ -223,6 +250,7 @@ class _PrefillEmitter:
         return correction, scale
 
     def _accumulate_values(self, tile: Value, low: Value, count: Value, correction: Value, scale: Value) -> None:
+        """Update a tile's sums to `sums * correction + weights @ values * scale` (online softmax)."""
         emitter, lanes, row_lanes, width = self._emitter, self._lanes, self._row_lanes, self._kind.value_width
         with emitter.loop(width, row_lanes) as column, emitter.loop(row_lanes, self._value_tile) as feature:
             values = self._values + (column * _KEY_BLOCK + low * row_lanes) // self._per_word + feature

@@ -115,4 +115,4 @@ def test_a_router_selects_valid_experts_whatever_its_scores():
 def test_only_the_last_position_is_computed_if_the_rest_is_discarded():
     out, program = replay(lambda x: mx.softmax(x, -1)[:, -1:], X)
     np.testing.assert_allclose(out, softmax(X)[:, -1:], atol=1e-6)
-    assert {call.outputs[0].shape[1] for call in program._calls} == {1}
+    assert {call.outputs[0].shape[1] for call in program.calls} == {1}

@@ -32,6 +32,13 @@ class _Formula(NamedTuple):
     dtype: mx.Dtype
     operands: "tuple[_Formula, ...]" = ()
 
+    def describe(self) -> str:
+        if isinstance(self.name, int):
+            return f"in{self.name}"
+        if not self.operands:
+            return self.name
+        return f"{self.name}({', '.join(operand.describe() for operand in self.operands)})"
+
 
 class Elementwise(Operation):
     """Evaluates an expression of `self.inputs` into one strided output.
@@ -44,6 +51,10 @@ class Elementwise(Operation):
         self.inputs = views.list_views([value])
         self._formula, self._shape = self._strip(value), value.shape
         self._reduction, self._axis = reduction, axis
+
+    def describe(self) -> str:
+        reduction = f" reduce={self._reduction} axis={self._axis}" if self._reduction else ""
+        return f"Elementwise {self._formula.describe()}{reduction}"
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         arrays = [*inputs, *outputs]

@@ -63,7 +63,9 @@ def _select_narrowed_inputs(node: Node, prefix: tuple[int, ...]) -> list[bool]:
         return []
     if node.name == "Broadcast":
         aligned = (1,) * (len(out) - len(shapes[0])) + shapes[0]
-        return [False] if aligned[1] == 1 else [True] * (aligned == shapes[0])
+        if aligned[1] == 1:
+            return [False]
+        return [True] if aligned == shapes[0] else []
     if node.name == "Gather":
         return [False, *has_prefix[1:]] if all(has_prefix[1:]) else []
     if isinstance(node.operation, RowOperation):

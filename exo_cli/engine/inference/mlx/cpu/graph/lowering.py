@@ -31,7 +31,8 @@ class Lowering:
         for old, view in zip(graph.old_states, states, strict=True):
             if old and view:
                 self._values[old[0]] = view
-                self._overwritable |= {old[0]} if self._uses[old[0]] == 1 else set()
+                if self._uses[old[0]] == 1:
+                    self._overwritable.add(old[0])
         self._state_names = {new[0] for new in graph.new_states if new}
         for node in nodes:
             if node.outputs[0][0] not in self._values:

@@ -24,6 +24,9 @@ class Projection(Operation):
     def __init__(self, *matrices: WeightMatrix) -> None:
         self.matrices = matrices
 
+    def describe(self) -> str:
+        return f"Projection {' + '.join(matrix.describe() for matrix in self.matrices)}"
+
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         addresses = [array.ctypes.data for array in (*inputs, *outputs)]
         if len(inputs) == 1:
@@ -35,9 +38,16 @@ class _Lookup(Operation):
     def __init__(self, matrix: WeightMatrix) -> None:
         self._matrix = matrix
 
+    def describe(self) -> str:
+        return f"Lookup {self._matrix.describe()}"
+
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         indices, out = inputs[0].reshape(-1), outputs[0].reshape(-1, self._matrix.columns)
-        return [lambda: out.__setitem__(..., self._matrix.dequantize_rows(indices))]
+
+        def look_up() -> None:
+            out[...] = self._matrix.dequantize_rows(indices)
+
+        return [look_up]
 
 
 def record_matmul(module: Any, x: mx.array, indices: mx.array | None = None) -> mx.array:

@@ -33,7 +33,8 @@ class Arena:
     def reserve(self, size_bytes: int) -> Array:
         if size_bytes > self.memory.size:
             # Spare room avoids a replacement for each longer prompt, and uses no physical memory until it is written.
-            self.memory = aligned_zeros(size_bytes // 2).view(np.uint8)
+            n_floats = 2 * size_bytes // 4
+            self.memory = aligned_zeros(n_floats).view(np.uint8)
         return self.memory
 
 
@@ -51,30 +52,41 @@ class _Link(NamedTuple):
 
 
 class GraphProgram:
-    """Replays one graph."""
+    """Replays one graph.
+
+    Attributes:
+        calls: The operations, in the order in which they run. They compute `output` from `inputs`.
+        offsets: The position of each temporary within the first `arena_bytes` of `memory`.
+    """
 
     def __init__(self, graph: Graph, arena: Arena) -> None:
         """Raises CaptureError if the graph cannot be replayed."""
         lowering = Lowering(graph)
-        self._calls, self._deferred = lowering.calls, graph.deferred
-        self._state_specs = tuple(state and state[1:] for state in graph.new_states)
-        offsets, size_bytes = _assign_offsets(self._calls, lowering.inputs, lowering.output)
-        self.memory = arena.reserve(size_bytes + _ARENA_SLACK_BYTES)
-        self._memories = {buffer: self.memory[offset:] for buffer, offset in offsets.items()}
-        self._inputs = [self._resolve(view, ()) for view in lowering.inputs]
-        self._output, self._dtype = self._resolve(lowering.output, ()), lowering.output.dtype
+        self.calls, self._deferred = lowering.calls, graph.deferred
+        self.inputs, self.output = lowering.inputs, lowering.output
+        self._state_specs = tuple(None if state is None else state[1:] for state in graph.new_states)
+        self.offsets, self.arena_bytes = _assign_offsets(self.calls, self.inputs, self.output)
+        self.memory = arena.reserve(self.arena_bytes + _ARENA_SLACK_BYTES)
+        self._memories = {buffer: self.memory[offset:] for buffer, offset in self.offsets.items()}
+        self._input_arrays = [self._resolve(view, ()) for view in self.inputs]
+        self._output_array = self._resolve(self.output, ())
         # Calls that touch a recurrent state are planned for each cache. Here they only show that they can be.
         placeholders = [
             spec and np.empty(View.allocate(*spec).buffer.size_bytes, np.uint8) for spec in self._state_specs
         ]
-        self._planned = [self._plan(call, placeholders) for call in self._calls]
+        self._planned = [self._plan(call, placeholders) for call in self.calls]
         self._link = None if self._state_specs else self._create_link(())
+
+    @property
+    def steps(self) -> list[list[Step]]:
+        """The steps of each of the `calls`."""
+        return [each.steps for each in self._planned]
 
     def run(
         self, inputs: Sequence[Any], leaves: Sequence[Any], recurrent: Sequence[Any], states: Any, n_fillers: int = 0
     ) -> mx.array:
         """Advance the leaf caches and return the output. `states` are the buffers of the `recurrent` ones, if any."""
-        for target, source in zip(self._inputs, inputs, strict=True):
+        for target, source in zip(self._input_arrays, inputs, strict=True):
             target[...] = source
         link = self._link
         if link is None:
@@ -86,23 +98,24 @@ class GraphProgram:
             bind(leaves[index], n_fillers)
         for function in link.functions:
             function()
-        return from_numpy(self._output, self._dtype)
+        return from_numpy(self._output_array, self.output.dtype)
 
     def _create_link(self, states: Sequence[Any]) -> _Link:
         planned = [
             self._plan(call, states) if states and _touches_state(call) else each
-            for call, each in zip(self._calls, self._planned, strict=True)
+            for call, each in zip(self.calls, self._planned, strict=True)
         ]
         bindings = [
             CacheBinding(call.cache_index, each.operation.bind)
-            for call, each in zip(self._calls, planned, strict=True)
+            for call, each in zip(self.calls, planned, strict=True)
             if call.cache_index is not None
         ]
         functions: list[Any] = []
         for is_python, group in itertools.groupby((step for each in planned for step in each.steps), callable):
             steps: list[Any] = list(group)
             functions += steps if is_python else [partial(pool.run_program, Program(steps))]
-        functions += [each.operation.finish for each in planned if each.operation.is_collective][-1:]
+        if collectives := [each.operation for each in planned if each.operation.is_collective]:
+            functions.append(collectives[-1].finish)
         return _Link(planned, bindings + self._deferred, functions)
 
     def _plan(self, call: Call, states: Sequence[Any]) -> _Planned:

@@ -2,7 +2,7 @@
 
 A call that cannot be captured takes the ordinary path. So does every call of a function that fails a first comparison
 with that path. A small model takes longer to capture than to prefill a short prompt, so its prompts share programs:
-filler positions in front round their lengths up.
+filler positions in front round their lengths up. `docs/graph-compiler.md` describes the passes.
 """
 
 import dataclasses
@@ -21,6 +21,7 @@ from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce, all_sum
 from exo_cli.engine.inference.mlx.cpu.attention import MAX_DECODE_POSITIONS
+from exo_cli.engine.inference.mlx.cpu.graph.dump import dump_program
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, describe, get_states
@@ -31,6 +32,7 @@ from exo_cli.engine.inference.mlx.model_runner import Stage
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.self_checks import compare_arrays, describe_exception, log_fallback
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
+from exo_cli.engine.system.graph_options import NO_CAPTURE_VARIABLE, read_graph_options
 
 _MAX_PROGRAMS = 48
 """Enough for the layers and the head at every batch size and draft length, and for the common prefill lengths."""
@@ -52,7 +54,8 @@ class ModelReplayer:
         self._arena, self._is_busy, self._is_sharded = Arena(), False, False
         self._programs: dict[tuple[Any, ...], GraphProgram | None] = {}
         self._is_trusted: dict[Forward, bool] = {}
-        self._prompt_forward: Forward | None = None
+        self._method_names: dict[Forward, str] = {}
+        self._options = read_graph_options()
         matrices = [module.cpu_matmul.matrix for module in model.modules() if hasattr(module, "cpu_matmul")]
         self._n_weights = sum(matrix.experts * matrix.rows * matrix.columns for matrix in matrices)
         self.failures: list[str] = []
@@ -61,7 +64,10 @@ class ModelReplayer:
     def install(self) -> None:
         """Replace the adapter's methods, unless this CPU cannot convert to float16."""
         if not converts_float16():
+            self._report(CaptureError("this CPU cannot convert to float16"))
             return
+        if not self._options.captures:  # The methods are still wrapped, so that all ranks use the same all-reduce.
+            self._report(CaptureError(f"{NO_CAPTURE_VARIABLE} is set"))
         for name in ("forward_tokens", "forward_prompt", "forward_hidden"):
             if hasattr(self._adapter, name):
                 setattr(self._adapter, name, self._wrap_layers(name))
@@ -72,6 +78,7 @@ class ModelReplayer:
         def forward(arrays: Sequence[Any], _caches: PromptCache) -> mx.array:
             return method(arrays[0])
 
+        self._method_names[forward] = "compute_logits"
         return lambda hidden: self._call(forward, [hidden if hidden.shape[1] == 1 else hidden[:, -1:]], [])
 
     def _wrap_layers(self, name: str) -> Callable[..., mx.array]:
@@ -86,21 +93,21 @@ class ModelReplayer:
             if self._is_busy:  # One method calls the other.
                 return method(x, caches)
             image = self._adapter.image_inputs
+            image_arrays = [getattr(image, field) for field in _IMAGE_FIELDS] if image else []
             try:
-                return self._call(forward, [x, *(getattr(image, field) for field in _IMAGE_FIELDS if image)], caches)
+                return self._call(forward, [x, *image_arrays], caches)
             finally:
                 self._adapter.image_inputs = None
 
-        if name == "forward_prompt":
-            self._prompt_forward = forward
+        self._method_names[forward] = name
         return call
 
     def _call(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
-        if forward not in self._is_trusted:
+        if self._options.captures and forward not in self._is_trusted:
             self._is_trusted[forward] = self._check(forward, arrays[0], has_caches=bool(caches))
             if self._is_sharded:  # The check's programs have no all-reduces.
                 self._programs.clear()
-        if self._is_trusted[forward] and (out := self._replay(forward, arrays, caches, self._all_sum)) is not None:
+        if self._is_trusted.get(forward) and (out := self._replay(forward, arrays, caches, self._all_sum)) is not None:
             rank_timer.mark_collectives_timed()
             return out
         with self._running_model(self._all_sum):
@@ -120,10 +127,14 @@ class ModelReplayer:
         leaves = list(iter_leaf_caches(caches))
         recurrent, offsets = [], []
         for leaf in leaves:
-            recurrent.append(leaf) if is_recurrent(leaf) else offsets.append(getattr(leaf, "offset", None))
+            if is_recurrent(leaf):
+                recurrent.append(leaf)
+            else:
+                offsets.append(getattr(leaf, "offset", None))
         # Only attention can ignore fillers, and images come with positions of their own.
-        can_fill = forward is self._prompt_forward and not recurrent and len(arrays) == 1
-        if n_fillers := self._count_fillers(arrays[0].shape, len(leaves)) if can_fill else 0:
+        can_fill = self._method_names[forward] == "forward_prompt" and not recurrent and len(arrays) == 1
+        n_fillers = self._count_fillers(arrays[0].shape, len(leaves)) if can_fill else 0
+        if n_fillers:
             arrays = [mx.pad(arrays[0], [(0, 0), (n_fillers, 0)])]
         states = StateBuffers.find(recurrent)
         specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
@@ -133,7 +144,9 @@ class ModelReplayer:
         )
         self._programs[key] = program
         offset = offsets[0] if offsets else 0
-        if program is None or (isinstance(offset, int) and offsets.count(offset) != len(offsets)):
+        # A program takes one offset for all layers, and would give the others wrong RoPE positions.
+        has_unequal_offsets = isinstance(offset, int) and offsets.count(offset) != len(offsets)
+        if program is None or has_unequal_offsets:
             if states is not None:
                 states.is_private = False
             return None
@@ -163,13 +176,19 @@ class ModelReplayer:
         finally:
             if was_collecting:
                 gc.enable()
+        if program is not None and self._options.dump_dir is not None:
+            dump_program(program, self._method_names[forward], self._options.dump_dir)
+        self._evict_programs()
+        return program
+
+    def _evict_programs(self) -> None:
+        """Make room for one program. Also drop those that keep a large arena alive after it has been replaced."""
         kept = [
             (key, each)
             for key, each in self._programs.items()
             if each is None or each.memory is self._arena.memory or each.memory.size <= _MAX_STALE_ARENA_BYTES
         ]
         self._programs = dict(kept[1 - _MAX_PROGRAMS :])
-        return program
 
     def _check(self, forward: Forward, example: mx.array, *, has_caches: bool) -> bool:
         """Return whether programs agree with the ordinary path on a few steps. Other ranks take no part."""

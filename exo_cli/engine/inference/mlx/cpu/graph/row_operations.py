@@ -22,8 +22,11 @@ class RowOperation(Operation):
 
     accepts_strides = True
 
-    def __init__(self, kernel: CompiledKernel) -> None:
-        self._kernel = kernel
+    def __init__(self, description: str, kernel: CompiledKernel) -> None:
+        self._description, self._kernel = description, kernel
+
+    def describe(self) -> str:
+        return self._description
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         arrays = [*inputs, *outputs]

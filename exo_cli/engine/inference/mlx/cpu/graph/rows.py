@@ -41,9 +41,11 @@ def vector_lanes() -> int:
 def emit_columns(emitter: Emitter, width: Value, lanes: int, body: Callable[[Value, int], None]) -> None:
     """Emit `body(index, lanes)` for each whole vector of a row, then with one lane for each remaining element."""
     whole = width & -lanes if lanes > 1 else width.like(0)
-    for start, end, step in [(width.like(0), whole, lanes)] * (lanes > 1) + [(whole, width, 1)]:
-        with emitter.loop_between(start, end, step) as index:
-            body(index, step)
+    if lanes > 1:
+        with emitter.loop_between(width.like(0), whole, lanes) as index:
+            body(index, lanes)
+    with emitter.loop_between(whole, width, 1) as index:
+        body(index, 1)
 
 
 def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Value, Value], None]) -> CompiledKernel:

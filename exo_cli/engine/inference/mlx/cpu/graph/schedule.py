@@ -85,7 +85,8 @@ class Schedule:
 
     def broadcast(self, value: Value, shape: Shape) -> Value:
         """Broadcast a value, first evaluating it if that saves repeated work."""
-        is_costly = isinstance(value, Expression) and value.size > (value.name == "AsType")
+        is_cast = isinstance(value, Expression) and value.name == "AsType" and value.size == 1
+        is_costly = isinstance(value, Expression) and value.size > 0 and not is_cast
         if is_costly and math.prod(shape) > math.prod(value.shape):
             value = self.evaluate(value)
         return map_views(value, shape, lambda view: view.broadcast(shape))
@@ -118,7 +119,7 @@ class Schedule:
         axes[axis], axes[-1] = axes[-1], axes[axis]
         keys = self.evaluate(self.apply("SortKey", mx.int32, self.transpose(value, axes)))
         order = View.allocate(keys.shape, mx.uint32)
-        self.calls.append(Call(RowOperation(compile_argsort()), [keys], [order]))
+        self.calls.append(Call(RowOperation("ArgSort", compile_argsort()), [keys], [order]))
         return order.transpose(axes)
 
     def displacement(self, source: View, axis: int, indices: Value) -> Value:

@@ -93,7 +93,7 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
 def _fill(specs: Sequence[StateSpec], items: Sequence[Any]) -> list[Any]:
     """Return the items in the places of the specs that are not None."""
     remaining = iter(items)
-    return [spec and next(remaining) for spec in specs]
+    return [None if spec is None else next(remaining) for spec in specs]
 
 
 class _Recorder:
@@ -131,7 +131,7 @@ class _Recorder:
     ) -> list[mx.array]:
         has_effects = cache is not None or operation.is_collective
         # Effects keep their order. A state is computed early, because it may be a slice of a large array.
-        earlier = [*self._last_effect * has_effects, *self._stored_states]
+        earlier = [*self._last_effect, *self._stored_states] if has_effects else [*self._stored_states]
         placeholders = [mx.broadcast_to(_zero(dtype), shape) for shape, dtype in outputs]
         results: list[mx.array] = mx.depends(placeholders, [_number(len(self._operations)), *inputs, *earlier])
         self._operations.append((operation, len(inputs), None if cache is None else cache.index))
@@ -183,7 +183,8 @@ def _rms_norm(x: mx.array, weight: mx.array | None, eps: float) -> Any:
     if x.dtype != mx.float32:
         return patches.get_original(mx.fast, "rms_norm")(x, weight, eps)
     inputs = [x] if weight is None else [x, weight.astype(mx.float32)]
-    return apply(RowOperation(compile_rms_norm(eps, has_weight=weight is not None)), inputs, [(x.shape, x.dtype)])[0]
+    operation = RowOperation(f"RMSNorm eps={eps:g}", compile_rms_norm(eps, has_weight=weight is not None))
+    return apply(operation, inputs, [(x.shape, x.dtype)])[0]
 
 
 def _rope(
@@ -204,7 +205,8 @@ def _rope(
     if key not in rotations:
         rotations[key] = offset, _compute_rotations(offset, *key[1:])  # Holding the offset keeps its ID unique.
     inputs = [x.astype(mx.float32), *rotations[key][1]]
-    [out] = apply(RowOperation(compile_rope(dims, interleaved=traditional)), inputs, [(x.shape, mx.float32)])
+    operation = RowOperation(f"RoPE dims={dims} interleaved={traditional}", compile_rope(dims, interleaved=traditional))
+    [out] = apply(operation, inputs, [(x.shape, mx.float32)])
     return out.astype(x.dtype)
 
 

@@ -1,0 +1,93 @@
+"""Readable listings of captured programs. `docs/graph-compiler.md` explains the notation."""
+
+import itertools
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import mlx.core as mx
+
+from exo_cli.engine.inference.mlx.cpu.graph.program import GraphProgram
+from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer, View
+from exo_cli.engine.inference.mlx.cpu.operation import Step
+from exo_cli.engine.inference.mlx.self_checks import log_fallback
+
+_serial_numbers = itertools.count(1)
+
+
+def dump_program(program: GraphProgram, method_name: str, folder: Path) -> None:
+    """Write a listing to a new file, `PID-SERIAL-METHOD-SHAPE.txt`. A failure is only logged."""
+    shape = "x".join(map(str, program.inputs[0].shape))
+    path = folder / f"{os.getpid()}-{next(_serial_numbers):03}-{method_name}-{shape}.txt"
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        path.write_text(format_program(program, method_name))
+    except OSError as error:
+        log_fallback(f"a program is not dumped to {folder}", error.strerror or str(error))
+
+
+def format_program(program: GraphProgram, method_name: str) -> str:
+    """List a program's operations in order, and then its buffers. No array's values appear."""
+    names = _name_buffers(program)
+
+    def format_views(views: Sequence[View]) -> str:
+        return ", ".join(_format_view(view, names[view.buffer]) for view in views)
+
+    steps = [step for call_steps in program.steps for step in call_steps]
+    n_python_steps = sum(map(callable, steps))
+    lines = [
+        f"{method_name}({format_views(program.inputs)}) -> {format_views([program.output])}",
+        f"operations: {len(program.calls)}, rounds: {len(steps) - n_python_steps}, Python steps: {n_python_steps}, "
+        f"arena: {program.arena_bytes} bytes",
+        "",
+    ]
+    for index, (call, call_steps) in enumerate(zip(program.calls, program.steps, strict=True)):
+        cache = "" if call.cache_index is None else f" on cache {call.cache_index}"
+        lines += [
+            f"{index:<5}{call.operation.describe()}{cache}",
+            f"       in      {format_views(call.inputs)}".rstrip(),
+            f"       out     {format_views(call.outputs)}",
+            f"       rounds  {', '.join(map(_format_step, call_steps))}",
+        ]
+    lines += ["", f"{'buffer':<8}{'bytes':>10}{'padding':>10}  location"]
+    for buffer, name in names.items():
+        lines.append(f"{name:<8}{buffer.size_bytes:>10}{buffer.padding_bytes:>10}  {_locate(buffer, program)}")
+    return "\n".join(lines) + "\n"
+
+
+def _name_buffers(program: GraphProgram) -> dict[Buffer, str]:
+    """Number the temporaries (t), constants (c) and recurrent states (s), each in the order of first use."""
+    arguments = [view for call in program.calls for view in (*call.inputs, *call.outputs)]
+    counters = {prefix: itertools.count() for prefix in "tcs"}
+    names: dict[Buffer, str] = {}
+    for buffer in (view.buffer for view in (*program.inputs, *arguments, program.output)):
+        if buffer not in names:
+            prefix = "t" if buffer.is_temporary else "c" if buffer.state_index is None else "s"
+            names[buffer] = f"{prefix}{next(counters[prefix])}"
+    return names
+
+
+def _locate(buffer: Buffer, program: GraphProgram) -> str:
+    if buffer.is_temporary:
+        return f"arena+{program.offsets[buffer]}"
+    return "constant" if buffer.state_index is None else f"recurrent state {buffer.state_index}"
+
+
+def _format_view(view: View, name: str) -> str:
+    offset = f"+{view.offset}" if view.offset else ""
+    strides = "" if view.is_contiguous else f"/{_format_axes(view.strides)}"
+    return f"{name}{offset}:{_format_dtype(view.dtype)}{_format_axes(view.shape)}{strides}"
+
+
+def _format_axes(sizes: Sequence[int]) -> str:
+    return f"[{','.join(map(str, sizes))}]"
+
+
+def _format_dtype(dtype: mx.Dtype) -> str:
+    return str(dtype).removeprefix("mlx.core.")
+
+
+def _format_step(step: Step) -> str:
+    if callable(step):
+        return "Python"
+    return "1 task" if len(step) == 1 else f"{len(step)} tasks"
