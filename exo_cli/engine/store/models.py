@@ -177,7 +177,7 @@ class ModelStore(ModelLibrary):
 
     async def corruption_warning(self, card: ModelCard) -> str | None:
         """Return a warning if the local copy of a model may be a corrupt GGUF import."""
-        if card.family != "llama" or card.commit or card.source not in {"hub", "folder"}:
+        if card.commit or card.source not in {"hub", "folder"}:
             return None
 
         def is_suspect() -> bool:
