@@ -2,7 +2,7 @@
 
 import textwrap
 
-from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families import FAMILIES
 from exo_cli.engine.core.models.families.record import Architecture
 from exo_cli.engine.core.models.gguf_mlx import GGUF_ARCHITECTURES
@@ -16,6 +16,16 @@ _INTRODUCTION = """\
 What the MLX engine supports for each `model_type` in `config.json`. See [Splitting](placement.md#splitting).
 """
 _AFTER_CHECK = "if a check passes"
+_BY_RULE_SECTION = """\
+## Text-only checkpoints and mlx-vlm
+
+A text-only checkpoint of a multimodal model, whose `model_type` ends in `_text`, has the support of that model,
+apart from image input.
+
+A type that mlx-lm lacks runs on the language model of the installed mlx-vlm, without its encoders. It needs the
+`multimodal` extra and saves no prefixes to disk. Encoders, encoder-decoders and diffusion models are refused. Tiny
+models of the types below give the logits of their reference; other types are not verified.
+"""
 _SPLIT_CHECK_SECTION = """\
 ## The split check
 
@@ -29,15 +39,14 @@ A model that runs its layers in a loop (iquestloopcoder, nanbeige with `num_loop
 code cannot be split. DeepSeek V4.1 as released does not load at all, because mlx-lm lacks its Engram layers.
 
 Types in the last row download whole on every node, but load only their own layers. They take no LoRA adapter and no
-images, and cannot serve as a draft model. The mlx-vlm types need the `multimodal` extra and save no prefixes to disk.
-Of the types that need the check, only GPT-2 has run with real weights.
+images, and cannot serve as a draft model. Of the types that need the check, only GPT-2 has run with real weights.
 """
 
 
 def render_architecture_table() -> str:
     """Render the Markdown page that lists what each architecture supports."""
-    sections = [_INTRODUCTION, _render_support(), _render_features(), _SPLIT_CHECK_SECTION, _render_verification()]
-    return "\n".join(sections)
+    sections = [_INTRODUCTION, _render_support(), _render_features(), _SPLIT_CHECK_SECTION]
+    return "\n".join([*sections, _BY_RULE_SECTION, _render_vlm_references(), _render_verification()])
 
 
 def _render_table(header: list[str], rows: list[list[str]]) -> str:
@@ -58,7 +67,7 @@ def _render_support() -> str:
     for name, architecture in sorted(ARCHITECTURES.items()):
         names_by_support.setdefault(_describe_support(architecture), []).append(name)
     rows = [[", ".join(names), *support] for support, names in names_by_support.items()]
-    others = f"Others that mlx-lm loads; from mlx-vlm, {', '.join(VLM_ARCHITECTURES)}"
+    others = "Other causal language models of mlx-lm and mlx-vlm"
     rows.append([others, _AFTER_CHECK, _AFTER_CHECK, "no"])
     return _render_table(["`model_type`", "Batching", "Pipeline", "Tensor"], rows)
 
@@ -71,6 +80,14 @@ def _render_features() -> str:
         "GGUF, by `general.architecture`": list(GGUF_ARCHITECTURES),
     }
     return _render_table(["Feature", "Types"], [[name, ", ".join(sorted(types))] for name, types in features.items()])
+
+
+def _render_vlm_references() -> str:
+    rows = []
+    for reference, label in (("transformers", "transformers"), ("mlx-vlm", "mlx-vlm's own whole model only")):
+        names = [name for family in FAMILIES if family.vlm_reference == reference for name in family.model_types]
+        rows.append([", ".join(sorted(names)), label])
+    return _render_table(["`model_type`", "Verified against"], rows)
 
 
 def _render_verification() -> str:

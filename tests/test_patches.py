@@ -32,6 +32,7 @@ from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.net import nng_patches
 from exo_cli.engine.net.nng_patches import PYNNG_REQUIREMENT
 from exo_cli.engine.runner import blas
+from exo_cli.engine.system.model_libraries import list_model_types
 
 ROOT = Path(__file__).parent.parent
 needs_mlx_vlm = pytest.mark.skipif(find_spec("mlx_vlm") is None, reason="needs the multimodal extra")
@@ -240,6 +241,18 @@ def test_vision_stub(family):
 
 
 @needs_mlx_vlm
+def test_vlm_language_model():
+    """Positions come from the cache if there are deltas, and a decode path that is None is skipped."""
+    classes = [node for node in parse_mlx_vlm("models/qwen3_5/language.py") if isinstance(node, ast.ClassDef)]
+    [methods] = [node.body for node in classes if node.name == "LanguageModel"]
+    [source] = [ast.unparse(node) for node in methods if getattr(node, "name", None) == "__call__"]
+    assert "self._position_ids is not None" in source
+    assert "self._rope_deltas is None" in source
+    assert "batch_invariant_decode = getattr(self, '_batch_invariant_decode', None)" in source
+    assert "callable(batch_invariant_decode)" in source
+
+
+@needs_mlx_vlm
 def test_diffusion_hooks():
     from exo_cli.engine.inference.mlx.diffusion.pipeline import _BLOCK_CLASSES
 
@@ -270,6 +283,14 @@ def test_model_classes():
     from mlx_lm.utils import _get_classes
 
     assert _get_classes({"model_type": "gpt2"}) == (gpt2.Model, gpt2.ModelArgs)
+
+
+@pytest.mark.long
+@needs_mlx_vlm
+def test_model_remapping():
+    assert {"llama", *import_mlx_lm_full("utils").MODEL_REMAPPING} <= list_model_types("mlx_lm")
+    assert {"llama", *import_mlx_vlm("utils").MODEL_REMAPPING} <= list_model_types("mlx_vlm")
+    assert "bits" not in list_model_types("mlx_lm") | list_model_types("mlx_vlm")
 
 
 @pytest.mark.long

@@ -61,8 +61,8 @@ PATCHES = {
     ),
     "mtp_experts": Patch(
         "mlx-lm mlx-vlm",
-        ".inference.mlx.spec_decode.mtp",
-        "Gives the experts of mlx-vlm's MTP heads mlx-lm's classes on a CPU.",
+        ".inference.mlx_lm_fixes.experts",
+        "Gives the experts of mlx-vlm's models and MTP heads mlx-lm's classes on a CPU.",
     ),
     "graph_capture": Patch(
         "mlx mlx-lm",
@@ -109,6 +109,11 @@ PATCHES = {
         ".inference.mlx.vision.encoder",
         "Replaces a vision model's text backbone, which the encoder calls although mlx-lm runs the language model.",
     ),
+    "vlm_language_model": Patch(
+        "mlx-vlm",
+        ".inference.vlm_language_model",
+        "Resets Qwen's `_position_ids` and `_rope_deltas`, kept between requests; unsets `_batch_invariant_decode`.",
+    ),
     "diffusion_hooks": Patch(
         "mlx-vlm",
         ".inference.mlx.diffusion.pipeline",
@@ -123,6 +128,11 @@ PATCHES = {
         "mlx-lm",
         ".inference.mlx_lm_imports",
         "Calls `_get_classes`, because no public function maps a config to its model class without loading weights.",
+    ),
+    "model_remapping": Patch(
+        "mlx-lm mlx-vlm",
+        ".system.model_libraries",
+        "Reads `MODEL_REMAPPING` from the source, so that a node can list the model types without importing MLX.",
     ),
     "bytes_to_unicode": Patch(
         "transformers",

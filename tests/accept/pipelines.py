@@ -6,12 +6,12 @@ import mlx.core as mx
 import pytest
 from huggingface_hub import snapshot_download
 
-from exo_cli.engine.core.models.architectures import VLM_ARCHITECTURES
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from tests.engine.inference.local_pipeline import assert_splits_match, check_card
 from tests.support.split_architectures import list_mlx_lm_types, quantize_model, write_split_case
 
+VLM_ARCHITECTURES = ("deepseek_v4", "glm5_next", "qwen4", "qwen4_moe")
 UNLOADABLE = {"olmo"}
 REFUSED = {"iquestloopcoder": "each of its layers once", "bitnet": "its forward pass fails", "muse_spark": "fails"}
 """The last two have kernels only for Metal."""

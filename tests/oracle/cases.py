@@ -14,6 +14,7 @@ import numpy as np
 from safetensors.numpy import save_file
 
 DATA = Path(__file__).parents[1] / "data" / "oracle"
+BY_RULE = "by_rule/"
 TOKENS = [8 + (7 * index * index + 3 * index) % 53 for index in range(24)]
 CHUNK_ENDS = (11, 21, 22, 23, 24)
 """Two prefill chunks, then three decode steps. The logits of each one's last position are stored."""
@@ -24,6 +25,8 @@ TOLERANCE = 1e-4
 
 def create_tensor(name, shape):
     """Return values that depend only on the name and shape. RandomState's stream is stable across NumPy versions."""
+    if isinstance(shape, dict):  # Integers, such as the constants of a hash, are stored as they are.
+        return np.array(shape["values"], np.int64)
     noise = np.random.RandomState(zlib.crc32(name.encode())).uniform(-1.7, 1.7, shape)
     if len(shape) > 1:
         return (noise / shape[-1] ** 0.5).astype(np.float32)
@@ -56,6 +59,11 @@ def patch(old, changes):
 
 def list_architectures():
     return sorted(file.name.removesuffix(".json.gz") for file in DATA.glob("*.json.gz"))
+
+
+def list_types_by_rule():
+    """Return the names of the cases for text halves of multimodal types, and for types that run on mlx-vlm."""
+    return sorted(f"{BY_RULE}{file.name.removesuffix('.json.gz')}" for file in (DATA / BY_RULE).glob("*.json.gz"))
 
 
 def save_cases(model_type, cases):

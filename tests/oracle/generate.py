@@ -40,18 +40,24 @@ def _pick(table, config):
     return {key: value for key, value in table.items() if key in config}
 
 
+def _describe_tensor(file, name):
+    stored = file.get_slice(name)
+    return {"values": file.get_tensor(name).tolist()} if stored.get_dtype() == "I64" else stored.get_shape()
+
+
 class Architecture:
     """Builds and runs tiny models of one `model_type`. `settings` are always those of the language model."""
 
-    def __init__(self, model_type, folder):
-        self.model_type, self.folder = model_type, folder
+    def __init__(self, name, folder):
+        self.model_type = model_type = name.removeprefix(cases.BY_RULE)
+        self.recipe, self.folder = recipes.RECIPES.get(name, {}), folder
         self.defaults = _to_json(CONFIG_MAPPING[model_type]())
         is_multimodal = "text_config" in self.defaults or model_type == "mistral4"
         self.auto_class = AutoModelForImageTextToText if is_multimodal else AutoModelForCausalLM
         self._saved_tensors = {}
 
     def base_settings(self):
-        text, recipe = _text(self.defaults), recipes.RECIPES.get(self.model_type, {})
+        text, recipe = _text(self.defaults), self.recipe
         keys = {*text, *["rope_theta"] * ("rope_parameters" in text and "rope_parameters" not in recipe)}
         settings = _pick(recipes.SIZES | recipes.SETTINGS, keys) | recipe
         return {key: value for key, value in settings.items() if value is not ...}
@@ -82,7 +88,7 @@ class Architecture:
         if (key := str((parameters, save_options))) not in self._saved_tensors:
             self.auto_class.from_config(config).save_pretrained(self.folder, **save_options)
             with safe_open(self.folder / "model.safetensors", "np") as file:
-                self._saved_tensors[key] = {name: file.get_slice(name).get_shape() for name in list(file.keys())}
+                self._saved_tensors[key] = {name: _describe_tensor(file, name) for name in list(file.keys())}
         config.architectures = [type(model).__name__]
         return self.run(_to_json(config), self._saved_tensors[key])
 
@@ -177,4 +183,4 @@ def main(model_types):
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:] or cases.list_architectures()))
+    sys.exit(main(sys.argv[1:] or [*cases.list_architectures(), *cases.list_types_by_rule()]))

@@ -194,6 +194,58 @@ RECIPES = {
 }
 """What an architecture needs beyond `SIZES` and `SETTINGS`. `...` leaves a key to transformers."""
 
+_QWEN4_EXP = {
+    "rope_parameters": {
+        "rope_type": "default",
+        "rope_theta": 70.0,
+        "partial_rotary_factor": 0.5,
+        "mrope_section": [2, 1, 1],
+        "mrope_interleaved": True,
+    },
+    "layer_types": ["linear_attention", "full_attention"] * 2,
+    "output_gate_type": "sigmoid",
+    "hc_lowrank": 16,
+    "indexer_n_heads": 16,
+    "indexer_kv_heads": 1,
+    "indexer_head_dim": 16,
+    "indexer_budget": 8,
+    "indexer_compress_ratio": 2,
+    "ple_layer_ids": [3],
+    "heads_per_ngram": 2,
+    "ngram_vocab_size_base": 31,
+    "make_ngram_vocab_size_divisible_by": 8,
+    "split_ngram_parts": 2,
+}
+RECIPES |= {
+    "by_rule/gemma3n_text": RECIPES["gemma3n"],
+    "by_rule/gemma4_unified_text": RECIPES["gemma4_unified"],
+    "by_rule/llama4_text": _LLAMA4 | {"num_experts_per_tok": 1, "interleave_moe_layer_step": 2},
+    "by_rule/minimax_m3_vl_text": RECIPES["minimax_m3_vl"]
+    | {"layer_types": ["full_attention", "minimax_m3_sparse"] * 2, "index_block_size": 2, "index_topk_blocks": 3}
+    | {"index_n_heads": 2},
+    "by_rule/qwen3_5_moe_text": _QWEN3_5,
+    "by_rule/qwen3_5_text": _QWEN3_5,
+    "by_rule/qwen4_exp": _QWEN4_EXP,
+    "by_rule/qwen4_exp_text": _QWEN4_EXP,
+    # The published config has these keys, all of which transformers replaces when it saves.
+    "by_rule/step3p7": {
+        "layer_types": ["full_attention", "sliding_attention"] * 2,
+        "moe_layers_enum": "1,2,3",
+        "num_attention_groups": 2,
+        "moe_num_experts": 4,
+        "moe_top_k": 2,
+        "attention_other_setting": {"num_attention_heads": 6, "num_attention_groups": 2},
+        "rope_theta": [70.0, 30.0] * 2,
+        "partial_rotary_factors": [0.5, 1.0] * 2,
+        "rope_scaling": LLAMA3,
+        "yarn_only_types": ["full_attention"],
+        "use_head_wise_attn_gate": True,
+        "swiglu_limits": [0.0, 0.0, 0.5, 0.5],
+        "swiglu_limits_shared": [0.0, 0.0, 0.0, 0.7],
+        "query_pre_attn_scalar": ...,
+    },
+}
+
 OLDER_KEYS = {
     **{name: {"first_k_dense_replace": 1} for name in ("glm4_moe_lite", "kimi_linear")},
     "mimo_v2_flash": {

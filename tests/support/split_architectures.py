@@ -63,6 +63,13 @@ _QWEN4 = {
     "indexer_budget": 8,
     "model_type": "qwen4_text",
 }
+_QWEN4_MOE = {
+    **_QWEN4,
+    **dict.fromkeys(("moe_intermediate_size", "shared_expert_intermediate_size"), 32),
+    "num_experts": 4,
+    "num_experts_per_tok": 2,
+    "model_type": "qwen4_moe_text",
+}
 _TINY_VISION = {"depth": 1, "hidden_size": 32, "intermediate_size": 32, "num_heads": 2, "out_hidden_size": 64}
 _NAS_BLOCK = {"attention": {"n_heads_in_group": 2}, "ffn": {"ffn_mult": 1.0}}
 _PHIXTRAL = {"num_vocab": 256, "model_dim": 64, "num_heads": 4, "num_layers": 6, "rotary_dim": 8, "vocab_size": 256}
@@ -109,6 +116,7 @@ _FIELDS = {
     "kimi_k3": {
         "text_config": _MLA
         | {"model_type": "kimi_linear", "attn_res_block_size": 2, "num_experts_per_token": 2}
+        | {"hidden_act": "situ", "activation_situ_beta": 4.0, "activation_situ_linear_beta": 25.0}
         | {
             "linear_attn_config": {
                 "kda_layers": [1, 2, 4, 5],
@@ -194,6 +202,7 @@ _FIELDS = {
         "vision_config": _TINY_VISION,
     },
     "qwen4": {"text_config": _QWEN4, "vision_config": _TINY_VISION},
+    "qwen4_moe": {"text_config": _QWEN4_MOE, "vision_config": _TINY_VISION},
 }
 CONFIGS = {name: {**fields, "model_type": name} for name, fields in (BASELINE_CONFIGS | ALL_CONFIGS | _FIELDS).items()}
 

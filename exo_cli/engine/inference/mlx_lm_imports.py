@@ -9,12 +9,14 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
-from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families.record import Architecture
-from exo_cli.engine.core.models.model_config import normalize_config
+from exo_cli.engine.core.models.model_config import Config, normalize_config
 from exo_cli.engine.core.models.settings_support import find_unsupported_setting
+from exo_cli.engine.core.models.text_halves import wrap_text_half
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.system.model_libraries import find_implementation
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,32 +29,41 @@ class ModelParts:
 
 
 def build_model(config: Mapping[str, Any], *, checks_settings: bool = True) -> Any:
-    """Build any model of mlx-lm or `VLM_ARCHITECTURES`, with lazy placeholder weights. Every load starts here.
+    """Build any language model of mlx-lm or mlx-vlm, with lazy placeholder weights. Every load starts here.
 
     The model's `sanitize` converts stored tensors, which may be lazy stand-ins, to its parameters.
 
     Raises:
-        EngineError: The model has a setting that cannot be honored.
-        ValueError, KeyError, TypeError: The config is invalid, or mlx-lm lacks the architecture.
+        EngineError: The model is not a causal language model, or has a setting that cannot be honored.
+        ValueError, KeyError, TypeError: The config is invalid, or both libraries lack the architecture.
     """
-    from exo_cli.engine.inference.mlx_lm_fixes import apply_fixes
-
-    fields = normalized = normalize_config(config)
+    normalized = normalize_config(config)
     if checks_settings and (reason := find_unsupported_setting(normalized)):
         raise EngineError(reason, "unsupported_model")
-    if config.get("model_type") in VLM_ARCHITECTURES:
+    model_type = str(normalized.get("model_type"))
+    implementation = None if model_type in ARCHITECTURES else find_implementation(model_type)
+    if implementation and implementation.model_type != model_type:
+        normalized = wrap_text_half(normalized)
+    if implementation and implementation.library == "mlx_vlm":
         from exo_cli.engine.inference.vlm_language_model import VlmLanguageModel
 
         return VlmLanguageModel(normalized)
+    return _build_with_mlx_lm(normalized)
+
+
+def _build_with_mlx_lm(config: Config) -> Any:
+    from exo_cli.engine.inference.mlx_lm_fixes import apply_fixes
+
+    fields = config
     if architecture := ARCHITECTURES.get(str(config.get("model_type"))):
         module = import_model_module(architecture.module)
         model_class, args_class = module.Model, module.ModelArgs
         if architecture.text_prefixes:
-            fields = {**get_text_config(normalized), "model_type": config["model_type"]}
+            fields = {**get_text_config(config), "model_type": config["model_type"]}
     else:
-        model_class, args_class = import_mlx_lm_full("utils")._get_classes(normalized)
+        model_class, args_class = import_mlx_lm_full("utils")._get_classes(config)
     model = model_class(args_class.from_dict(copy.deepcopy(fields)))  # Some classes modify their config.
-    apply_fixes(model, normalized)
+    apply_fixes(model, config)
     return model
 
 

@@ -1,15 +1,22 @@
 """Give the language model of an mlx-vlm architecture the interface of an mlx-lm model."""
 
 import copy
+from inspect import signature
 from typing import Any
 
 import mlx.core as mx
 import mlx.nn
 
 from exo_cli.engine.core.models.model_config import Config
+from exo_cli.engine.core.models.text_halves import TEXT_HALF_KEY
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx_lm_fixes.weights import rename_weights
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 
 _PREFIX = "language_model."
+_PARTS = ("text", "vision", "perceiver", "projector", "audio")
+_TEXT_HALF_RENAMES = {r"^model\.(?!language_model\.)": "model.language_model."}
+"""From the names in a text-only checkpoint to those in a multimodal one, as transformers saves both."""
 nn: Any = mlx.nn  # mlx.nn is untyped.
 
 
@@ -17,16 +24,20 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
     """A text-only model. Its parameters keep mlx-vlm's names, so that library's conversions load."""
 
     def __init__(self, config: Config) -> None:
-        """Build the model with lazy weights. Raises EngineError if mlx-vlm is not installed."""
+        """Build the model with lazy weights. Raises EngineError if it is not a causal language model."""
         super().__init__()
-        package, config = import_mlx_vlm(f"models.{config['model_type']}"), copy.deepcopy(config)
-        self.args = args = package.ModelConfig.from_dict(config)
-        for part in ("text", "vision"):
-            if isinstance(fields := getattr(args, f"{part}_config", None), dict):
-                setattr(args, f"{part}_config", getattr(package, f"{part.title()}Config").from_dict(fields))
-        whole = package.Model(args)
-        self.language_model, self._sanitize_whole = whole.language_model, whole.sanitize
+        package = import_mlx_vlm(f"models.{import_mlx_vlm('utils').get_model_type(config)}")
+        if not _is_decoder_only(package):
+            raise _create_refusal(config, "it is an encoder, or does not generate text")
+        self.args = _parse_config(package, config)
+        whole = package.Model(self.args)
+        if "language_model" not in whole:
+            raise _create_refusal(config, "mlx-vlm does not keep its language model apart from its encoders")
+        if hasattr(whole.language_model, "generate"):  # Only a denoising loop replaces mlx-vlm's own.
+            raise _create_refusal(config, "it is a diffusion model")
+        self.language_model, self._sanitize_whole = whole.language_model, getattr(whole, "sanitize", dict)
         self.language_model._batch_invariant_decode = None  # This path of Qwen's does not call its layers.
+        self._is_text_half = bool(config.get(TEXT_HALF_KEY))
 
     def __call__(self, inputs: mx.array, cache: Any = None) -> Any:
         if hasattr(self.language_model, "_rope_deltas"):  # Qwen keeps the positions of its last request.
@@ -39,8 +50,40 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
         return self.language_model.layers
 
     def make_cache(self) -> Any:
-        return self.language_model.make_cache()
+        return import_mlx_vlm("models.cache").make_prompt_cache(self.language_model)
 
     def sanitize(self, weights: dict[str, mx.array]) -> dict[str, mx.array]:
         """Convert a checkpoint as mlx-vlm does, and drop the encoders."""
-        return {name: value for name, value in self._sanitize_whole(weights).items() if name.startswith(_PREFIX)}
+        if self._is_text_half:
+            weights = rename_weights(weights, _TEXT_HALF_RENAMES)
+        weights = self._sanitize_whole(weights)
+        if hasattr(self.args, "text_config") and hasattr(self.language_model, "sanitize"):
+            weights = self.language_model.sanitize(weights)
+        return {name: value for name, value in weights.items() if name.startswith(_PREFIX)}
+
+
+def _is_decoder_only(package: Any) -> bool:
+    """Return whether a package's model embeds tokens and takes a cache, but no separate inputs for a decoder."""
+    model_class = getattr(package, "Model", None)
+    if model_class is None or not hasattr(model_class, "get_input_embeddings"):
+        return False
+    parameters = signature(model_class.__call__).parameters
+    return "cache" in parameters and not any("decoder" in name or "encoder" in name for name in parameters)
+
+
+def _parse_config(package: Any, config: Config) -> Any:
+    """Return a package's `ModelConfig`, with the configs of its parts parsed too."""
+    config = copy.deepcopy(config)
+    config.pop("model_path", None)  # Some models open files there, and a config is untrusted.
+    config.setdefault("text_config", dict(config))
+    config.setdefault("vision_config", {})
+    config.setdefault("audio_config", {})
+    args = package.ModelConfig.from_dict(config)
+    for part in _PARTS:
+        if isinstance(values := getattr(args, f"{part}_config", None), dict):
+            setattr(args, f"{part}_config", getattr(package, f"{part.title()}Config").from_dict(values))
+    return args
+
+
+def _create_refusal(config: Config, reason: str) -> EngineError:
+    return EngineError(f"{config['model_type']} cannot run as a causal language model: {reason}", "unsupported_model")

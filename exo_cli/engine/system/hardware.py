@@ -21,13 +21,15 @@ from pathlib import Path
 import psutil
 
 from exo_cli import __version__
-from exo_cli.engine.core.models.architectures import ARCHITECTURES, VLM_ARCHITECTURES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.families import find_family
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.core.topology import NodeFacts, address_host
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
+from exo_cli.engine.system.model_libraries import find_implementation, list_model_types
 from exo_cli.engine.system.node_options import NodeOptions, emulates_gpu
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.thunderbolt import detect_rdma
@@ -65,15 +67,12 @@ class Backends:
 
 
 def supports_architecture(architecture: str) -> bool:
-    """Return whether an architecture is listed, or the installed mlx-lm implements or remaps it."""
-    if architecture in ARCHITECTURES or architecture in VLM_ARCHITECTURES:
-        return True
-    spec = find_spec("mlx_lm")
-    if spec is None or not spec.submodule_search_locations:
+    """Return whether an architecture is listed, or the installed mlx-lm or mlx-vlm implements it."""
+    if architecture in ARCHITECTURES or find_family(architecture).vlm_reference:
+        return True  # If mlx-vlm is missing, loading says how to install it.
+    if not list_model_types("mlx_lm"):
         return True  # Unknown without mlx-lm.
-    [folder, *_] = map(Path, spec.submodule_search_locations)
-    is_module = (folder / "models" / f"{architecture}.py").is_file()
-    return is_module or f'"{architecture}":' in (folder / "utils.py").read_text("utf-8")
+    return find_implementation(architecture) is not None
 
 
 def probe_node(

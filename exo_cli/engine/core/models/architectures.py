@@ -14,8 +14,6 @@ ARCHITECTURES: Mapping[str, Architecture] = {
 }
 BASELINE_ARCHITECTURES = {name: entry for name, entry in sorted(ARCHITECTURES.items()) if entry.is_baseline}
 """The architectures that 0.1.0 could split. Old logs replay against this set."""
-VLM_ARCHITECTURES = ("deepseek_v4", "glm5_next", "qwen4")
-"""Causal language models that only mlx-vlm implements. It also has encoders and diffusion models, so they are named."""
 
 
 def needs_split_check(model_type: str) -> bool:

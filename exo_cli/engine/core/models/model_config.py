@@ -15,6 +15,7 @@ from exo_cli.engine.core.models.config_fields import (
 )
 from exo_cli.engine.core.models.families import resolve_family
 from exo_cli.engine.core.models.families.record import ConfigRules
+from exo_cli.engine.core.models.text_halves import is_text_half, wrap_text_half
 
 __all__ = [
     "Config",
@@ -34,6 +35,8 @@ def get_family(config: Config) -> str:
 def normalize_config(config: Mapping[str, object]) -> Config:
     """Return a copy of a config that also has each setting under the key that mlx-lm reads. Idempotent.
 
+    The text half of a multimodal type becomes that type, and so has all of its support.
+
     Raises:
         ValueError: A setting has the wrong type, or one that it depends on is missing.
     """
@@ -48,6 +51,8 @@ def normalize_config(config: Mapping[str, object]) -> Config:
         if fields is not normalized:
             _merge_outer_fields(normalized, fields, rules)
         _apply_rules(fields, rules)
+        if fields is normalized and is_text_half(normalized):
+            return normalize_config(wrap_text_half(normalized))
     except (TypeError, LookupError, AttributeError, ArithmeticError) as error:
         raise ValueError(f"a setting is missing or has the wrong type: {error}") from error
     return normalized

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
+from exo_cli.engine.core.models.text_halves import is_text_half
 
 LayerRanges = tuple[tuple[int, int], ...]
 """Half-open layer ranges in ascending order."""
@@ -24,7 +25,10 @@ _HF_QUANT_CONFIG = "hf_quant_config.json"
 
 def is_known_architecture(config: Mapping[str, object]) -> bool:
     """Return whether a model has a shardable architecture and does not override it with remote code."""
-    return "model_file" not in config and str(config.get("model_type")) in ARCHITECTURES
+    model_type = str(config.get("model_type"))
+    if model_type.removesuffix("_text") in ARCHITECTURES and is_text_half(config):
+        model_type = model_type.removesuffix("_text")
+    return "model_file" not in config and model_type in ARCHITECTURES
 
 
 def get_text_config(config: Mapping[str, object]) -> Mapping[str, object]:

@@ -9,9 +9,10 @@ from typing import Any
 
 from exo_cli.engine.core.models.model_config import Config, get_family, get_text_fields
 from exo_cli.engine.core.models.settings_support import is_verified, list_masked_windows
+from exo_cli.engine.core.models.text_halves import TEXT_HALF_KEY
 from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import find_fixes
 from exo_cli.engine.inference.mlx_lm_fixes.rope import fix_rope
-from exo_cli.engine.inference.mlx_lm_fixes.weights import convert_weights
+from exo_cli.engine.inference.mlx_lm_fixes.weights import convert_weights, rename_text_half
 from exo_cli.engine.inference.mlx_lm_fixes.windows import mask_windows
 
 
@@ -23,5 +24,8 @@ def apply_fixes(model: Any, config: Config) -> None:
         fix_rope(model, fields, fixes.rope)
         mask_windows(model, list_masked_windows(fields, family))
         model.sanitize = partial(convert_weights, model, config, fixes)
+    if config.get(TEXT_HALF_KEY):
+        sanitize = getattr(model, "sanitize", dict)
+        model.sanitize = lambda weights: sanitize(rename_text_half(model, weights))
     if fixes.fix_layers:
         fixes.fix_layers(model, fields)

@@ -7,7 +7,9 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.core.models.weight_files import parse_layer_index
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import Weights
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 _EXPERT_TENSOR = re.compile(r"(.+)\.experts\.(?:(\d+)\.(\w+_proj\.\w+)|(gate_up_proj|down_proj))")
 
@@ -15,6 +17,15 @@ _EXPERT_TENSOR = re.compile(r"(.+)\.experts\.(?:(\d+)\.(\w+_proj\.\w+)|(gate_up_
 def find_moe_blocks(model: Any) -> list[Any]:
     """Return the modules that hold a router and its experts."""
     return [module for module in model.modules() if "switch_mlp" in module]
+
+
+def use_mlx_lm_experts(model: Any) -> None:
+    """Give experts that mlx-vlm built the classes of mlx-lm, which are the only ones that the CPU kernels know."""
+    for module in model.modules():
+        name, is_foreign = type(module).__name__, type(module).__module__.startswith("mlx_vlm.")
+        if is_foreign and name in ("SwitchLinear", "QuantizedSwitchLinear"):
+            module.global_scale = None  # mlx-lm's classes have this attribute.
+            patches.replace_class(module, getattr(import_model_module("switch_layers"), name))
 
 
 def top_k(scores: mx.array, k: int) -> mx.array:

@@ -36,6 +36,16 @@ def rename_weights(stored: Weights, renames: Mapping[str, str | None]) -> Weight
     return weights
 
 
+def rename_text_half(model: Any, stored: Weights) -> Weights:
+    """Move the tensors of a text-only checkpoint to the language model of the multimodal `model`."""
+    paths = [path for path, _ in model.named_modules()]
+    backbone = min((path.partition(".layers.")[0] for path in paths if ".layers." in path), key=len)
+    renames: dict[str, str | None] = {r"^model\.(?!language_model\.)": f"{backbone}."}
+    if (head := f"{backbone.rpartition('.')[0]}.lm_head") in paths:
+        renames[r"^lm_head\."] = f"{head}."
+    return rename_weights(stored, renames)
+
+
 def tie_head(weights: Weights, modules: dict[str, Any]) -> None:
     """Use the embedding as the LM head of an architecture that always has one, unless the checkpoint has its own."""
     head = next((path for path in modules if path.rpartition(".")[2] in ("lm_head", "embed_out")), None)

@@ -34,7 +34,7 @@ def test_each_name_belongs_to_one_family(list_names):
         ("kimi_k3", "kimi_linear", "kimi_k3"),
         ("mistral3", "mistral4", "mistral4"),
         ("mistral3", None, "mistral"),
-        ("new_vl", "qwen3", "qwen3"),
+        ("new_vl", "qwen3", "new_vl"),  # mlx-vlm runs it, with its own layers.
         ("new_text", None, "new"),
     ],
 )

@@ -1,6 +1,7 @@
 """One record per model family, and their lookup by `model_type`. `record.py` describes the fields.
 
-A type without a record runs as mlx-lm implements it. `make docs` generates the support table from the records.
+A type without a record runs as mlx-lm or mlx-vlm implements it. `make docs` generates the support table from the
+records.
 """
 
 from collections.abc import Mapping
@@ -36,11 +37,10 @@ def resolve_family(config: Mapping[str, object]) -> Family:
     """Return the family of the implementation that runs a config's language model.
 
     The outer `model_type` selects that implementation, so it also decides the family, whatever `text_config` calls
-    itself. A wrapper, or a type without a record, takes the family that its `text_config` names.
+    itself. Only a wrapper takes the family that its `text_config` names.
     """
     model_type = str(config.get("model_type"))
     family, text_config = find_family(model_type), config.get("text_config")
-    is_wrapper = model_type in family.wrappers or family.name not in _BY_MODEL_TYPE
-    if is_wrapper and isinstance(text_config, dict) and text_config.get("model_type"):
+    if model_type in family.wrappers and isinstance(text_config, dict) and text_config.get("model_type"):
         return find_family(str(text_config["model_type"]))
     return family

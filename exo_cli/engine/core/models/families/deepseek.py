@@ -117,7 +117,7 @@ FAMILIES = (
             "kimi_k2": Architecture("deepseek_v3", supports_tensor_parallel=True),
             "kimi_k25": Architecture("kimi_k25", supports_tensor_parallel=True),
         },
-        aliases=("joyai_llm_flash",),
+        aliases=("joyai_llm_flash", "kimi_vl"),
         is_verified=True,
         layout=CacheLayout(mixer="latent"),
         gguf=(_V3_GGUF,),
@@ -138,6 +138,7 @@ FAMILIES = (
     ),
     Family(
         "deepseek_v4",
+        vlm_reference="mlx-vlm",
         unshrunken_keys=("compress_ratios",),
         tool_formats={"deepseek_v4": create_invoke_syntax("tool_calls", _DSML)},
     ),

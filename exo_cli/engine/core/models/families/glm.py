@@ -84,4 +84,5 @@ FAMILIES = (
         limits=SettingLimits(rules=(DENSE_LAYERS_FIRST,)),
         layout=CacheLayout(mixer="sparse_latent"),
     ),
+    Family("glm5_next", vlm_reference="mlx-vlm"),
 )

@@ -18,6 +18,15 @@ from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, flag_all_but_every
 from exo_cli.engine.core.models.tool_syntax import NAME, ToolSyntax
 
+_LLAMA_DEFAULTS = {
+    "hidden_size": 4096,
+    "intermediate_size": 11008,
+    "num_attention_heads": 32,
+    "num_hidden_layers": 32,
+    "rms_norm_eps": 1e-6,
+    "tie_word_embeddings": False,
+}
+"""The values that transformers leaves out of a `text_config`."""
 _IDEFICS3 = Architecture(
     "llama",
     supports_tensor_parallel=True,
@@ -27,15 +36,14 @@ _IDEFICS3 = Architecture(
         ("language_model.lm_head.", "lm_head."),
         ("language_model.", "model."),
     ),
-    text_defaults={
-        "hidden_size": 4096,
-        "intermediate_size": 11008,
-        "num_attention_heads": 32,
-        "num_hidden_layers": 32,
-        "rms_norm_eps": 1e-6,
-        "tie_word_embeddings": False,
-    },
+    text_defaults=_LLAMA_DEFAULTS,
 )
+
+
+def _fill_llava_defaults(config: Config, fields: Config) -> None:
+    if config.get("model_type") == "llava":
+        for key, value in _LLAMA_DEFAULTS.items():
+            fields.setdefault(key, value)
 
 
 def _read_smollm3_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
@@ -43,7 +51,24 @@ def _read_smollm3_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Co
     config["no_rope_layers"] = [int(flag) for flag in has_rope]
 
 
+def _derive_llama4(fields: Config) -> None:
+    """transformers follows `moe_layers` if there is such a list, and mlx-lm only the interval."""
+    if (moe_layers := fields.get("moe_layers")) is not None:
+        fields["interleave_moe_layer_step"] = min(moe_layers, default=fields["num_hidden_layers"]) + 1
+
+
+def _has_regular_experts(moe_layers: list[int], fields: Config) -> bool:
+    step = fields["interleave_moe_layer_step"]
+    return (
+        step > 0
+        and len(moe_layers) == fields["num_hidden_layers"] // step
+        and all(index == number * step - 1 for number, index in enumerate(moe_layers, 1))
+    )
+
+
 _LLAMA4_RULES = (
+    Rule("moe_layers", "every n-th layer", _has_regular_experts),
+    Rule("num_experts_per_tok", "1", lambda count, fields: count == 1 or fields.get("moe_layers") == []),
     Rule("no_rope_layers", "0 in every fourth layer", lambda flags, _: has_interval(flags, 0, 4)),
     Rule(
         "layer_types", "full_attention in every fourth layer", lambda kinds, _: has_interval(kinds, "full_attention", 4)
@@ -52,6 +77,7 @@ _LLAMA4_RULES = (
 # In mlx-lm, `llama4_text` is a dense model with plain attention.
 _LLAMA4_TEXT_RULES = (
     Rule("moe_layers", "[]", lambda layers, _: layers == []),
+    Rule("interleave_moe_layer_step", "0", lambda step, fields: not step or fields.get("moe_layers") == []),
     Rule("attention_bias", "false", lambda has_bias, _: not has_bias),
     Rule("rope_scaling", "other than YaRN", lambda rope, _: "yarn" not in rope.values()),
     Rule(
@@ -77,6 +103,7 @@ FAMILIES = (
         aliases=("iquestcoder", "xverse"),
         wrappers=("llava",),
         is_verified=True,
+        config=ConfigRules(merge_outer=_fill_llava_defaults),
         stock_rope_types=("default", "llama3"),
         layout=CacheLayout(window_period=1),
         gguf=(
@@ -94,9 +121,9 @@ FAMILIES = (
     Family(
         "llama4",
         is_verified=True,
-        config=ConfigRules(implied={"rope_scaling": None}),
+        config=ConfigRules(implied={"rope_scaling": None}, derive=_derive_llama4),
         limits=SettingLimits(rules=_LLAMA4_RULES, rules_by_type={"llama4_text": _LLAMA4_TEXT_RULES}),
-        notes={"llama4": "The QK norm has an epsilon of 1e-6, not `rms_norm_eps`."},
+        notes={"llama4": "The QK norm has an epsilon of 1e-6, not `rms_norm_eps`, except in `llama4_text`."},
     ),
     Family(
         "smollm3",

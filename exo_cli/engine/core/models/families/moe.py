@@ -2,7 +2,14 @@
 
 import re
 
-from exo_cli.engine.core.models.config_fields import Config, as_mapping, get_rope_parameters, list_moe_flags, read_size
+from exo_cli.engine.core.models.config_fields import (
+    Config,
+    as_mapping,
+    get_rope_parameters,
+    has_rope_per_layer_type,
+    list_moe_flags,
+    read_size,
+)
 from exo_cli.engine.core.models.families.common import LONGROPE_NOTE, NO_ATTENTION_BIAS, is_layer_above_limit
 from exo_cli.engine.core.models.families.record import (
     Architecture,
@@ -49,6 +56,24 @@ def _read_step_heads(fields: Fields, shape: HeadShape, is_sliding: bool) -> Head
 def _has_step_experts(fields: Fields, index: int) -> bool:
     moe_layers = re.findall(r"\d+", str(fields.get("moe_layers_enum")))
     return str(index) in moe_layers if moe_layers else index > 0
+
+
+def _derive_step3p7(fields: Config) -> None:
+    """Restate a config that transformers has saved under the published keys, which mlx-vlm reads."""
+    if mlp_types := fields.get("mlp_layer_types"):
+        fields["moe_layers_enum"] = [index for index, kind in enumerate(mlp_types) if kind == "sparse"]
+    if n_heads := fields.get("num_sliding_attention_heads"):
+        heads = {"num_attention_heads": n_heads, "num_attention_groups": fields["num_attention_groups"]}
+        fields.setdefault("attention_other_setting", heads)
+    if has_rope_per_layer_type(fields):
+        by_layer = [fields["rope_parameters"][kind] for kind in fields["layer_types"]]
+        fields["rope_theta"] = [rope["rope_theta"] for rope in by_layer]
+        fields["partial_rotary_factors"] = [rope.get("partial_rotary_factor", 1.0) for rope in by_layer]
+        fields["yarn_only_types"] = ["full_attention"]
+
+
+def _is_plain_scaling(scaling: Config, _fields: Config) -> bool:
+    return scaling.get("attention_factor") is None and scaling.get("truncate") is not False
 
 
 FAMILIES = (
@@ -150,5 +175,22 @@ FAMILIES = (
         {"step3p5": Architecture("step3p5", supports_tensor_parallel=True)},
         layout=CacheLayout(window_period=2, read_head_shape=_read_step_heads, has_experts=_has_step_experts),
         notes={"step3p5": "Not verified: transformers has no language model of this type on its own."},
+    ),
+    Family(
+        "step3p7",
+        vlm_reference="transformers",
+        config=ConfigRules(
+            implied={"use_head_wise_attn_gate": True},
+            renamed={
+                "num_attention_groups": "num_key_value_heads",
+                "moe_num_experts": "n_routed_experts",
+                "moe_top_k": "num_experts_per_tok",
+            },
+            derive=_derive_step3p7,
+        ),
+        limits=SettingLimits(
+            fixed=dict.fromkeys(("attention_bias", "mlp_bias", "tie_word_embeddings"), (False,)),
+            rules=(Rule("rope_scaling", "without attention_factor or truncate", _is_plain_scaling),),
+        ),
     ),
 )

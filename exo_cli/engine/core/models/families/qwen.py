@@ -84,6 +84,9 @@ _QWEN3_5_MOE_GGUF = replace(
     has_dense_mlp=False,
 )
 
+# `ple_storage` names files outside the checkpoint.
+_QWEN4_LIMITS = SettingLimits(fixed={"hidden_act": ("silu", "swish"), "ple_storage": ()})
+
 FAMILIES = (
     Family(
         "qwen2",
@@ -168,9 +171,12 @@ FAMILIES = (
             "qwen3_5": Architecture("qwen3_5", supports_tensor_parallel=True, vision=_VISION, mtp="module"),
             "qwen3_5_moe": Architecture("qwen3_5_moe", supports_tensor_parallel=True, vision=_VISION, mtp="module"),
         },
+        aliases=("prism_hadamard_qwen35",),
         is_verified=True,
         config=ConfigRules(layer_interval_key="full_attention_interval", needs_rope_parameters=True),
         layout=CacheLayout(mixer="gated_delta"),
         gguf=(_QWEN3_5_GGUF, _QWEN3_5_MOE_GGUF),
     ),
+    Family("qwen4_exp", vlm_reference="transformers", limits=_QWEN4_LIMITS),
+    Family("qwen4", aliases=("qwen4_moe",), vlm_reference="mlx-vlm", limits=_QWEN4_LIMITS),
 )

@@ -119,7 +119,8 @@ class SettingLimits(NamedTuple):
     Attributes:
         hidden_act: The values of that setting that a verified family implements, or None if it has no such setting.
         fixed: By a key that mlx-lm does not read, the values that it implements besides null.
-        rules_by_type: Replaces `rules` for a `model_type` that mlx-lm implements separately.
+        rules_by_type: Replaces `rules` for a text half that mlx-lm implements separately. A config that breaks one of
+            them runs as the multimodal type instead.
         is_refused: Whether no model of the family can run.
     """
 
@@ -193,6 +194,7 @@ class Family:
         aliases: Other model types of the family. Like types without a record, they run after a split check.
         wrappers: Multimodal types that can hold the language model of any family, and by default hold this one.
         is_verified: Whether tests/oracle compares the family with transformers. Only then is mlx-lm corrected.
+        vlm_reference: If only mlx-vlm implements the family: the library with which tests/oracle compares it.
         stock_rope_types: If mlx-lm is right without corrections: the RoPE types for which it is.
         overflows_float16: Whether activations exceed the range of float16.
         unshrunken_keys: Sizes that select the kind of a layer, and that the split check must therefore keep.
@@ -208,6 +210,7 @@ class Family:
     aliases: tuple[str, ...] = ()
     wrappers: tuple[str, ...] = ()
     is_verified: bool = False
+    vlm_reference: Literal["transformers", "mlx-vlm"] | None = None
     config: ConfigRules = field(default_factory=ConfigRules)
     limits: SettingLimits = field(default_factory=SettingLimits)
     masked_window: MaskedWindow | None = None

@@ -97,6 +97,7 @@ FAMILIES = (
     Family("jamba", is_verified=True),
     Family(
         "lfm2",
+        aliases=("lfm2-vl",),
         is_verified=True,
         config=ConfigRules(renamed={"block_dim": "hidden_size"}, derive=_derive_lfm2),
         limits=SettingLimits(fixed=TIED_HEAD),

@@ -28,6 +28,7 @@ from exo_cli.engine.inference.mlx.loading.foreign_weights import (
 )
 from exo_cli.engine.inference.mlx.loading.partial_reads import read_slices
 from exo_cli.engine.inference.mlx.model_runner import StageSpec, prune_to_stage
+from exo_cli.engine.inference.mlx_lm_fixes.experts import use_mlx_lm_experts
 from exo_cli.engine.inference.mlx_lm_imports import (
     build_model,
     get_model_parts,
@@ -245,6 +246,8 @@ def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict
         model, unread = _load_directly(folder, stage_spec)
     else:
         model, _ = load_with_mlx_lm(folder)
+        if not on_gpu():
+            use_mlx_lm_experts(model)
         if folder.is_native or stage_spec.is_split:
             prune_to_stage(model, stage_spec)
         unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}

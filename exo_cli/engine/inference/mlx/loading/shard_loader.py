@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.models.architectures import VLM_ARCHITECTURES, needs_split_check
+from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import list_requantized_types
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
@@ -45,6 +45,7 @@ from exo_cli.engine.inference.mlx.spec_decode.speculation import SpeculationConf
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
+from exo_cli.engine.system.model_libraries import runs_on_mlx_vlm
 from exo_cli.engine.system.resources import usable_cpu_count
 
 if TYPE_CHECKING:
@@ -139,7 +140,7 @@ class ShardLoader:
         is_requested_by_all = self._all_agree(is_requested)
         if not is_requested:
             return False
-        is_storable = self._folder.config.get("model_type") not in VLM_ARCHITECTURES
+        is_storable = not runs_on_mlx_vlm(str(self._folder.config.get("model_type")))
         if not is_storable:
             self._add_note("prefixes are not saved: this architecture's caches cannot be stored")
         if not is_requested_by_all:

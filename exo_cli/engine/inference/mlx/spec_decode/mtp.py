@@ -12,12 +12,13 @@ from typing import Any, cast
 import mlx.core as mx
 
 from exo_cli.engine.core.placement.draft import MTP_CONTEXT_TOKENS, MTP_LAYER_FAMILIES
-from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.prefix_cache import common_prefix_length
 from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory
 from exo_cli.engine.inference.mlx.spec_decode.hidden_states import HiddenStateLog
-from exo_cli.engine.inference.mlx_lm_imports import get_model_parts, import_model_module
+from exo_cli.engine.inference.mlx_lm_fixes.experts import use_mlx_lm_experts
+from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 
 _INITIAL_TOKEN_COST = 0.15
@@ -52,10 +53,8 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
     except (ValueError, LookupError, TypeError) as error:
         reason = f"the MTP weights of {name} do not match its config.json: {str(error)[:300]}"
         raise EngineError(f"--draft mtp: {reason}", "bad_model") from error
-    for module in () if device.on_gpu() else head.modules():
-        if (class_name := type(module).__name__) in ("SwitchLinear", "QuantizedSwitchLinear"):
-            module.global_scale = None  # The CPU kernels know only mlx-lm's classes, which have this attribute.
-            patches.replace_class(module, getattr(import_model_module("switch_layers"), class_name))
+    if not device.on_gpu():
+        use_mlx_lm_experts(head)
     return head
 
 

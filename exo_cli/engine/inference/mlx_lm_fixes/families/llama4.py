@@ -2,15 +2,27 @@
 
 from typing import Any
 
+import mlx.core as mx
+
 from exo_cli.engine.core.models.model_config import Config
+from exo_cli.engine.core.models.text_halves import TEXT_HALF_KEY
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import FamilyFixes, Weights
-from exo_cli.engine.inference.mlx_lm_fixes.layers import find_modules, fix_tied_head
+from exo_cli.engine.inference.mlx_lm_fixes.layers import find_modules, fix_tied_head, override_forward
 
 
 def _fix_layers(model: Any, fields: Config) -> None:
     fix_tied_head(model, fields)
     for attention in find_modules(model, "self_attn"):
         attention.use_qk_norm = attention.use_qk_norm and attention.use_rope
+        if attention.use_qk_norm and fields.get(TEXT_HALF_KEY):
+            attention.use_qk_norm = False
+            override_forward(attention.rope, _rotate_and_normalize, norm_eps=fields["rms_norm_eps"])
+
+
+def _rotate_and_normalize(rope: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> mx.array:
+    """Apply the QK norm with the config's epsilon. That of mlx-lm's multimodal model is fixed."""
+    return mx.fast.rms_norm(inner(*args, **kwargs), None, rope.norm_eps)
 
 
 def _rename_head(model: Any, _config: Config, weights: Weights) -> None:

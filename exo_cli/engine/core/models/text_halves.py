@@ -1,0 +1,30 @@
+"""Text-only checkpoints of multimodal models, which transformers saves as `TYPE_text`.
+
+mlx-lm mostly knows only `TYPE`, so such a checkpoint is restated as a `TYPE` that has no encoders.
+"""
+
+from collections.abc import Mapping
+
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.families import find_family
+
+TEXT_HALF_KEY = "is_text_half"
+"""Marks a restated config, at both levels. Its weights still have the names of a text-only model."""
+
+
+def is_text_half(config: Mapping[str, object]) -> bool:
+    """Return whether a config is the text half of a verified family, and needs the multimodal type."""
+    model_type = str(config.get("model_type"))
+    family = find_family(model_type)
+    if not model_type.endswith("_text") or not family.is_verified or model_type in family.architectures:
+        return False
+    if (rules := family.limits.rules_by_type.get(model_type)) is None:
+        return True
+    # mlx-lm has a separate text model, which is enough for some configs.
+    return any(config.get(key) is not None and not holds(config[key], dict(config)) for key, _, holds in rules)
+
+
+def wrap_text_half(config: Mapping[str, object]) -> Config:
+    """Restate the config of a text half as that of its multimodal type."""
+    fields = {**config, TEXT_HALF_KEY: True}
+    return {**fields, "model_type": str(config["model_type"]).removesuffix("_text"), "text_config": fields}

@@ -1,0 +1,51 @@
+"""Find which installed library implements a `model_type`. Nothing is imported, so that a node can ask too."""
+
+import re
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+Library = Literal["mlx_lm", "mlx_vlm"]
+_REMAPPING = re.compile(r"^MODEL_REMAPPING = \{(.*?)^\}", re.MULTILINE | re.DOTALL)
+
+
+class Implementation(NamedTuple):
+    """A library, and the type under which it has a model. For a text half, that may be the multimodal type."""
+
+    library: Library
+    model_type: str
+
+
+def find_implementation(model_type: str) -> Implementation | None:
+    """Return the implementation of a type, preferring mlx-lm. `TYPE_text` falls back on the language model of `TYPE`.
+
+    mlx-vlm also has encoders and diffusion models, which only building them tells apart.
+    """
+    libraries: tuple[Library, ...] = ("mlx_lm", "mlx_vlm")
+    for library in libraries:
+        for name in (model_type, model_type.removesuffix("_text")):
+            if name in list_model_types(library):
+                return Implementation(library, name)
+    return None
+
+
+def runs_on_mlx_vlm(model_type: str) -> bool:
+    """Return whether only mlx-vlm implements a type."""
+    implementation = find_implementation(model_type)
+    return implementation is not None and implementation.library == "mlx_vlm"
+
+
+@cache
+def list_model_types(library: Library) -> frozenset[str]:
+    """Return a library's model modules and the names that it maps to them, or nothing if it is not installed."""
+    spec = find_spec(library)
+    if spec is None or not spec.submodule_search_locations:
+        return frozenset()
+    root = Path(spec.submodule_search_locations[0])
+    if library == "mlx_lm":
+        modules = [file.stem for file in root.glob("models/*.py")]
+    else:
+        modules = [file.parent.name for file in root.glob("models/*/__init__.py")]
+    remapping = _REMAPPING.search((root / "utils.py").read_text("utf-8"))
+    return frozenset([*modules, *re.findall(r'"([^"]+)":', remapping[1] if remapping else "")])
