@@ -8,7 +8,13 @@ from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference import leak_worker
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.engine.inference.reference_kernels import find_reference_kernels
-from tests.engine.inference.reference_logits import TOLERANCE, WEIGHT_FORMATS, ReferenceModels, find_mismatches
+from tests.engine.inference.reference_logits import (
+    TOLERANCE,
+    TOLERANCE_EXCEPTIONS,
+    WEIGHT_FORMATS,
+    ReferenceModels,
+    find_mismatches,
+)
 from tests.engine.inference.tiny_models import CONFIGS
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
@@ -26,7 +32,8 @@ def models(request, tmp_path_factory):
 def test_logits_match_mlx_lm(models, strategy, size, record_metric, request):
     errors = models.measure_errors(strategy, size)
     label = f"logit error, {request.node.callspec.id}, {len(errors)} models"
-    record_metric(label, f"{max(errors.values()):.1e}", f"< {TOLERANCE:.0e}")
+    largest = max(error for name, error in errors.items() if name not in TOLERANCE_EXCEPTIONS)
+    record_metric(label, f"{largest:.1e}", f"< {TOLERANCE:.0e}, apart from exceptions")
     assert find_mismatches(errors) == {}
 
 

@@ -24,7 +24,7 @@ def test_lines_are_embedded_in_order(home):
     result = home.exo("embed", stdin="\n\n".join(TINY_TEXTS * 75)).ok()
     rows = [json.loads(line) for line in result.out.splitlines()]
     assert [(row["line"], row["text"]) for row in rows] == list(zip(range(1, 600, 2), TINY_TEXTS * 75, strict=True))
-    np.testing.assert_allclose([row["embedding"] for row in rows], load_reference("bert") * 75, atol=1e-4)
+    np.testing.assert_allclose([row["embedding"] for row in rows], load_reference("bert") * 75, atol=1e-5)
     assert [row["truncated"] for row in rows] == [False, False, False, True] * 75
     assert "truncated 75" in result.err
 

@@ -36,8 +36,8 @@ def client(url):
 
 
 def assert_matches_reference(vectors):
-    np.testing.assert_allclose(np.linalg.norm(vectors, axis=1), 1, atol=1e-5)
-    assert np.sum(np.multiply(vectors, load_reference(EMBEDDER)), axis=1).min() > 0.99999
+    np.testing.assert_allclose(np.linalg.norm(vectors, axis=1), 1, atol=1e-6)
+    assert np.sum(np.multiply(vectors, load_reference(EMBEDDER)), axis=1).min() > 0.999995
 
 
 @pytest.mark.parametrize("options", [{}, {"encoding_format": "float"}], ids=["base64", "float"])
@@ -61,7 +61,7 @@ def test_rerank(client):
     results, logits = client.post("/rerank", body=body, cast_to=object)["results"], np.ravel(load_reference(RERANKER))
     order = np.argsort(-logits)
     assert [result["index"] for result in results] == list(order)
-    assert [result["relevance_score"] for result in results] == pytest.approx(1 / (1 + np.exp(-logits[order])), 1e-3)
+    assert [result["relevance_score"] for result in results] == pytest.approx(1 / (1 + np.exp(-logits[order])), 5e-5)
 
 
 def test_capabilities_are_listed_and_enforced(node, client):

@@ -41,7 +41,8 @@ TENSOR_TYPES = {
     "split": "Q8_0",
 }
 
-# Limits on the mean absolute logprob error, in nats.
+# Limits on the mean absolute logprob error, in nats. The first allows for CPUs with AVX-512 BF16, which round
+# activations to bfloat16: their error is about 0.01, against 0.001 in float32.
 FLOAT32_TOLERANCE, FLOAT_VARIANTS = 0.03, ("F16", "BF16", "published")
 # The CPU kernels round the activations of quantized matrices to 8 bits.
 INT8_TOLERANCE = 0.15

@@ -27,6 +27,7 @@ from tests.support.tiers import sample
 
 __all__ = ["disable_compile"]
 
+TOLERANCE = 5e-5
 CASES = gguf_cases.list_cases()
 
 
@@ -77,7 +78,7 @@ def test_two_stages_match_transformers_and_their_reservations(tmp_path, name):
     last_bytes = sum(layer.weight_bytes for layer in card.layout.layers[3:])
     assert [loader.model_bytes(model) for model, _ in loaded] == [card.storage_bytes - last_bytes, last_bytes]
     logits = runner.compute_logits(*(Stage(model, spec) for model, spec in loaded))
-    assert cases.relative_error(logits, gguf_cases.load_expected(name)["logits"]) < cases.TOLERANCE
+    assert cases.relative_error(logits, gguf_cases.load_expected(name)["logits"]) < TOLERANCE
 
 
 @pytest.mark.parametrize("name", sample(CASES, "gpt_oss", "mistral"))
@@ -133,7 +134,7 @@ QUANTIZED_SAMPLE = [("gpt_oss", "MXFP4"), ("glm4_moe_lite", "Q4_1"), ("qwen3_5_m
 @pytest.mark.parametrize("case", sample(QUANTIZED, *QUANTIZED_SAMPLE, rest=pytest.mark.accept), ids="-".join)
 def test_quantized_tensors_are_rearranged_like_floats(tmp_path, case):
     quantized, rounded = write_quantized(gguf_cases.write_gguf(tmp_path, case[0]), Type[case[1]])
-    assert cases.relative_error(compute_logits(quantized), compute_logits(rounded)) < cases.TOLERANCE
+    assert cases.relative_error(compute_logits(quantized), compute_logits(rounded)) < 1e-5
 
 
 @pytest.mark.long
@@ -200,7 +201,7 @@ def test_older_latent_attention_layout(tmp_path, name):
 
     sizes = {"head_count_kv": 4, "key_length": 40, "value_length": 16, "key_length_mla": None, "value_length_mla": None}
     older = rewrite(file, file.with_stem("older"), join, {f"deepseek2.attention.{key}": sizes[key] for key in sizes})
-    assert cases.relative_error(compute_logits(older), gguf_cases.load_expected(name)["logits"]) < cases.TOLERANCE
+    assert cases.relative_error(compute_logits(older), gguf_cases.load_expected(name)["logits"]) < TOLERANCE
 
 
 def test_gemma3_27b_scales_queries_by_its_hidden_size(tmp_path):

@@ -12,7 +12,14 @@ from tests.support.tiny_architectures import ALL_CONFIGS, VARIANTS, write_tiny_m
 
 INT8_TOLERANCE = 3e-2
 """The largest error of a logit on the int8 kernels, relative to the largest logit."""
-TOLERANCE, TENSOR_TOLERANCE = 2e-4, 1e-4
+TOLERANCE, TENSOR_TOLERANCE = 3e-5, 1e-4
+"""The largest absolute error of a float32 logit; the second, on the wider models of uneven tensor splits."""
+TOLERANCE_EXCEPTIONS = {
+    # Gemma 4 does not scale its attention scores down, which amplifies rounding.
+    **dict.fromkeys(("gemma4", "gemma4_shared_kv", "gemma4_text"), 2e-4),
+    # exo corrects the epsilon of its latent norms, and the reference does not.
+    "glm4_moe_lite": 2e-4,
+}
 WEIGHT_FORMATS = {
     "float32": {},
     "bfloat16": {"dtype": "bfloat16"},
@@ -60,9 +67,10 @@ def compare_logits(expected, actual):
     }
 
 
-def find_mismatches(errors, tolerance=TOLERANCE):
-    """Return the errors that exceed the tolerance or are NaN."""
-    return {name: error for name, error in errors.items() if not error < tolerance}
+def find_mismatches(errors, tolerance=None):
+    """Return the errors that are NaN or exceed `tolerance`, which defaults to each model's own."""
+    limits = {name: tolerance or TOLERANCE_EXCEPTIONS.get(name, TOLERANCE) for name in errors}
+    return {name: error for name, error in errors.items() if not error < limits[name]}
 
 
 def _compute_logits(folder):

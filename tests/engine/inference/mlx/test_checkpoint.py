@@ -103,7 +103,7 @@ def test_quantized_mla_converts_to_float32(tmp_path):
     folder, layers = write_tiny_model(tmp_path / "m", "deepseek_v3", quantized=True), range(1)
     dense, prompt = load_layers(folder, layers, float32=True), mx.array([[1, 2, 3]])
     assert {value.dtype for _, value in tree_flatten(dense.parameters())} == {mx.float32}
-    assert mx.allclose(dense(prompt), load_layers(folder, layers)(prompt), atol=1e-4)
+    assert mx.allclose(dense(prompt), load_layers(folder, layers)(prompt), atol=1e-5)
 
 
 def test_tagged_infinity_in_config_is_decoded(tmp_path):

@@ -83,7 +83,7 @@ class Server:
         cold = self.run(params)
         assert (cold.cached_tokens, cold.output_tokens) == (0, request.output_tokens)
         assert self.logprobs[cold.task_id]
-        assert self.logprobs[request.task_id] == pytest.approx(self.logprobs[cold.task_id], abs=1e-4)
+        assert self.logprobs[request.task_id] == pytest.approx(self.logprobs[cold.task_id], abs=3e-5)
 
 
 @pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss"))

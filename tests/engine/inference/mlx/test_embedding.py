@@ -39,7 +39,7 @@ def test_architecture_matches_sentence_transformers(name, has_kernels, blas):
         child.send(Generate(task_id="t", params=params))
         embeddings = child.wait_for_done("t").embeddings
     # mlx-vlm's ModernBERT approximates GELU.
-    tolerance = 2e-3 if "modernbert" in name else 1e-4
+    tolerance = {"modernbert": 5e-4, "modernbert-reranker": 2e-3}.get(name, 1e-5)
     np.testing.assert_allclose([*map(decode_vector, embeddings.vectors)], load_reference(name), atol=tolerance)
     assert embeddings.truncated == (3,)
 

@@ -8,7 +8,6 @@ import pytest
 
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-from tests.engine.inference.reference_logits import TOLERANCE
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import ALL_CONFIGS, build_tiny_model
 
@@ -25,5 +24,5 @@ def test_a_draft_is_verified_without_expanding_the_cache(name, monkeypatch):
     per_head, lengths = import_model_module("mla").MultiLinear, set()
     multiply = per_head.__call__
     monkeypatch.setattr(per_head, "__call__", lambda self, x, **kw: lengths.add(x.shape[2]) or multiply(self, x, **kw))
-    np.testing.assert_allclose(model(DRAFT, cache=cache), expected, atol=TOLERANCE)
+    np.testing.assert_allclose(model(DRAFT, cache=cache), expected, atol=1e-5)
     assert lengths == {DRAFT.size}

@@ -130,7 +130,7 @@ def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
     assert {str(value.dtype) for value in flatten_weights(dequantized).values()} == {"mlx.core.float32"}
     assert 2 * model_bytes(quantized) < model_bytes(dequantized)
     prompt = mx.array([[1, 2, 3, 4]])
-    assert mx.allclose(quantized(prompt), dequantized(prompt), atol=1e-3).item()
+    assert mx.allclose(quantized(prompt), dequantized(prompt), atol=1e-5).item()
 
 
 @pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
@@ -245,7 +245,7 @@ def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
     compute_in_weight_dtype(model)
     logits = model(prompt)
     assert (expected.dtype, logits.dtype) == (mx.float32, getattr(mx, dtype))
-    assert mx.allclose(logits, expected, atol=0.1).item()
+    assert mx.allclose(logits, expected, atol={"float16": 0.02, "bfloat16": 0.1, "float32": 1e-5}[dtype]).item()
 
 
 @pytest.mark.parametrize("on_gpu", [False, True])

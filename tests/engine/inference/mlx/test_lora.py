@@ -24,7 +24,7 @@ from tests.oracle.adapter_cases import create_weights, load_adapter_cases, write
 from tests.support.checkpoints import write_checkpoint
 
 CASES = load_adapter_cases()
-FLOAT16_KV_TOLERANCE = 2e-3
+FLOAT32_TOLERANCE, FLOAT16_KV_TOLERANCE = 3e-5, 2e-3
 
 
 def write_peft_case(folder, name):
@@ -115,7 +115,7 @@ def test_logits_match_the_reference(tmp_path, size, strategy):
     assert not {
         name: error
         for name, error in errors.items()
-        if isinstance(error, str) or not error < limits.get(name, cases.TOLERANCE)
+        if isinstance(error, str) or not error < limits.get(name, FLOAT32_TOLERANCE)
     }
 
 

@@ -83,7 +83,7 @@ def reference(folder, images=IMAGES, role="user"):
     """Return mlx-vlm's prompt length and scores for `make_params`."""
     prompt = f"[{role}]{TEXT}[assistant]".replace(":", ":" + VLMS[folder.name]["placeholder"], len(images))
     length, steps = generate_reference(folder, prompt, images, N_TOKENS)
-    return length, pytest.approx([value for step in steps for value in step], abs=1e-3)
+    return length, pytest.approx([value for step in steps for value in step], abs=1e-4)
 
 
 def test_every_family_has_a_tiny_model():
@@ -158,7 +158,7 @@ def test_rows_of_a_batch_keep_their_own_positions(models):
     for images, (usage, deltas) in zip(variants, generate(engine, *map(make_params, variants)), strict=True):
         [(_, alone)] = generate(engine, make_params(images))
         assert usage.tokens == N_TOKENS
-        assert to_scores(deltas) == pytest.approx(to_scores(alone), abs=1e-3)
+        assert to_scores(deltas) == pytest.approx(to_scores(alone), abs=2e-5)
 
 
 @pytest.mark.long
