@@ -12,7 +12,7 @@ from exo_cli.engine.inference.mlx.cpu.jit import host_features
 from tests.support.tiers import sample
 
 SCALE = 0.2
-FLOAT_TOLERANCE = 2e-5
+FLOAT_TOLERANCE = 1e-5
 INT16_TOLERANCE = 2**-10
 """Relative to the largest value: the spacing of the float16 cache that the int16 kernel reads."""
 
@@ -122,7 +122,7 @@ def test_quantized_cache(bits, length):
 def test_int16_sums_do_not_overflow():
     ones = mx.full((1, 2, 300, 48), 60000, mx.float16)
     out = attention(mx.ones((1, 6, 20, 48)), ones, -ones[..., :32], scale=SCALE)
-    np.testing.assert_allclose(out, -60000, rtol=INT16_TOLERANCE)
+    np.testing.assert_allclose(out, -60000, rtol=4e-5)
 
 
 def test_verifying_a_draft_equals_decoding():

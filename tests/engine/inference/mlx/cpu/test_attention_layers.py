@@ -8,7 +8,6 @@ pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linu
 from exo_cli.engine.inference.mlx.cpu.attention_layers import install_capped_attention
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
-from tests.engine.inference.reference_logits import TOLERANCE
 from tests.engine.inference.tiny_models import CONFIGS
 from tests.support.tiny_architectures import ALL_CONFIGS
 
@@ -30,4 +29,4 @@ def test_logits_are_unchanged(config):
     install_capped_attention(model)
     absorb_latent_attention(model, has_kernels=True)
     assert {type(layer.self_attn) for layer in model.layers}.isdisjoint(classes)
-    np.testing.assert_allclose(run_chunks(model), expected, atol=TOLERANCE)
+    np.testing.assert_allclose(run_chunks(model), expected, atol=4e-5)

@@ -7,9 +7,12 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
+from exo_cli.engine.inference.mlx.cpu import recurrence
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import trace
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from tests.engine.inference.mlx.cpu.test_recurrence import GATES, STATE, K, Q, V
 from tests.support.tiers import sample
 
 RANDOM = np.random.default_rng(0)
@@ -45,6 +48,9 @@ FUNCTIONS = {
     "expm1": np.expm1, "abs": np.abs, "floor": np.floor, "round": np.round, "erf": np.vectorize(math.erf),
     "sigmoid": lambda x: 1 / (1 + np.exp(-x)), "rsqrt": lambda x: 1 / np.sqrt(x),
 }  # fmt: skip
+FUNCTION_RTOL = 5e-7
+APPROXIMATION_RTOLS = {"exp": 1e-5, "expm1": 1e-5, "erf": 1e-5, "tanh": 2e-6}
+"""The functions whose polynomial approximations are less exact than float32."""
 
 
 @pytest.mark.parametrize("name", sample(FUNCTIONS, "exp", "tanh"))
@@ -52,7 +58,8 @@ def test_functions_match_numpy_at_the_extremes(name):
     for x in (X, EXTREMES):
         with np.errstate(all="ignore"):
             expected = FUNCTIONS[name](x.astype(np.float64))
-        np.testing.assert_allclose(replay(getattr(mx, name), x)[0], expected, rtol=1e-5, atol=4e-7)
+        rtol = APPROXIMATION_RTOLS.get(name, FUNCTION_RTOL)
+        np.testing.assert_allclose(replay(getattr(mx, name), x)[0], expected, rtol=rtol, atol=4e-7)
 
 
 SHARED = {
@@ -69,6 +76,7 @@ SHARED = {
     "gather": lambda m, x, y, i: x.transpose(2, 0, 1)[i].sum((-1, -2)) + m.take_along_axis(y, i, -1) + x[1, 2][i],
     "many inputs": lambda m, x, y, _: sum(x[..., k : k + 20] * y[..., k : k + 20] for k in range(17)),
     "last position": lambda m, x, y, _: (x * x.sum(1, keepdims=True) + m.sort(y, -1) - y[:, ::-1])[:, -1:],
+    "last of sorted positions": lambda m, x, *_: m.argsort(x, 1)[:, -1:],
 }
 CASES = {name: (lambda *a, f=f: f(mx, *a), lambda *a, f=f: f(np, *a)) for name, f in SHARED.items()} | {
     "softmax": (lambda x, *_: mx.softmax(x, -1), lambda x, *_: softmax(x)),
@@ -86,12 +94,30 @@ CASES = {name: (lambda *a, f=f: f(mx, *a), lambda *a, f=f: f(np, *a)) for name, 
         lambda x, y, _: np.array(mx.array(x).astype(mx.bfloat16).astype(mx.float32)) + np.float16(y) + np.int8(x * 9),
     ),
 }
+ROUNDED_CASES = {
+    "arithmetic": {"atol": 2e-5},
+    "gather": {"atol": 2e-5},
+    "many inputs": {"atol": 6e-5},
+    "matmul": {"atol": 2e-4, "rtol": 1e-5},
+    "norm": {"atol": 6e-6},
+    "reduce": {"atol": 5e-5},
+    "softmax": {"atol": 2e-6},
+    "softplus": {"atol": 1e-7, "rtol": 4e-7},
+    "sort": {"atol": 1e-5},
+    "top k": {"atol": 2e-5},
+    "last position": {"atol": 3e-5},
+}
+"""The cases that sum, or call a function that rounds. The others must be exact.
+
+Some are exact on AVX2 too. Their limits allow a few units in the last place, for another order of summation.
+"""
 
 
 @pytest.mark.parametrize("name", sample(CASES, "gather", "reduce"))
 def test_primitives_match_numpy(name):
     function, reference = CASES[name]
-    np.testing.assert_allclose(replay(function, X, Y, INDICES)[0], reference(X, Y, INDICES), rtol=1e-5, atol=2e-4)
+    tolerances = {"rtol": 0} | ROUNDED_CASES.get(name, {})
+    np.testing.assert_allclose(replay(function, X, Y, INDICES)[0], reference(X, Y, INDICES), **tolerances)
 
 
 def test_the_elementwise_steps_of_a_layer_match_numpy():
@@ -105,6 +131,34 @@ def test_the_elementwise_steps_of_a_layer_match_numpy():
         (lambda x, _: mx.fast.rope(x[..., :32], 32, **rope), np.concatenate([rotated.real, rotated.imag], -1)),
     ):
         np.testing.assert_allclose(replay(function, X / 4, Y / 4)[0], expected, atol=1e-6)
+
+
+def test_layers_with_different_rope_bases_do_not_share_rotations():
+    def rotate_twice(x):
+        options = {"traditional": False, "scale": 1.0, "offset": 0}
+        return mx.fast.rope(mx.fast.rope(x, 32, base=1e4, **options), 32, base=10.0, **options)
+
+    x = X[..., :32] / 4
+    np.testing.assert_allclose(replay(rotate_twice, x)[0], rotate_twice(mx.array(x)), rtol=0, atol=2e-6)
+
+
+def test_invalid_indices_read_the_nearest_element():
+    indices = np.int32([37, 1000, -38, -1000])
+    np.testing.assert_array_equal(replay(lambda x, i: x[0, 0][i], X, indices)[0], X[0, 0, [36, 36, 0, 0]])
+
+
+def test_a_state_that_is_read_after_its_scan_is_not_updated_in_place():
+    def forward(inputs, caches):
+        old = caches[0][0]
+        _, caches[0][0] = recurrence.gated_delta(*inputs, old)
+        return caches[0][0] - old
+
+    arrays, cache = [Q, K, V, np.exp(-np.abs(GATES)), np.tanh(GATES)], import_model_module("cache").ArraysCache(1)
+    cache[0] = mx.array(STATE)
+    program = GraphProgram(trace(forward, [mx.array(array) for array in arrays], [cache]), Arena())
+    change = np.array(program.run([*arrays, 0], [cache], [cache], None))
+    assert change.any()
+    np.testing.assert_array_equal(change, np.array(cache[0]) - STATE)
 
 
 def test_a_router_selects_valid_experts_whatever_its_scores():

@@ -41,6 +41,12 @@ CONFIGS = ALL_CONFIGS | {
 compile_float_attention = memoize(prefill_attention.compile_prefill_attention.__wrapped__)
 UNCAPTURED = {"deepseek_v32", "glm_moe_dsa"}
 """Their sparse attention scores every cached position in Python."""
+TOLERANCE = 0.002
+"""Most logits differ by less than 0.0004, because a few keys and values round to the other float16 neighbor."""
+SENSITIVE_TOLERANCES = {"gemma4": 0.02, "gemma4_shared_kv": 0.02, "gemma4_text": 0.02, "stablelm": 0.003}
+"""Random models that amplify that rounding. Gemma 4 does not scale its attention scores down."""
+LAYER_KINDS = {"dense": "llama", "window": "gpt_oss", "hybrid": "qwen3_5", "latent": "glm4_moe_lite"}
+"""The long tier's sample of the architectures. The quick tier has an MoE model."""
 
 
 @pytest.fixture(autouse=True)
@@ -84,10 +90,10 @@ def step(adapter, cache, *args, **options):
 
 
 def assert_same(scenario, name, change=lambda model: None, failure=None):
-    adapters = make_adapters(name, change)
+    adapters, tolerance = make_adapters(name, change), SENSITIVE_TOLERANCES.get(name, TOLERANCE)
     actual, expected = (list(scenario(adapter, adapter.new_cache())) for adapter in adapters)
     for index, pair in enumerate(zip(actual, expected, strict=True)):
-        np.testing.assert_allclose(*pair, atol=0.02, equal_nan=False, err_msg=f"step {index}")
+        np.testing.assert_allclose(*pair, atol=tolerance, equal_nan=False, err_msg=f"step {index}")
     failures = adapters[0].replayer.failures
     assert failure in failures[0] if failure else not failures
 
@@ -110,8 +116,14 @@ def batch(adapter, _cache):
         yield step(adapter, store.get(1), 1)
 
 
+def select_tier(name):
+    if name == "qwen3_moe":
+        return ()
+    return pytest.mark.long if name in LAYER_KINDS.values() else pytest.mark.accept
+
+
 @pytest.mark.parametrize(
-    "name", sample([name for name in CONFIGS if name not in UNCAPTURED], "qwen3_moe", rest=pytest.mark.accept)
+    "name", [pytest.param(name, marks=select_tier(name)) for name in CONFIGS if name not in UNCAPTURED]
 )
 def test_every_architecture_is_captured_and_matches_mlx_lm(name, monkeypatch):
     # Rounding to int16, which test_attention.py covers, flips near ties in random routers.
@@ -169,6 +181,15 @@ def test_fillers_combine_with_the_left_padding_of_a_batch(monkeypatch):
     assert_same(scenario, "llama")
 
 
+def test_caches_with_unequal_offsets_keep_their_own_positions():
+    def scenario(adapter, cache):
+        yield step(adapter, cache, 4)
+        cache[1].trim(3)
+        yield step(adapter, cache, 1)
+
+    assert_same(scenario, "llama")
+
+
 def test_a_float32_cache_continues_as_float16():
     captured, reference = make_adapters("llama")
     old = [CACHE.KVCache() for _ in range(LAYERS)]
@@ -177,6 +198,7 @@ def test_a_float32_cache_continues_as_float16():
     for layer in rounded:
         layer.keys, layer.values = layer.keys.astype(mx.float16), layer.values.astype(mx.float16)
     assert old[0].keys.dtype == mx.float32
+    # The error is 1e-6 unless one of the new keys or values rounds the other way, which depends on the CPU.
     np.testing.assert_allclose(step(captured, old, 1), step(reference, rounded, 1), atol=1e-4)
     assert old[0].keys.dtype == mx.float16
 
@@ -237,10 +259,23 @@ def test_images_are_inputs_of_a_program():
             for stage in stages:
                 stage.image_inputs = inputs
             actual, expected = (step(*pair, length, seed=seed) for pair in zip(stages, caches, strict=True))
-            np.testing.assert_allclose(actual, expected, atol=0.02)
+            np.testing.assert_allclose(actual, expected, atol=TOLERANCE)
     assert not stages[0].replayer.failures
     stages[0].image_inputs, stages[1].image_inputs = [ImageInputs(is_bidirectional=mx.ones((1, 1, 1)))] * 2
-    np.testing.assert_allclose(*(step(*pair, 4) for pair in zip(stages, caches, strict=True)), atol=0.02)
+    np.testing.assert_allclose(*(step(*pair, 4) for pair in zip(stages, caches, strict=True)), atol=TOLERANCE)
+
+
+@pytest.mark.long
+def test_a_prompt_with_images_gets_no_fillers():
+    spec = StageSpec(range(LAYERS))
+    prune_to_stage(model := build_tiny_model(LLAMA), spec)
+    stages, outputs = (capture(model, spec), Stage(build_tiny_model(LLAMA), spec)), []
+    image = ImageInputs(mx.random.normal((1, 13, 64)), mx.arange(13)[None, :, None] > 4)
+    for stage in stages:
+        stage.image_inputs = image
+        outputs.append(np.array(stage.forward_prompt(make_tokens(13), stage.new_cache())))
+    np.testing.assert_allclose(*outputs, atol=TOLERANCE)
+    assert not stages[0].replayer.failures
 
 
 def branch_on_data(layer, x, cache):
@@ -267,12 +302,10 @@ def rotate_by_length(layer, x, cache):
 
 def insert(function):
     def change(model):
-        layer_type = type(model.layers[0])
+        def forward(self, inner, x, mask=None, cache=None):
+            return inner(function(self, x, cache), mask, cache)
 
-        def forward(self, x, mask=None, cache=None):
-            return layer_type.__call__(self, function(self, x, cache), mask, cache)
-
-        model.layers[0].__class__ = type("Changed", (layer_type,), {"__call__": forward})
+        patches.override_method(model.layers[0], "__call__", forward)
 
     return change
 
@@ -295,6 +328,16 @@ def test_a_quantized_cache_takes_the_ordinary_path():
     quantize_kv_cache(adapter._model, 8, 32)
     step(adapter, cache := adapter.new_cache(), 3)
     assert (cache[0].offset, adapter.replayer.failures) == (3, ["QuantizedKVCache is not supported"])
+
+
+def test_a_nan_in_one_step_fails_the_first_comparison():
+    def spoil_last_step(layer, x, cache):
+        is_ordinary_path = isinstance(cache.offset, int)
+        return x * mx.nan if is_ordinary_path and cache.offset == 5 else x
+
+    adapter, _ = make_adapters("llama", insert(spoil_last_step))
+    step(adapter, adapter.new_cache(), 1)
+    assert adapter.replayer.failures == ["a program differs from the model: the reference has a NaN"]
 
 
 @pytest.mark.parametrize("is_in_module", [True, False])

@@ -17,8 +17,8 @@ def test_swiglu_and_rms_norm_kernels_match_mlx():
         make_random_array(2, 3, 40, seed=1),
         make_random_array(40, seed=2),
     )
-    assert mx.allclose(kernels.swiglu(gate, x), nn.silu(gate) * x, rtol=1e-5, atol=1e-6).item()
-    assert mx.allclose(kernels.rms_norm(gate, weight, 1e-5), mx.fast.rms_norm(gate, weight, 1e-5), rtol=1e-5).item()
+    assert mx.allclose(kernels.swiglu(gate, x), nn.silu(gate) * x, rtol=2e-6, atol=2e-7).item()
+    assert mx.allclose(kernels.rms_norm(gate, weight, 1e-5), mx.fast.rms_norm(gate, weight, 1e-5), rtol=2e-6).item()
 
 
 def test_float16_loads_on_a_cpu_without_f16c(monkeypatch):

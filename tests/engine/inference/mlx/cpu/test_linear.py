@@ -96,7 +96,7 @@ def test_matmul_kernels_match_float32(outputs, weight_format):
     reference, optimized, _ = outputs[weight_format]
     for actual, expected in zip(itertools.chain(*optimized), itertools.chain(*reference), strict=True):
         assert actual[0] == expected[0]
-        assert np.allclose(actual[1], expected[1], rtol=1e-4, atol=1e-4)
+        assert np.allclose(actual[1], expected[1], rtol=0, atol=1.5e-5)
 
 
 @pytest.mark.parametrize("weight_format", WEIGHT_FORMATS)

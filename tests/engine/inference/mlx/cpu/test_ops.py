@@ -8,6 +8,8 @@ from exo_cli.engine.inference.mlx.cpu import ops
 
 HEADS, HEAD_DIM, SCALE = 6, 8, 0.35
 TOLERANCE = 2e-6
+ROPE_TOLERANCE, FAR_ROPE_TOLERANCE = 4e-6, 2e-4
+"""NumPy's `power` rounds the frequencies differently on some CPUs, and a large offset multiplies that difference."""
 
 
 def make_random_array(*shape, seed=0):
@@ -50,7 +52,7 @@ def test_sigmoid_matches_mlx(dtype):
     x = mx.array([-1e30, -200, -90, -3, -1e-3, 0, 0.5, 7, 200, 1e30], dtype)
     actual = ops.sigmoid(x)
     assert actual.dtype == dtype
-    assert mx.allclose(actual, mx.sigmoid(x), rtol=1e-5, atol=1e-30).item()
+    assert mx.allclose(actual, mx.sigmoid(x), rtol=1e-6, atol=1e-30).item()
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
@@ -58,7 +60,7 @@ def test_swiglu_matches_mlx(dtype):
     gate, x = (make_random_array(3, 40, seed=seed).astype(dtype) * 30 for seed in (0, 1))
     actual = ops.swiglu(gate, x)
     assert actual.dtype == dtype
-    assert mx.allclose(actual, nn.silu(gate) * x, rtol=1e-4, atol=1e-6).item()
+    assert mx.allclose(actual, nn.silu(gate) * x, rtol=2e-6, atol=1e-6).item()
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
@@ -66,7 +68,7 @@ def test_rms_norm_matches_mlx(dtype):
     x, weight = make_random_array(2, 3, 24).astype(dtype), make_random_array(24, seed=1).astype(dtype)
     actual, expected = (function(x, weight, 1e-5) for function in (ops.rms_norm, mx.fast.rms_norm))
     assert actual.dtype == dtype
-    assert mx.allclose(actual, expected, rtol=1e-5, atol=1e-6).item()
+    assert mx.allclose(actual, expected, rtol=1e-6, atol=0).item()
 
 
 @pytest.mark.parametrize("length", [1, 3])
@@ -84,4 +86,5 @@ def test_partial_rope_matches_mlx(length, offset, options, traditional):
         "offset": mx.array(offset) if isinstance(offset, list) else offset,
         **options,
     }
-    assert mx.allclose(ops.rope(x, 6, **options), mx.fast.rope(x, 6, **options), atol=1e-3).item()
+    tolerance = FAR_ROPE_TOLERANCE if offset == 7000 and options["base"] else ROPE_TOLERANCE
+    assert mx.allclose(ops.rope(x, 6, **options), mx.fast.rope(x, 6, **options), rtol=0, atol=tolerance).item()

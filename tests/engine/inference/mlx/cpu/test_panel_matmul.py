@@ -127,7 +127,7 @@ def test_matches_numpy_and_is_batch_invariant(monkeypatch, isa, name):
     module = make_module(values, name)
     matrix, weights = interleave(module)
     [out] = matmul([matrix], x)
-    np.testing.assert_allclose(out, round_input(x, matrix) @ weights.T, rtol=1e-4, atol=1e-3)
+    np.testing.assert_allclose(out, round_input(x, matrix) @ weights.T, rtol=1e-5, atol=1e-3)
     for count in range(1, 10):
         np.testing.assert_array_equal(matmul([matrix], x[:count])[0], out[:count])
 
@@ -145,7 +145,7 @@ def test_matrices_of_different_formats_share_an_input():
     matrices, weights = zip(*pairs, (WeightMatrix(small), dequantize(small)), strict=True)
     x = normal(5, COLUMNS)
     for out, matrix, values in zip(matmul(matrices, x), matrices, weights, strict=True):
-        np.testing.assert_allclose(out, round_input(x, matrix) @ values.T, atol=1e-3)
+        np.testing.assert_allclose(out, round_input(x, matrix) @ values.T, atol=1e-4)
 
 
 def test_modules_that_share_weights_are_not_interleaved():
@@ -154,7 +154,7 @@ def test_modules_that_share_weights_are_not_interleaved():
     weights, x = dequantize(model.layers[0]), normal(1, COLUMNS)
     install_matmul_kernels(model, 1, int8=True)
     for layer in model.layers:
-        np.testing.assert_allclose(np.array(layer(mx.array(x))), x @ weights.T, atol=1e-3)
+        np.testing.assert_allclose(np.array(layer(mx.array(x))), x @ weights.T, atol=1e-4)
 
 
 @pytest.mark.parametrize(("positions", "top_k"), [(1, 3), (7, 1), (5, 2), (300, 2)])
@@ -170,14 +170,14 @@ def test_one_expert_plan_follows_any_routing(positions, top_k):
     for routing in (np.random.default_rng(0).integers(0, 4, indices.shape), 2, 0xFFFFFFFF):
         indices[:] = routing
         pool.run(*rounds)
-        np.testing.assert_allclose(out, products[np.arange(positions)[:, None], indices.clip(0, 3)], atol=1e-3)
+        np.testing.assert_allclose(out, products[np.arange(positions)[:, None], indices.clip(0, 3)], atol=3e-5)
 
 
 def test_experts_on_the_row_kernels():
     module = make_module(normal(3, 20, 64))
     x, experts = normal(7, 64), np.array([[1, 2], [1, 0], *[[2, 1]] * 5])
     expected = np.einsum("pi,pkoi->pko", x, dequantize(module)[experts]).reshape(14, -1)
-    np.testing.assert_allclose(gather_matmul(WeightMatrix(module), x, experts), expected, atol=1e-4)
+    np.testing.assert_allclose(gather_matmul(WeightMatrix(module), x, experts), expected, atol=3e-5)
 
 
 @pytest.mark.parametrize(("heads", "transpose"), [(3, True), (1, True), (3, False)])
@@ -187,7 +187,7 @@ def test_latent_attention_heads(heads, transpose):
     weights, x = dequantize(module), normal(2, heads, 5, 128)
     install_matmul_kernels(module, 1, int8=True)
     expected = round_input(x, module.cpu_matmul.matrix) @ weights.swapaxes(1, 2) if transpose else x @ weights
-    np.testing.assert_allclose(np.array(module(mx.array(x), transpose=transpose)), expected, atol=1e-4)
+    np.testing.assert_allclose(np.array(module(mx.array(x), transpose=transpose)), expected, atol=6e-6)
 
 
 @pytest.mark.long

@@ -22,8 +22,8 @@ def check_scan(actual, step):
         if MASK[row, position]:
             states[row, head] = step((row, position, head), K[row, position, head // 2], states[row, head])
             out[row, position, head] = states[row, head] @ Q[row, position, head // 2]
-    np.testing.assert_allclose(np.array(actual[0])[MASK], out[MASK], atol=1e-5)
-    np.testing.assert_allclose(actual[1], states, atol=1e-5)
+    np.testing.assert_allclose(np.array(actual[0])[MASK], out[MASK], atol=4e-6)
+    np.testing.assert_allclose(actual[1], states, atol=4e-6)
 
 
 @pytest.mark.parametrize("decay_shape", [(), (KEY_WIDTH,)])
