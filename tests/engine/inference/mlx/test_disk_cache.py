@@ -11,9 +11,11 @@ from importlib.metadata import version
 import mlx.core as mx
 import pytest
 
+from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
 from exo_cli.engine.inference.mlx.disk_cache.codec import decode_tree, encode_tree, to_device
 from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
+from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import LimitCache, Memory, Step
 from exo_cli.engine.store.inventory import card_from_folder
@@ -21,7 +23,7 @@ from tests.engine.inference import prefix_worker
 from tests.engine.inference.mlx.test_checkpoints import FIRST, SECOND_TURN, Server, chat, write_model
 from tests.engine.inference.rank_groups import RunnerGroup, compute_sharded_logits
 from tests.engine.inference.tensor_splits import write_wide_model
-from tests.engine.runner.child_harness import RunnerProcess
+from tests.engine.runner.child_harness import RunnerProcess, make_instance
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import CONFIGS, VARIANTS
 
@@ -111,14 +113,15 @@ def test_new_process_continues_a_conversation(tmp_path, name):
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_equal_blocks_after_different_beginnings_restore_their_own_values(tmp_path):
+@pytest.mark.parametrize("position", [0, 15], ids=["start of a block", "end of a block"])
+def test_prompts_that_differ_in_one_early_token_restore_their_own_values(tmp_path, position):
     start = partial(Server, write_model(tmp_path / "m", "llama"), disk=tmp_path / "p")
-    first, second = (
-        FIRST.model_copy(update={"raw": True, "prompt_token_ids": (beginning,) * 16 + tuple(range(40, 80))})
-        for beginning in (7, 8)
-    )
-    server = start()
-    assert [server.run(params).cached_tokens for params in (first, second)] == [0, 0]
+    tokens = list(range(40, 80))
+    first = FIRST.model_copy(update={"raw": True, "prompt_token_ids": tuple(tokens)})
+    tokens[position] = 7
+    second = first.model_copy(update={"prompt_token_ids": tuple(tokens)})
+    for params in (first, second):
+        start().run(params)
     server = start()
     request = server.run(second)
     assert request.cached_tokens == len(request.prompt) - 1
@@ -134,7 +137,7 @@ DAMAGE = {
 
 
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("damage", sample(DAMAGE, "one bit", rest=pytest.mark.accept))
+@pytest.mark.parametrize("damage", sample(DAMAGE, "one bit", "swapped", rest=pytest.mark.accept))
 def test_damaged_files_cost_one_prefill(tmp_path, damage):
     start = partial(Server, write_model(tmp_path / "m", "llama"), disk=tmp_path / "p")
     first = start().run(FIRST)
@@ -212,6 +215,26 @@ def test_tensor_ranks_on_one_disk_restore_only_their_own_heads(tmp_path):
     n_restored, (cold, *others) = zip(*(runs[name] for name in prefix_worker.RUNS), strict=True)
     assert n_restored == (0, len(prefix_worker.PROMPT) - 1) * 2
     assert others == [pytest.approx(cold, abs=5e-6)] * 3
+
+
+@pytest.mark.long
+def test_quantized_cache_is_restored_only_at_its_own_precision(tmp_path):
+    folder = write_wide_model(tmp_path / "m", "llama", 1, quantized=False)
+    card = card_from_folder(folder, "m", "folder")
+    options = RunnerOptions(tmp_path, prefixes_folder=tmp_path / "p", prefixes_bytes=1 << 30)
+
+    def run(kv_bits):
+        instance = make_instance("mlx", layers=card.n_layers, model_card=card, kv_bits=kv_bits)
+        config = EngineConfig(instance, instance.shards[0], 1, "stored", *options)
+        loader = ShardLoader(config, None, folder, lambda *_: None, lambda: False)
+        runner = loader.create_leader(lambda: False).model_runner
+        result = prefix_worker.run_prompt(runner)
+        runner.rank_cache.files.flush(60)
+        return result
+
+    n_restored, logits = zip(*map(run, (8, 4, None, 8)), strict=True)
+    assert n_restored == (0, 0, 0, len(prefix_worker.PROMPT) - 1)
+    assert logits[-1] == logits[0]
 
 
 @pytest.mark.accept
