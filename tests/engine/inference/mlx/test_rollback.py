@@ -91,6 +91,26 @@ def test_every_architecture_rolls_back(name):
     assert_rollbacks_are_exact(name, 1)
 
 
+@pytest.mark.parametrize("name", ["gpt_oss", "qwen3_5"])
+def test_plain_step_follows_a_partial_rejection_and_a_detached_row(name):
+    """The windows are full, so the rejected positions must not count as the oldest."""
+    model = build_tiny_model(CONFIGS[name])
+    runner = LocalModelRunner(GenericModel(model, import_model_module("cache").make_prompt_cache))
+    batch, tokens = BatchRunner(runner, 0), list(range(WINDOW + 2))
+    runner.fork(1, 0, 0)
+    runner.prefill(1, mx.array([tokens]), False)
+    batch.add(1, 1)
+    for detaches in (False, True):
+        batch.decode(mx.array([[40, 41, 42, 43]]), 3)()
+        batch.discard(2)
+        if detaches:
+            batch.remove(0, 1)
+            batch.add(1, 1)
+        tokens += [40, 41, 50]
+        logits = batch.decode(mx.array([[50]]))()
+        np.testing.assert_allclose(logits, model(mx.array([tokens]))[0, -1:], atol=1e-4)
+
+
 def test_recomputed_tokens_keep_their_shifted_positions():
     calls = []
 
