@@ -25,7 +25,7 @@ from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.rank_worker import ALL_LAYERS
 from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_chat_params
-from tests.oracle.cases import TOLERANCE, relative_error
+from tests.oracle.cases import relative_error
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
 
@@ -34,6 +34,8 @@ pytestmark = pytest.mark.long
 PROMPT = list(range(30, 50))
 HEAD_LAYER = f"model.layers.{LAYERS}."
 HEAD_PROJECTION = f"{HEAD_LAYER}eh_proj.weight"
+TOLERANCE, QWEN_TOLERANCE = 1e-5, 3e-4
+"""Relative errors against mlx-vlm, whose Qwen models have their own implementation of the recurrent layers."""
 
 
 def create_head_weights(config, weights):
@@ -161,7 +163,8 @@ def test_drafts_equal_those_of_the_library(tmp_path, monkeypatch, name):
     )  # fmt: skip
     tokens = [*prefix, bonus, *(token for token, _ in rounds)]
     assert (tokens[: len(session.tokens)], expected[: len(drafts)]) == (session.tokens, drafts)
-    assert relative_error(mx.stack(logits).tolist(), mx.stack(expected_logits[: len(logits)]).tolist()) < TOLERANCE
+    tolerance = QWEN_TOLERANCE if name.startswith("qwen") else TOLERANCE
+    assert relative_error(mx.stack(logits).tolist(), mx.stack(expected_logits[: len(logits)]).tolist()) < tolerance
 
 
 @pytest.mark.parametrize("name", sample(MTP_FAMILIES, "qwen3_5", rest=pytest.mark.accept))
@@ -174,7 +177,7 @@ def test_head_catches_up_after_backing_off(tmp_path, name):
     while len(fresh.tokens) < len(resumed.tokens):
         fresh.verify([])
     assert resumed.propose(2) == fresh.propose(2)
-    assert mx.allclose(resumed.last_logits, fresh.last_logits, atol=1e-4)
+    assert mx.allclose(resumed.last_logits, fresh.last_logits, rtol=0, atol=2e-5)
 
 
 @pytest.mark.accept

@@ -31,6 +31,9 @@ _OTHER_CACHES = {
 }  # fmt: skip
 """Chunked attention, recurrent layers only, and recurrent layers beside windows."""
 CONFIGS = ALL_CONFIGS | {name: fields | {"model_type": name} for name, fields in _OTHER_CACHES.items()}
+TOLERANCE = 1e-5
+WIDER_TOLERANCES = {"gemma4": 5e-5, "gemma4_text": 5e-5, "gemma4_shared_kv": 3e-4}
+"""Gemma 4 does not scale its attention scores down, which amplifies rounding errors."""
 
 
 def run_random_rollbacks(runner, seed, n_rounds=8, lengths=range(1, 9)):
@@ -76,7 +79,8 @@ def assert_rollbacks_are_exact(name, seed):
     runner = LocalModelRunner(GenericModel(model, import_model_module("cache").make_prompt_cache))
     tokens, logits = run_random_rollbacks(runner, seed)
     assert logits.std(axis=0).mean() > 0.01
-    np.testing.assert_allclose(logits, model(mx.array([tokens]))[0, -len(logits) :], atol=1e-4)
+    expected = model(mx.array([tokens]))[0, -len(logits) :]
+    np.testing.assert_allclose(logits, expected, atol=WIDER_TOLERANCES.get(name, TOLERANCE))
 
 
 @pytest.mark.parametrize("seed", sample(range(30), 0, rest=pytest.mark.accept))
@@ -108,7 +112,7 @@ def test_plain_step_follows_a_partial_rejection_and_a_detached_row(name):
             batch.add(1, 1)
         tokens += [40, 41, 50]
         logits = batch.decode(mx.array([[50]]))()
-        np.testing.assert_allclose(logits, model(mx.array([tokens]))[0, -1:], atol=1e-4)
+        np.testing.assert_allclose(logits, model(mx.array([tokens]))[0, -1:], atol=TOLERANCE)
 
 
 def test_recomputed_tokens_keep_their_shifted_positions():

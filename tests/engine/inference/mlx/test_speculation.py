@@ -25,6 +25,9 @@ from tests.support.tiers import sample
 from tests.support.tiny_architectures import CONFIGS
 
 COSTS = {3: 1.3, 7: 2.0}
+TOLERANCE = 1e-5
+QUANTIZED_CACHE_TOLERANCE = 1e-3
+"""A rounding error can move a cached value to the next quantization level."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -46,7 +49,7 @@ def enable_speculation(server, draft_model=None):
     return server
 
 
-def compare_with_plain(monkeypatch, server, params):
+def compare_with_plain(monkeypatch, server, params, tolerance=TOLERANCE):
     """Draft the plain response with every fifth token wrong, and compare the output and the cached prefix."""
     plain = server.run(params)
     script = [token ^ (index % 5 == 4) for index, token in enumerate([*plain.output_tokens, *[9] * 7])]
@@ -55,7 +58,7 @@ def compare_with_plain(monkeypatch, server, params):
     request = enable_speculation(server).run(params)
     assert (request.output_tokens, request.finish_reason) == (plain.output_tokens, plain.finish_reason)
     assert server.texts[request.task_id] == server.texts[plain.task_id]
-    assert server.logprobs[request.task_id] == pytest.approx(server.logprobs[plain.task_id], abs=1e-3)
+    assert server.logprobs[request.task_id] == pytest.approx(server.logprobs[plain.task_id], abs=tolerance)
     for cache_id, entry in server.scheduler._cache_manager._prefixes.entries.items():
         leaves = iter_leaf_caches(server.runner.kv_caches.get(cache_id))
         assert {leaf.offset for leaf in leaves if hasattr(leaf, "offset")} - {0} == {len(entry.tokens)}
@@ -81,7 +84,8 @@ def test_every_architecture_speculates_exactly(monkeypatch, tmp_path, name):
 def test_sampling_and_limits_are_unchanged(monkeypatch, llama, eager, sampling, options):
     server = Server(llama, **options)
     server.runner._eager = eager
-    request = compare_with_plain(monkeypatch, server, chat(**sampling))
+    tolerance = QUANTIZED_CACHE_TOLERANCE if "kv_bits" in options else TOLERANCE
+    request = compare_with_plain(monkeypatch, server, chat(**sampling), tolerance)
     assert 0 < request.accepted_draft_tokens < request.draft_tokens
 
 
@@ -148,7 +152,7 @@ def test_draft_model_with_untrimmable_caches_recovers_from_rejections_and_new_tu
 
     def sample_checked(tokens, logits, offset):
         expected = stage.compute_logits(stage.forward_tokens(mx.array([tokens + [7] * offset]), stage.new_cache()))
-        assert mx.allclose(logits, expected, atol=1e-4)
+        assert mx.allclose(logits, expected, rtol=0, atol=5e-6)
         return 7
 
     def propose(tokens, prompt_length):
