@@ -72,7 +72,7 @@ def test_two_nodes_match_transformers(tmp_path, exo, name, strategy):
     assert len(instance["nodes"]) == 2
     for step, logprobs in zip(answer["logprobs"]["content"], expected, strict=True):
         actual = {candidate["token_id"]: candidate["logprob"] for candidate in step["top_logprobs"]}
-        assert actual == pytest.approx(dict(logprobs), abs=1e-3)
+        assert actual == pytest.approx(dict(logprobs), abs=1e-4)
 
 
 @pytest.mark.parametrize("name", PRE_TOKENIZERS)

@@ -85,12 +85,12 @@ def test_adapter_is_a_model_of_its_own_and_survives_a_lost_node(desktop, new_hom
     desktop.exo("diff", "-f", "-", stdin=f'[models."{base}"]\nadapter = "tuned"\n').ok()
     tuned_logprob = first_logprob(desktop, "tuned")
     assert abs(tuned_logprob - plain_logprob) > 0.01
-    assert first_logprob(laptop, "base") == pytest.approx(plain_logprob, abs=1e-3)
+    assert first_logprob(laptop, "base") == pytest.approx(plain_logprob, abs=5e-4)
 
     laptop.stop()
     wait_until(lambda: len([each for each in desktop.runners() if each["status"] == "RunnerReady"]) == 2, "both", 120)
     desktop.exo("wait", "tuned", seconds=120).ok()
-    assert first_logprob(desktop, "tuned") == pytest.approx(tuned_logprob, abs=1e-3)
+    assert first_logprob(desktop, "tuned") == pytest.approx(tuned_logprob, abs=5e-4)
     desktop.clear()
 
 
@@ -102,7 +102,7 @@ def test_hub_adapter_is_shared_with_a_split_model(desktop, new_home, base):
     desktop.exo("models", "add", "mine", "--from", base, "--adapter", "org/tiny").ok()
     desktop.exo("place", "mine", "--layers", "desktop=3,offline=3", seconds=120).ok()
     assert (laptop.paths.models / "org--tiny" / "adapter_model.safetensors").is_file()
-    assert first_logprob(desktop, "mine") == pytest.approx(first_logprob(laptop, "org/tiny"), abs=1e-3)
+    assert first_logprob(desktop, "mine") == pytest.approx(first_logprob(laptop, "org/tiny"), abs=5e-4)
     desktop.exo("chat", "--no-place", "-m", "base", "hi").failed(3)
     desktop.clear()
     laptop.stop()
