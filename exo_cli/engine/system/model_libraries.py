@@ -1,7 +1,6 @@
 """Find which installed library implements a `model_type`. Nothing is imported, so that a node can ask too."""
 
 import re
-from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -24,8 +23,9 @@ def find_implementation(model_type: str) -> Implementation | None:
     """
     libraries: tuple[Library, ...] = ("mlx_lm", "mlx_vlm")
     for library in libraries:
+        known_types = list_model_types(library)
         for name in (model_type, model_type.removesuffix("_text")):
-            if name in list_model_types(library):
+            if name in known_types:
                 return Implementation(library, name)
     return None
 
@@ -36,9 +36,11 @@ def runs_on_mlx_vlm(model_type: str) -> bool:
     return implementation is not None and implementation.library == "mlx_vlm"
 
 
-@cache
 def list_model_types(library: Library) -> frozenset[str]:
-    """Return a library's model modules and the names that it maps to them, or nothing if it is not installed."""
+    """Return a library's model modules and the names that it maps to them, or nothing if it is not installed.
+
+    The result is not cached, so that a running node sees a library that has been installed or upgraded.
+    """
     spec = find_spec(library)
     if spec is None or not spec.submodule_search_locations:
         return frozenset()

@@ -31,7 +31,7 @@ MIN_MODEL_BYTES = 1 << 30
 
 @dataclass(frozen=True, slots=True)
 class ModelFacts:
-    """What the node has read about a model besides its card: GGUF headers, and whether mlx-lm has its architecture."""
+    """What the node has read about a model besides its card: GGUF headers, and whether mlx-lm or mlx-vlm has it."""
 
     headers: Sequence[Header] = ()
     is_known_to_mlx_lm: bool = True
