@@ -39,18 +39,27 @@ def compare(rows: Iterable[tuple[Row, Row]], tolerance: Tolerance) -> Comparison
     for actual, expected in rows:
         if len(actual) != len(expected):
             return Comparison(math.inf, f"{len(actual)} values instead of {len(expected)}")
-        for side, row in (("reference", expected), ("result", actual)):
-            if any(map(math.isnan, row)):
-                return Comparison(math.inf, f"the {side} has a NaN")
-        finite_rows = _drop_masked(actual, expected) if tolerance.allows_masking else (actual, expected)
-        for side, row in zip(("result", "reference"), finite_rows, strict=True):
-            if any(map(math.isinf, row)):
-                return Comparison(math.inf, f"the {side} has an infinity")
-        if finite_rows[0]:
-            worst = max(worst, tolerance.metric.measure(*finite_rows))
+        kept = actual, expected
+        if not math.isfinite(sum(actual) + sum(expected)):  # Faster than testing each logit of a vocabulary.
+            if tolerance.allows_masking:
+                kept = _drop_masked(actual, expected)
+            if reason := _explain_non_finite(*kept):
+                return Comparison(math.inf, reason)
+        if kept[0]:
+            worst = max(worst, tolerance.metric.measure(*kept))
     if worst <= tolerance.limit:
         return Comparison(worst)
     return Comparison(worst, f"{tolerance.metric.name} is {worst:.3g}, above the limit of {tolerance.limit:g}")
+
+
+def _explain_non_finite(actual: Row, expected: Row) -> str | None:
+    for side, row in (("reference", expected), ("result", actual)):
+        if any(map(math.isnan, row)):
+            return f"the {side} has a NaN"
+    for side, row in (("result", actual), ("reference", expected)):
+        if any(map(math.isinf, row)):
+            return f"the {side} has an infinity"
+    return None
 
 
 def _drop_masked(actual: Row, expected: Row) -> tuple[Row, Row]:
