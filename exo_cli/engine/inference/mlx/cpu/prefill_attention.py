@@ -69,10 +69,8 @@ class _PrefillEmitter:
         self._emitter, self._kind = emitter, kind
         self._row, self._kv_head, self._first_query, self._count = emitter.integers
         self._operands = AttentionOperands(emitter, kind, self._row, self._kv_head)
-        self._lanes, self._row_lanes = (
-            2 * vector_lanes(),
-            vector_lanes(kind.key_width, kind.rope_width, kind.value_width),
-        )
+        self._lanes = 2 * vector_lanes()
+        self._row_lanes = vector_lanes(kind.key_width, kind.rope_width, kind.value_width)
         self._is_int16 = kind.kv_dtype == "float16" and "avx2" in host_features() and self._row_lanes > 1
         self._per_word = 2 if self._is_int16 else 1
         self._key_words = kind.query_width // self._per_word
