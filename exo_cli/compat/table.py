@@ -143,6 +143,19 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
     "exo_cli.engine.core.invariants.findings": {
         "Findings.in_order": "sorted_by_index",
     },
+    "exo_cli.engine.core.models.config_layout": {
+        "nemotron_pattern": "list_blocks",
+    },
+    "exo_cli.engine.core.models.gguf_architectures": {
+        "GGUF_ARCHITECTURES": "exo_cli.engine.core.models.gguf_mlx:GGUF_ARCHITECTURES",
+        "OUTER_TENSORS": "exo_cli.engine.core.models.gguf_tensors:OUTER_TENSORS",
+    },
+    "exo_cli.engine.core.models.gguf_config": {
+        "UnsupportedGgufError": "exo_cli.engine.core.models.gguf_metadata:UnsupportedGgufError",
+    },
+    "exo_cli.engine.core.models.vision": {
+        "VisionFamily": "exo_cli.engine.core.models.families.record:VisionFamily",
+    },
     "exo_cli.engine.core.reducer": {
         "give_another_go": "clear_terminal_failure",
         "note_service": "track_recovery",
@@ -246,6 +259,11 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "trial": "check_edited_log",
         "shrink": ("shrink_log", {"wanted": "query"}),
         "bisect": ("bisect_log", {"wanted": "query"}),
+    },
+    "exo_cli.engine.store.models": {
+        "OFFLINE_VARIABLES": "exo_cli.engine.store.hub_source:OFFLINE_VARIABLES",
+        "file_selection": "exo_cli.engine.store.lookup:file_selection",
+        "hashing_error": "exo_cli.engine.store.hashing:hashing_error",
     },
     "exo_cli.manual": {
         "CHECKOUT": "REPO_ROOT",
