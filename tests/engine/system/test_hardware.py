@@ -198,8 +198,9 @@ def test_architecture_supported_by_mlx_lm_is_accepted(architecture):
 
 def test_unsupported_architecture_is_rejected_before_download():
     card = make_card(family="t5")
-    with pytest.raises(InfeasibleError, match="has architecture 't5', which mlx-lm does not support"):
+    with pytest.raises(InfeasibleError, match="has architecture 't5', which mlx-lm does not support") as refusal:
         check_architecture(make_place_command(card, engine="mlx"))
+    assert list(refusal.value.hints) == ["pip install 'exo-cli[multimodal]'"]
     check_architecture(make_place_command(card, engine="third-party"))
     check_architecture(make_place_command(card.model_copy(update={"own_code": True}), engine="mlx"))
 

@@ -86,7 +86,7 @@ def resolve_engine(state: State, command: PlaceInstance, facts: ModelFacts) -> P
         command = copy_with(command, {"engine": "mlx"})
     elif command.engine == AUTO:
         command = select_engine(state, command, mlx_supported=feature is None)
-    _check_model_format(card, command.engine, facts)
+    _check_model_format(state, card, command.engine, facts)
     if command.engine != "mlx" or not headers:
         return command
     if feature:
@@ -97,9 +97,12 @@ def resolve_engine(state: State, command: PlaceInstance, facts: ModelFacts) -> P
     return copy_with(command, {"model_card": converted_card(card, headers)})
 
 
-def _check_model_format(card: ModelCard, engine: str, facts: ModelFacts) -> None:
+def _check_model_format(state: State, card: ModelCard, engine: str, facts: ModelFacts) -> None:
     if engine == "mlx" and card.source != "gguf" and not card.own_code and not facts.is_known_to_mlx_lm:
-        raise _unsupported(f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support")
+        reason = f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support"
+        if any(runs_on("mlx-embedding", node.facts) for node in state.nodes.values()):  # mlx-vlm is installed.
+            raise _unsupported(reason)
+        raise _unsupported(f"{reason}; mlx-vlm adds others, but is not installed", install_hint("multimodal"))
     if engine == "llamacpp" and card.source != "gguf":
         reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
         raise _unsupported(reason, f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx")
