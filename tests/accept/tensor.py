@@ -9,7 +9,7 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.strategies import tensor
 from exo_cli.engine.system.cluster_files import write_secret
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.reference_logits import TENSOR_TOLERANCE, find_mismatches
+from tests.engine.inference.reference_logits import TOLERANCE, TOLERANCE_EXCEPTIONS, find_mismatches
 from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
 from tests.models.model_cache import ModelCache
 
@@ -19,8 +19,9 @@ from tests.models.model_cache import ModelCache
 def test_every_architecture_matches_its_unsplit_logits(tmp_path, split, quantized, record_metric, request):
     errors = measure_split_errors(tmp_path, sorted(tensor.architectures), SPLITS[split], quantized=quantized)
     label = f"logit error, {request.node.callspec.id}, {len(errors)} models"
-    record_metric(label, f"{max(errors.values()):.1e}", f"< {TENSOR_TOLERANCE:.0e}")
-    assert find_mismatches(errors, TENSOR_TOLERANCE) == {}
+    worst = max(errors, key=errors.get)
+    record_metric(label, f"{errors[worst]:.1e}", f"< {TOLERANCE_EXCEPTIONS.get(worst, TOLERANCE):.0e}")
+    assert find_mismatches(errors) == {}
 
 
 def test_smollm2_answers_on_three_nodes(new_home):

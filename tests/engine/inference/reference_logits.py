@@ -12,8 +12,8 @@ from tests.support.tiny_architectures import ALL_CONFIGS, VARIANTS, write_tiny_m
 
 INT8_TOLERANCE = 3e-2
 """The largest error of a logit on the int8 kernels, relative to the largest logit."""
-TOLERANCE, TENSOR_TOLERANCE = 3e-5, 1e-4
-"""The largest absolute error of a float32 logit; the second, on the wider models of uneven tensor splits."""
+TOLERANCE = 3e-5
+"""The largest absolute error of a float32 logit."""
 TOLERANCE_EXCEPTIONS = {
     # Gemma 4 does not scale its attention scores down, which amplifies rounding.
     **dict.fromkeys(("gemma4", "gemma4_shared_kv", "gemma4_text"), 2e-4),
@@ -67,10 +67,9 @@ def compare_logits(expected, actual):
     }
 
 
-def find_mismatches(errors, tolerance=None):
-    """Return the errors that are NaN or exceed `tolerance`, which defaults to each model's own."""
-    limits = {name: tolerance or TOLERANCE_EXCEPTIONS.get(name, TOLERANCE) for name in errors}
-    return {name: error for name, error in errors.items() if not error < limits[name]}
+def find_mismatches(errors):
+    """Return the errors that are NaN or exceed their model's tolerance."""
+    return {name: error for name, error in errors.items() if not error < TOLERANCE_EXCEPTIONS.get(name, TOLERANCE)}
 
 
 def _compute_logits(folder):

@@ -20,7 +20,7 @@ from tests.engine.inference.rank_groups import (
     find_free_addresses,
     generate_single_rank,
 )
-from tests.engine.inference.reference_logits import TENSOR_TOLERANCE, find_mismatches
+from tests.engine.inference.reference_logits import find_mismatches
 from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
@@ -70,7 +70,7 @@ def test_ranks_negotiate_common_precision(tmp_path):
 )
 def test_uneven_split_matches_single_rank(tmp_path, split, names):
     """tests/accept/tensor.py runs every architecture."""
-    assert find_mismatches(measure_split_errors(tmp_path, names, SPLITS[split], quantized=True), TENSOR_TOLERANCE) == {}
+    assert find_mismatches(measure_split_errors(tmp_path, names, SPLITS[split], quantized=True)) == {}
 
 
 @pytest.mark.long
