@@ -186,7 +186,11 @@ def test_types_said_to_match_transformers_have_cases():
 def test_logits_match_the_whole_model_of_mlx_vlm(tmp_path, model_type):
     path = split_architectures.write_split_case(tmp_path / "model", model_type)
     whole = import_mlx_vlm("utils").load_model(path)
-    expected = compute_reference_logits(whole, whole.language_model.make_cache())
+    if model_type == "deepseek_v4":  # In mlx-vlm itself, its logits depend on how a prompt is cut into chunks.
+        expected = compute_reference_logits(whole, whole.language_model.make_cache())
+    else:  # A whole model numbers the positions of each call from 0, so it gets all tokens so far at once.
+        outputs = [whole(mx.array([cases.TOKENS[:end]])) for end in cases.CHUNK_ENDS]
+        expected = np.array([output.logits[0, -1, : cases.N_LOGITS] for output in outputs])
     assert cases.relative_error(runner.compute_logits(runner.load(path)), expected) < cases.TOLERANCE
 
 
