@@ -18,7 +18,7 @@ TOLERANCE_EXCEPTIONS = {
     # Gemma 4 does not scale its attention scores down, which amplifies rounding.
     **dict.fromkeys(("gemma4", "gemma4_shared_kv", "gemma4_text"), 2e-4),
     # exo corrects the epsilon of its latent norms, and the reference does not.
-    "glm4_moe_lite": 2e-4,
+    "glm4_moe_lite": 1e-4,
 }
 WEIGHT_FORMATS = {
     "float32": {},

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.long
 PROMPT = list(range(30, 50))
 HEAD_LAYER = f"model.layers.{LAYERS}."
 HEAD_PROJECTION = f"{HEAD_LAYER}eh_proj.weight"
-TOLERANCE, QWEN_TOLERANCE = 1e-5, 3e-4
+TOLERANCE, QWEN_TOLERANCE = 1e-5, 1e-4
 """Relative errors against mlx-vlm, whose Qwen models have their own implementation of the recurrent layers."""
 
 

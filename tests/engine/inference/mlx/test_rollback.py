@@ -32,7 +32,7 @@ _OTHER_CACHES = {
 """Chunked attention, recurrent layers only, and recurrent layers beside windows."""
 CONFIGS = ALL_CONFIGS | {name: fields | {"model_type": name} for name, fields in _OTHER_CACHES.items()}
 TOLERANCE = 1e-5
-WIDER_TOLERANCES = {"gemma4": 5e-5, "gemma4_text": 5e-5, "gemma4_shared_kv": 3e-4}
+WIDER_TOLERANCES = {"gemma4": 5e-5, "gemma4_text": 5e-5, "gemma4_shared_kv": 1e-4}
 """Gemma 4 does not scale its attention scores down, which amplifies rounding errors."""
 
 
