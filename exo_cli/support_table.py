@@ -24,7 +24,8 @@ apart from image input.
 
 A type that mlx-lm lacks runs on the language model of the installed mlx-vlm, without its encoders. It needs the
 `multimodal` extra and saves no prefixes to disk. Encoders, encoder-decoders and diffusion models are refused. Tiny
-models of the types below give the logits of their reference; other types are not verified.
+models of the types below give the logits of their reference; other types are not verified. mlx-vlm's own
+logits for a tiny `deepseek_v4` depend on how the prompt is divided into chunks, so treat that type as experimental.
 """
 _SPLIT_CHECK_SECTION = """\
 ## The split check
