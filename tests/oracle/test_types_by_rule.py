@@ -115,6 +115,11 @@ def test_text_half_has_the_card_of_its_family_without_images(model_type):
     assert is_known_architecture(config) == is_known_architecture(whole_config["config"])
 
 
+def test_text_half_with_a_leftover_vision_config_takes_no_images():
+    config = load_cases("qwen3_5_text")["base"]["config"] | {"vision_config": {"depth": 2}}
+    assert not card_from_config("org/tiny", config, 1 << 20).supports("vision")
+
+
 def test_text_half_is_split_without_a_check(tmp_path):
     path, expected = write_case(tmp_path, "qwen3_5_moe_text")
     stages = runner.load(path, StageSpec(range(1))), runner.load(path, StageSpec(range(1, 4), is_first_rank=False))

@@ -27,4 +27,5 @@ def is_text_half(config: Mapping[str, object]) -> bool:
 def wrap_text_half(config: Mapping[str, object]) -> Config:
     """Restate the config of a text half as that of its multimodal type."""
     fields = {**config, TEXT_HALF_KEY: True}
+    fields.pop("vision_config", None)  # An extracted language model may keep it, but not the encoder's weights.
     return {**fields, "model_type": str(config["model_type"]).removesuffix("_text"), "text_config": fields}
