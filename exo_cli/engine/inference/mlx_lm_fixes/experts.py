@@ -2,6 +2,7 @@
 
 import re
 from collections import defaultdict
+from importlib import import_module
 from typing import Any
 
 import mlx.core as mx
@@ -9,7 +10,6 @@ import mlx.core as mx
 from exo_cli.engine.core.models.weight_files import parse_layer_index
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import Weights
-from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 _EXPERT_TENSOR = re.compile(r"(.+)\.experts\.(?:(\d+)\.(\w+_proj\.\w+)|(gate_up_proj|down_proj))")
 
@@ -21,11 +21,12 @@ def find_moe_blocks(model: Any) -> list[Any]:
 
 def use_mlx_lm_experts(model: Any) -> None:
     """Give experts that mlx-vlm built the classes of mlx-lm, which are the only ones that the CPU kernels know."""
+    patches.defer_package_init("mlx_lm")
     for module in model.modules():
         name, is_foreign = type(module).__name__, type(module).__module__.startswith("mlx_vlm.")
         if is_foreign and name in ("SwitchLinear", "QuantizedSwitchLinear"):
             module.global_scale = None  # mlx-lm's classes have this attribute.
-            patches.replace_class(module, getattr(import_model_module("switch_layers"), name))
+            patches.replace_class(module, getattr(import_module("mlx_lm.models.switch_layers"), name))
 
 
 def top_k(scores: mx.array, k: int) -> mx.array:
