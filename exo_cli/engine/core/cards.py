@@ -97,6 +97,8 @@ class ModelCard(FrozenModel):
     """Present if this is a LoRA adapter, whose card has only its size and origin."""
     has_unused_adapter: bool = Field(default=False, exclude_if=lambda value: not value)
     """Whether an adapter lies beside the weights, into which it may or may not have been merged."""
+    projector_bytes: int | None = Field(default=None, ge=0, lt=1 << 60, exclude_if=lambda value: value is None)
+    """The size of a GGUF model's image encoder, its `mmproj` file, which `storage_bytes` does not include."""
 
     @model_validator(mode="after")
     def _check_layout(self) -> Self:

@@ -6,12 +6,13 @@ every layer with tensor parallelism. Layer ranges are half-open: [start_layer, e
 
 from collections.abc import Sequence
 from functools import partial
-from operator import eq
+from operator import eq, not_
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, Field
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadPlan
 from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
@@ -65,7 +66,8 @@ class Shard(FrozenModel):
 
     `memory_bytes` is the memory reserved at placement. `precision` is the in-memory weight format on nodes that can
     upcast (see `NodeFacts.widens`). Both are null in older logs. Tensor-parallel ranks divide each layer in
-    proportion to their `share`.
+    proportion to their `share`. `devices` has the parts of `memory_bytes` that are on GPUs; the rest is in RAM.
+    `offload` is set for the llamacpp engine. Both are absent before format 5.
     """
 
     runner_id: Identifier
@@ -78,6 +80,8 @@ class Shard(FrozenModel):
     memory_bytes: int | None = Field(default=None, ge=0)
     precision: Precision | None = None
     share: int = Field(default=1, ge=1, le=MAX_SHARE, exclude_if=partial(eq, 1))
+    devices: tuple[DeviceReservation, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=not_)
+    offload: OffloadPlan | None = omitted_if_unset(None)
 
     @property
     def layers(self) -> range:

@@ -108,6 +108,15 @@ class InstanceOptions(EngineOptions):
             since_protocol=3,
         ),
     ]
+    mmap_experts: Annotated[
+        bool,
+        Option(
+            "--mmap-experts",
+            "Leave the experts that do not fit in memory on disk, which is much slower. Needs a GGUF file.",
+            default=False,
+            since_protocol=5,
+        ),
+    ]
 
 
 class PresetOptions(EngineOptions):

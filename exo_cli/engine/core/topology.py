@@ -3,10 +3,13 @@
 All attributes of a node are nested in one `NodeFacts`, so that they are removed together when the node is lost.
 """
 
+from collections.abc import Iterator
+
 from pydantic import Field
 
+from exo_cli.engine.core.devices import MAX_DEVICES, Device, Host
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, omitted_if_unset
 
 MAX_ENDPOINTS = 16
 RING_PORTS = range(7110, 7130)
@@ -79,6 +82,8 @@ class NodeFacts(FrozenModel):
         free_disk_bytes: The free space for downloads. Null from older versions.
         is_stopping: Whether it has begun a clean shutdown.
         saves_prefixes: Whether it runs with `--save-prefixes`.
+        host: Its machine and that machine's RAM. Null before protocol 5, whose nodes also list no `devices`.
+        devices: The GPUs that it may use, including any for which no engine is installed.
     """
 
     name: str = Field(max_length=128)
@@ -109,6 +114,8 @@ class NodeFacts(FrozenModel):
     saves_prefixes: bool = omitted_if_unset(False)
     rdma: RdmaFacts | None = Field(default=None, exclude_if=lambda value: value is None)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
+    host: Host | None = omitted_if_unset(None)
+    devices: tuple[Device, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=lambda value: not value)
 
     @property
     def all_addresses(self) -> tuple[str, ...]:
@@ -143,16 +150,41 @@ class Edge(FrozenModel):
         return not self.is_broken and self.blocked_port is None
 
 
-_MEMORY_FIELDS = ("memory_available_bytes", "model_memory_bytes")
 _MIN_DISK_CHANGE_BYTES = 64 << 20
 
 
 def is_significant_change(old: NodeFacts, new: NodeFacts) -> bool:
-    """Return whether available memory or free disk space changed by more than 1/16, or any other field changed."""
-    if old.model_copy(update={name: getattr(new, name) for name in (*_MEMORY_FIELDS, "free_disk_bytes")}) != new:
+    """Return whether the use of RAM, a device or the disk changed by more than 1/16, or any other field changed."""
+    if _without_usage(old) != _without_usage(new):
         return True
     less, more = sorted(facts.free_disk_bytes or 0 for facts in (old, new))
     if more - less > max(more // 16, _MIN_DISK_CHANGE_BYTES):
         return True
-    deltas: list[int] = [abs((getattr(old, name) or 0) - (getattr(new, name) or 0)) for name in _MEMORY_FIELDS]
-    return max(deltas) * 16 > max(1, new.memory_bytes)
+    return any(
+        abs(old_bytes - new_bytes) * 16 > max(1, total_bytes)
+        for (old_bytes, _), (new_bytes, total_bytes) in zip(_list_usage(old), _list_usage(new), strict=True)
+    )
+
+
+def _list_usage(facts: NodeFacts) -> Iterator[tuple[int, int]]:
+    """Yield each memory figure that varies with use, and the size of the memory that it describes."""
+    yield facts.memory_available_bytes, facts.memory_bytes
+    yield facts.model_memory_bytes or 0, facts.memory_bytes
+    if facts.host is not None:
+        yield facts.host.free_bytes, facts.memory_bytes
+        yield facts.host.runner_bytes, facts.memory_bytes
+    for device in facts.devices:
+        yield device.free_bytes, device.memory_bytes
+        yield device.runner_bytes, device.memory_bytes
+
+
+def _without_usage(facts: NodeFacts) -> NodeFacts:
+    unused = {"free_bytes": 0, "runner_bytes": 0}
+    updates = {
+        "memory_available_bytes": 0,
+        "model_memory_bytes": 0,
+        "free_disk_bytes": 0,
+        "host": facts.host and copy_with(facts.host, unused),
+        "devices": tuple(copy_with(device, unused) for device in facts.devices),
+    }
+    return copy_with(facts, updates)

@@ -1,0 +1,93 @@
+"""A node's host and GPUs, and the part of a shard that each GPU holds."""
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+
+MAX_DEVICES = 32
+Backend = Literal["cuda", "rocm", "vulkan", "metal", "sycl", "other"]
+DeviceId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.:-]{1,64}$")]
+Bytes = Annotated[int, Field(ge=0, lt=1 << 60)]
+
+
+class Host(FrozenModel):
+    """The machine that a node runs on. Nodes with the same `host_id` share its RAM and its devices.
+
+    Attributes:
+        free_bytes: The RAM that is available now. Unlike `NodeFacts.memory_available_bytes`, no GPU limit caps it.
+        runner_bytes: The RAM that this node's runners would free on exit.
+    """
+
+    host_id: str = Field(max_length=64)
+    free_bytes: Bytes
+    runner_bytes: Bytes = 0
+
+
+class Device(FrozenModel):
+    """A GPU. One that both engines can use is listed once.
+
+    Attributes:
+        device_id: What users and reservations call it. It is the same for every node on the host.
+        name: The product name.
+        memory_bytes: Its memory, or the most RAM that it may use.
+        free_bytes: The part that no process uses. Where the driver cannot tell which process uses what, this is the
+            last figure from a time when this node had no runner on the device.
+        runner_bytes: The part that this node's runners use, if `free_bytes` excludes it.
+        shares_ram: Whether its memory is the host's RAM, so that a reservation counts against both.
+        max_memory_bytes: The limit that `--device` sets for all of this node's runners.
+        runs_mlx: Whether this node's MLX runners compute on it. At most one device of a node does.
+        llamacpp_name: Its name in the node's llama.cpp build, such as `CUDA0`. Null if that build cannot use it.
+    """
+
+    device_id: DeviceId
+    name: str = Field(max_length=128)
+    backend: Backend
+    memory_bytes: Bytes
+    free_bytes: Bytes
+    runner_bytes: Bytes = 0
+    shares_ram: bool = False
+    max_memory_bytes: Bytes | None = None
+    runs_mlx: bool = False
+    llamacpp_name: DeviceId | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether neither installed engine can use it."""
+        return not self.runs_mlx and self.llamacpp_name is None
+
+
+class DeviceReservation(FrozenModel):
+    """The part of a shard's memory that is on one GPU.
+
+    With llama.cpp, the GPUs hold the model's last layers, in the order of their reservations, and the CPU holds the
+    first. The output head counts as one more layer, after all others.
+    """
+
+    device_id: DeviceId
+    memory_bytes: Bytes
+    n_layers: int = Field(ge=0, le=10_001)
+    llamacpp_name: DeviceId | None = omitted_if_unset(None)
+
+
+class OffloadPlan(FrozenModel):
+    """How llama.cpp must be configured to stay within a shard's reservations.
+
+    Attributes:
+        cache_tokens: The size of the KV cache that all slots share: one context or two.
+        n_slots: The most requests that run at once. Sliding-window and recurrent layers keep a state for each.
+        batch_tokens: The prefill batch size, which determines the compute buffers.
+        prompt_cache_bytes: The RAM for the caches of idle conversations. Zero disables that.
+        n_checkpoints: How many copies of its sliding-window and recurrent state each slot keeps in RAM.
+        cpu_expert_layers: The layers on a GPU whose experts are in RAM instead.
+        mapped_bytes: The experts for which no RAM is reserved. They are paged in from the file.
+    """
+
+    cache_tokens: int = Field(ge=1)
+    n_slots: int = Field(ge=1, le=256)
+    batch_tokens: int = Field(ge=1)
+    prompt_cache_bytes: Bytes = 0
+    n_checkpoints: int = Field(default=0, ge=0, le=256)
+    cpu_expert_layers: tuple[int, ...] = Field(default=(), max_length=10_000)
+    mapped_bytes: Bytes = 0
