@@ -109,4 +109,5 @@ def isolated_home(homes_root, monkeypatch):
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("OLLAMA_MODELS", str(home / ".ollama/models"))
     monkeypatch.setenv("EXO_HOME", str(home / "exo"))
+    monkeypatch.setenv("EXO_LLAMA_SERVER", "wheel")  # Ignore a llama-server on PATH.
     return home

@@ -27,6 +27,7 @@ from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins
+from exo_cli.engine.system.llama_server import locate_program
 
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]
@@ -243,7 +244,11 @@ _OPTIONAL_DEPENDENCIES = {"mlx-diffusion": "mlx_vlm", "mlx-embedding": "mlx_vlm"
 def available_engines() -> list[str]:
     """List the engines installed on this machine, built-in ones before plugins."""
     builtin = [
-        name for name in ENGINES if name not in _OPTIONAL_DEPENDENCIES or find_spec(_OPTIONAL_DEPENDENCIES[name])
+        name
+        for name in ENGINES
+        if name not in _OPTIONAL_DEPENDENCIES
+        or find_spec(_OPTIONAL_DEPENDENCIES[name])
+        or (name == "llamacpp" and locate_program())
     ]
     return [*builtin, *(name for name in discover_engine_plugins() if name not in ENGINES)]
 
