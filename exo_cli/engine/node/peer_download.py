@@ -77,7 +77,7 @@ async def read_peer_headers(request_peer: RequestPeer, address: str, model_id: s
                 return await trio.to_thread.run_sync(parse_header, head, manifest.files[file])
         raise ValueError(f"the header of {file} is incomplete")
 
-    return [await read_header(file) for file in sorted(manifest.files) if file.endswith(".gguf")]
+    return [await read_header(file) for file in manifest.gguf_parts]
 
 
 @dataclass(slots=True)
@@ -164,9 +164,10 @@ class PeerDownloader:
         )
         if not is_same_model or manifest.commit != self.card.revision:
             return False
-        if self._full_manifest is None:
+        # A download without the projector can still supply the weights.
+        if self._full_manifest is None and (manifest.projector_file or not self.need.projector):
             self._full_manifest, self._needed_manifest = manifest, manifest.select(self.need)
-        return True
+        return self._full_manifest is not None
 
     def _missing_files(self, local_sizes: Mapping[str, int]) -> list[str]:
         """Return the incomplete files that peers may supply. Code comes only from the hub."""

@@ -15,6 +15,7 @@ from exo_cli.engine.core.models.hub_names import (
 from exo_cli.engine.system.files import read_json
 
 _OLLAMA_WEIGHTS, _OLLAMA_ADAPTER = "application/vnd.ollama.image.model", "application/vnd.ollama.image.adapter"
+_OLLAMA_PROJECTOR = "application/vnd.ollama.image.projector"
 
 
 def list_repository_ggufs(folder: Path, name: str) -> Iterator[tuple[str, Path]]:
@@ -50,13 +51,26 @@ def list_ollama_models(root: Path) -> Iterator[tuple[str, Path]]:
                 yield normalize_hub_name(f"{'ollama' if owner == 'library' else owner}/{model}:{tag}"), blob
 
 
+def find_ollama_projector(blob: Path) -> Path | None:
+    """Return the image projector that Ollama's manifests list with a weight blob, if any. Raises OSError."""
+    root = blob.parent.parent
+    manifests = sorted(root.glob("manifests/*/*/*/*")) if blob.parent.name == "blobs" else []
+    own = (manifest for manifest in manifests if _find_weight_blob(root, manifest) == blob)
+    return next(filter(None, (_find_blob(root, manifest, _OLLAMA_PROJECTOR) for manifest in own)), None)
+
+
 def _find_weight_blob(root: Path, manifest: Path) -> Path | None:
     """Return the blob with all of a model's weights. A model with a LoRA adapter has none."""
+    return _find_blob(root, manifest, _OLLAMA_WEIGHTS, _OLLAMA_ADAPTER)
+
+
+def _find_blob(root: Path, manifest: Path, *media_types: str) -> Path | None:
+    """Return the blob of a manifest's only layer with one of the media types."""
     with suppress(OSError, ValueError):
         layers = read_json(manifest).get("layers") if manifest.is_file() else None
         entries = [layer for layer in layers if isinstance(layer, dict)] if isinstance(layers, list) else []
-        weights = [layer for layer in entries if layer.get("mediaType") in (_OLLAMA_WEIGHTS, _OLLAMA_ADAPTER)]
-        if len(weights) == 1 and re.fullmatch(r"sha256:[0-9a-f]{64}", digest := str(weights[0].get("digest"))):
+        matches = [layer for layer in entries if layer.get("mediaType") in media_types]
+        if len(matches) == 1 and re.fullmatch(r"sha256:[0-9a-f]{64}", digest := str(matches[0].get("digest"))):
             blob = root / "blobs" / digest.replace(":", "-")
             return blob if blob.is_file() else None
     return None

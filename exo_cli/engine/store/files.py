@@ -264,11 +264,16 @@ _CHUNK_BYTES = 1 << 24
 
 
 def import_model_files(
-    source: Path, target: Path, on_progress: Callable[[int, int], None], selection: FileSelection = FULL_MODEL
+    source: Path,
+    target: Path,
+    on_progress: Callable[[int, int], None],
+    selection: FileSelection = FULL_MODEL,
+    projector: Path | None = None,
 ) -> None:
     """Atomically create `target` from the selected files of a complete model, leaving `source` unchanged.
 
-    If `source` is a GGUF file, all of its parts are imported. `on_progress(copied, total)` may raise to abort.
+    If `source` is a GGUF file, all of its parts are imported, and its `projector` under a name that pairs them.
+    `on_progress(copied, total)` may raise to abort.
 
     Raises:
         BadDataError: the result is incomplete because the source changed.
@@ -278,17 +283,19 @@ def import_model_files(
     def populate_staging_dir(staging: Path) -> None:
         staging.mkdir()
         if is_gguf := source.is_file():
-            files = gguf_parts(source)
+            files = {f"{part.name.removesuffix('.gguf')}.gguf": part for part in gguf_parts(source)}
+            files |= {f"mmproj-{min(files)}": projector} if projector else {}
         else:
             auxiliary = (
                 name
                 for name in list_file_names(source)
                 if is_auxiliary_file(name) or is_code_file(name) or is_module_file(name)
             )
-            files = [*weight_files(source), *(source / name for name in auxiliary if selection.includes(name))]
-        copied_bytes, total = 0, sum(file.stat().st_size for file in files)
-        for file in files:
-            copy = staging / (f"{file.name.removesuffix('.gguf')}.gguf" if is_gguf else relative_name(source, file))
+            selected = [*weight_files(source), *(source / name for name in auxiliary if selection.includes(name))]
+            files = {relative_name(source, file): file for file in selected}
+        copied_bytes, total = 0, sum(file.stat().st_size for file in files.values())
+        for name, file in files.items():
+            copy = staging / name
             copy.parent.mkdir(exist_ok=True)
             # Resolve symlinks, which would dangle once the Hugging Face cache is cleared.
             for size in _link_or_copy(file.resolve(), copy):

@@ -18,7 +18,7 @@ def read_headers(file: Path) -> dict[Path, Header]:
         OSError: a part cannot be read.
         ValueError: a part is missing, damaged or belongs to another model.
     """
-    first = _cached_header(file)
+    first = read_cached_header(file)
     count = first.metadata.get("split.count")
     if not isinstance(count, int) or count < 2:
         return {file: first}
@@ -34,7 +34,7 @@ def read_headers(file: Path) -> dict[Path, Header]:
         if not part.is_file():
             raise ValueError(f"part {index + 1} of {count} is missing: {part.name}")
         try:
-            headers[part] = _cached_header(part)
+            headers[part] = read_cached_header(part)
         except ValueError as error:
             raise ValueError(f"{part.name}: {error}") from error
         if headers[part].metadata.get("split.no") != index:
@@ -59,7 +59,8 @@ def read_header(file: Path, arrays: Collection[str] = ()) -> Header:
             length *= 4
 
 
-def _cached_header(file: Path) -> Header:
+def read_cached_header(file: Path) -> Header:
+    """Like `read_header`, but read a file again only after it has changed."""
     return _read_header_memoized(file, identify_file(file))
 
 

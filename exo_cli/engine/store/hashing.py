@@ -12,7 +12,7 @@ from exo_cli.engine.store import integrity
 from exo_cli.engine.store.files import is_weight_file
 from exo_cli.engine.store.lookup import ModelLookup, file_selection
 from exo_cli.engine.store.manifest import read_manifest
-from exo_cli.engine.store.pinned import stored_name
+from exo_cli.engine.store.pinned import list_pinned_files, stored_name
 from exo_cli.engine.system.files import quote_path
 
 _LOG = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> Mode
 
     hint = f"ls -l {quote_path(path)}"
     try:
-        files = await trio.to_thread.run_sync(lambda: integrity.list_model_files(path, code=bool(card.own_code)))
+        files = await trio.to_thread.run_sync(list_pinned_files, card, path)
         with trio.fail_after(wait_seconds):
             await integrity.hash_files(lookup.checksums, files.values(), on_progress)
     except trio.TooSlowError:

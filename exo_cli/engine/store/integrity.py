@@ -33,6 +33,7 @@ from exo_cli.engine.store.files import (
     relative_name,
     weight_files,
 )
+from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.store.manifest import (
     Manifest,
     file_size,
@@ -68,18 +69,19 @@ async def hash_files(
             raise job.result
 
 
-def list_model_files(path: Path, *, code: bool = False) -> dict[str, Path]:
+def list_model_files(path: Path, *, code: bool = False, projector: bool = False) -> dict[str, Path]:
     """Return the files that a runner reads from a model directory or GGUF file, by their name in a manifest.
 
-    GGUF parts get standard names, so that a renamed copy is the same model.
+    GGUF parts get standard names, so that a renamed copy is the same model. `projector` adds its image projector.
 
     Raises:
         OSError, ValueError: the directory or its index cannot be read.
     """
     if path.is_file():
+        extra = {"mmproj-model.gguf": file} if projector and (file := find_projector(path)) else {}
         if len(parts := gguf_parts(path)) == 1:
-            return {"model.gguf": path}
-        return {f"model-{i:05}-of-{len(parts):05}.gguf": part for i, part in enumerate(parts, 1)}
+            return {"model.gguf": path} | extra
+        return {f"model-{i:05}-of-{len(parts):05}.gguf": part for i, part in enumerate(parts, 1)} | extra
     names = list_file_names(path)
     if is_diffusion_folder(path):
         names = diffusers_layout.select_metadata(names)

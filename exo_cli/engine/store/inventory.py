@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import cast
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
 from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, ConflictError, NotFoundError
@@ -21,6 +22,7 @@ from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability, read_
 from exo_cli.engine.core.models.diffusion import card_from_pipeline_config
 from exo_cli.engine.core.models.gguf_header import Header, card_from_headers, parse_header
 from exo_cli.engine.core.models.gguf_mlx import converted_card, expanded_card
+from exo_cli.engine.core.models.gguf_projector import add_projector
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
 from exo_cli.engine.store.adapters import card_from_adapter_config
@@ -39,6 +41,7 @@ from exo_cli.engine.store.files import (
     read_diffusion_config,
     relative_name,
 )
+from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.store.gguf_reader import read_headers
 from exo_cli.engine.store.locations import (
     ModelLocation,
@@ -119,7 +122,9 @@ def read_capabilities(path: Path) -> tuple[Capability, ...]:
         if (file := load_path(path) if path.is_dir() else path).is_dir():
             return card_from_folder(path, "model", "folder").capabilities or TEXT_ONLY
         with file.open("rb") as stream:
-            return () if _GGUF_NOT_CAUSAL in stream.read(1 << 16) else TEXT_ONLY
+            if _GGUF_NOT_CAUSAL in stream.read(1 << 16):
+                return ()
+        return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
     except (OSError, AuthError, BadDataError):
         return ()
 
@@ -135,7 +140,8 @@ def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[M
                 card = card_from_adapter_config(name, config, size)
             case {"gguf": list(parts)}:
                 headers = [parse_header(base64.b64decode(head), size) for size, head in parts]
-                card = card_from_headers(name, headers)
+                projector_bytes = cast("int | None", metadata.get("projector_bytes"))
+                card = add_projector(card_from_headers(name, headers), projector_bytes)
             case {"config": dict() as config, "weight_bytes": int(size), "commit": str(commit), "own_code": bool(code)}:
                 card = card_from_config(name, config, size, commit=commit, own_code=code)
                 card = card.model_copy(update={"has_unused_adapter": bool(metadata.get("has_unused_adapter"))})
@@ -155,19 +161,22 @@ def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
     """Return the card of a GGUF model and the headers of its parts. Raises BadDataError."""
     try:
         headers = list(read_headers(file).values())
-        return card_from_headers(name, headers, path=str(file)), headers
+        card, projector = card_from_headers(name, headers, path=str(file)), find_projector(file)
+        return add_projector(card, file_size(projector) if projector else None), headers
     except (OSError, ValueError) as error:
         causes = map(diagnose_file, gguf_parts(file))
         raise next(filter(None, causes), _unreadable_error(file, error)) from None
 
 
 def gguf_matches_card(file: Path, card: ModelCard) -> bool:
-    """Return whether a GGUF file matches `card`, ignoring its path."""
+    """Return whether a GGUF file matches `card`, ignoring its path and any projector that the card lacks."""
     if not is_gguf_file(file):
         return False
     try:
         stored, headers = read_gguf(file, card.model_id)
     except (AuthError, BadDataError):
+        return False
+    if card.projector_bytes not in {None, stored.projector_bytes}:
         return False
     candidates = [stored, expanded_card(stored, headers)]
     with suppress(ValueError):
@@ -177,7 +186,7 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         candidates.append(card_from_headers(card.model_id, headers[:1]))
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
     ignored = {"path", *(("n_heads", "n_kv_heads", "head_dim") if has_per_layer_heads else ())}
-    fields = (stored.model_fields_set | {"commit"}) - ignored
+    fields = (stored.model_fields_set | {"commit"}) - ignored - {"projector_bytes", "capabilities"}
     return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
 
 
@@ -246,9 +255,13 @@ def inspect_path(path: Path) -> StoredModel:
     return _inspect_model(str(path), path, ModelLocation(path.parent, "path", "flat"))
 
 
+def _list_gguf_files(file: Path) -> list[Path]:
+    return [*gguf_parts(file), *filter(None, [find_projector(file)])]
+
+
 def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredModel:
     if folder.is_file():
-        parts = gguf_parts(folder)
+        parts = _list_gguf_files(folder)
         present_bytes, missing = sum(map(file_size, parts)), tuple(part.name for part in parts if not part.is_file())
         return StoredModel(name, folder, location, None, present_bytes, None if missing else present_bytes, missing)
     missing, manifest = tuple(missing_files(folder)), read_manifest(folder)
@@ -266,7 +279,7 @@ def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredMo
 def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:
     """Hash every file of a model and compare it with its checksum, calling `on_progress(read_bytes, total_bytes)`."""
     folder, manifest = model.folder, read_manifest(model.folder)
-    entries = gguf_parts(folder) if folder.is_file() else [folder / name for name in list_file_names(folder)]
+    entries = _list_gguf_files(folder) if folder.is_file() else [folder / name for name in list_file_names(folder)]
     files = [file for file in entries if file.is_file() and not file.name.startswith(".")]
     sizes = {file: file.stat().st_size for file in files}
     by_result: dict[bool | None, list[str]] = {True: [], False: [], None: []}

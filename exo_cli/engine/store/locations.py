@@ -13,7 +13,7 @@ from typing import Literal
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.ids import validate_model_name
-from exo_cli.engine.core.models.hub_names import parse_hub_name
+from exo_cli.engine.core.models.hub_names import is_projector_file, parse_hub_name
 from exo_cli.engine.store.external_gguf import find_repository_gguf, list_ollama_models, list_repository_ggufs
 from exo_cli.engine.store.files import CONFIG, MANIFEST, gguf_parts, missing_files
 from exo_cli.engine.store.manifest import is_commit, read_manifest
@@ -50,7 +50,7 @@ class ModelLocation:
         """Return the imported or read-only GGUF file called `name`, if any."""
         stem = _flat_name(name)
         if self.kind == READ_ONLY and (file := self.root / f"{stem}.gguf").is_file():
-            return file
+            return None if is_projector_file(file.name) else file
         return find_sole_gguf(self.root / stem) if self.is_writable or self.kind == READ_ONLY else None
 
     def external_gguf(self, name: str) -> Path | None:
@@ -103,6 +103,7 @@ def find_sole_gguf(folder: Path) -> Path | None:
             return None
     except OSError:
         return None
+    files = [file for file in files if not is_projector_file(file.name)] or files
     return files[0] if set(files) <= set(gguf_parts(files[0])) else None
 
 

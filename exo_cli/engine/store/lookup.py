@@ -189,7 +189,7 @@ def is_hub_model(card: ModelCard) -> bool:
 
 def file_selection(card: ModelCard, layers: range | None = None) -> FileSelection:
     """Return the selection of files needed to run `layers` of a model (default: all)."""
-    return FileSelection(layers, code=bool(card.own_code))
+    return FileSelection(layers, code=bool(card.own_code), projector=bool(card.projector_bytes))
 
 
 def is_path(name: str) -> bool:
@@ -199,6 +199,8 @@ def is_path(name: str) -> bool:
 
 def _folder_matches_card(folder: Path, card: ModelCard) -> bool:
     """Return whether a directory has the card's commit, comparing weight sizes if either commit is unknown."""
+    if card.projector_bytes and not ((manifest := read_manifest(folder)) and manifest.projector_file):
+        return False
     if card.commit and (commit := read_commit(folder)):
         return commit == card.commit
     return card.source != "gguf" and total_weight_bytes(folder) == card.storage_bytes

@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
 
+from exo_cli.engine.core.models.hub_names import is_projector_file
 from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges, is_code_file, to_layer_ranges
 from exo_cli.engine.store.checksums import record_download
 from exo_cli.engine.store.files import (
@@ -60,9 +61,19 @@ class Manifest:
         return sum(self.files.values())
 
     @property
+    def gguf_parts(self) -> list[str]:
+        """The parts of a GGUF model in order, without its projector."""
+        return sorted(file for file in self.files if file.endswith(".gguf") and not is_projector_file(file))
+
+    @property
+    def projector_file(self) -> str | None:
+        """The image projector of a GGUF model. Releases up to 0.3.0 did not list it."""
+        return next(filter(is_projector_file, self.files), None)
+
+    @property
     def gguf_file(self) -> str | None:
         """The first part of a GGUF model, or None for a safetensors model."""
-        return min((file for file in self.files if file.endswith(".gguf")), default=None)
+        return min(self.gguf_parts, default=None)
 
     def select(self, selection: FileSelection) -> "Manifest":
         files = {file: size for file, size in self.files.items() if selection.includes(file, self.layers.get(file))}

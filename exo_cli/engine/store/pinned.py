@@ -45,6 +45,11 @@ def stored_name(card: ModelCard) -> str:
     return f"{card.model_id.partition('@')[0]}@local-{card.digest[:12]}" if card.digest else card.model_id
 
 
+def list_pinned_files(card: ModelCard, path: Path) -> dict[str, Path]:
+    """Return the files of the copy at `path` that a card's digest covers. Raises OSError or ValueError."""
+    return list_model_files(path, code=bool(card.own_code), projector=bool(card.projector_bytes))
+
+
 class PinnedModels:
     """Finds the originals and replicas of pinned models."""
 
@@ -77,7 +82,7 @@ class PinnedModels:
                 else:
                     matches = not missing_files(path) and total_weight_bytes(path) == card.storage_bytes
                 if matches:
-                    candidates[path] = list_model_files(path, code=bool(card.own_code))
+                    candidates[path] = list_pinned_files(card, path)
         return candidates
 
     def describe(self, card: ModelCard, files: Mapping[str, Path]) -> Manifest | None:

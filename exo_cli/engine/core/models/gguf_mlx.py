@@ -27,7 +27,17 @@ _TENSOR_NAME = re.compile(r"(?:blk\.(\d{1,6})\.)?(.*?)(\.weight|\.bias|)", re.DO
 _DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4, "U8": 1}
 _DEFAULT_QUANTIZATION = {"group_size": GROUP_SIZE, "bits": 4, "mode": "affine"}
 _NOTICEABLE_SHARE = 0.1
-_STORED_FIELDS = ("source", "path", "commit", "digest", "origin", "bits", "group_size", "context_length")
+_STORED_FIELDS = (
+    "source",
+    "path",
+    "commit",
+    "digest",
+    "origin",
+    "bits",
+    "group_size",
+    "context_length",
+    "projector_bytes",
+)
 
 
 def _group_architectures() -> dict[str, list[GgufArchitecture]]:

@@ -82,6 +82,17 @@ def gguf_tags(variants: list[str]) -> list[str]:
     return [tag if tags.count(tag) == 1 else variant for tag, variant in zip(tags, variants, strict=True)]
 
 
+def is_projector_file(path: str) -> bool:
+    """Return whether a file is named like the image projector of a GGUF model."""
+    return path.endswith(".gguf") and "MMPROJ" in _gguf_stem(path)
+
+
+def split_gguf_name(path: str) -> tuple[str, str]:
+    """Return the model and the quantization, if any, that a file is named after, in uppercase and without `mmproj`."""
+    stem = re.sub(r"[-._]?MMPROJ", "", _gguf_stem(path))
+    return (stem[: match.start()], match[1]) if (match := _QUANTIZATION.search(stem)) else (stem, "")
+
+
 def _gguf_stem(path: str) -> str:
     return _GGUF_SUFFIX.sub("", path.rpartition("/")[2]).upper()
 

@@ -102,15 +102,19 @@ def is_covered_by(layers: range, ranges: LayerRanges) -> bool:
 
 
 TRUST_REMOTE_CODE_FLAG = "--trust-remote-code"
-_SELECTION_PATTERN = re.compile(r"(?:all|(\d+):(\d+))(\+code)?")
+_SELECTION_PATTERN = re.compile(r"(?:all|(\d+):(\d+))(\+code)?(\+projector)?")
 
 
 @dataclass(frozen=True, slots=True)
 class FileSelection:
-    """The model files that a node needs: the weights of `layers` (None for all), plus remote code if `code` is set."""
+    """The model files that a node needs: the weights of `layers` (None for all), plus remote code if `code` is set.
+
+    `projector` requires the manifest of a GGUF model to list its image projector. One that is listed is always needed.
+    """
 
     layers: range | None = None
     code: bool = False
+    projector: bool = False
 
     def includes(self, file: str, file_layers: Collection[int] | None = None) -> bool:
         """Return whether a file is selected. `file_layers` is None if it has no weights or its layers are unknown."""
@@ -122,7 +126,7 @@ class FileSelection:
     def argument(self) -> str:
         """The selection encoded as a subprocess argument, e.g. `all` or `0:16+code`."""
         layers = "all" if self.layers is None else f"{self.layers.start}:{self.layers.stop}"
-        return layers + "+code" * self.code
+        return layers + "+code" * self.code + "+projector" * self.projector
 
 
 def parse_file_selection(argument: str) -> FileSelection:
@@ -133,8 +137,8 @@ def parse_file_selection(argument: str) -> FileSelection:
     """
     if (match := _SELECTION_PATTERN.fullmatch(argument)) is None:
         raise ValueError(f"invalid file selection {argument!a}")
-    start, end, code = match.groups()
-    return FileSelection(None if start is None else range(int(start), int(end)), code is not None)
+    start, end, code, projector = match.groups()
+    return FileSelection(None if start is None else range(int(start), int(end)), bool(code), bool(projector))
 
 
 def is_code_file(file: str) -> bool:

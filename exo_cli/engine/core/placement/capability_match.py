@@ -29,7 +29,7 @@ def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]
     if not reads_model_files(name):
         return ENGINES[name].capabilities
     if name in ENGINES:
-        can_see = any(map(has_multimodal, nodes))
+        can_see = name == "llamacpp" if card.source == "gguf" else any(map(has_multimodal, nodes))
         return tuple(
             kind for kind in ENGINES[name].capabilities if card.supports(kind) and (can_see or kind != "vision")
         )

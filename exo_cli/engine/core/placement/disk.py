@@ -34,5 +34,7 @@ def storable_layers(state: State, node_id: str, card: ModelCard) -> int:
         return 0
     if free_bytes is None:
         return card.n_layers
-    fraction = downloaded_fraction(state, node_id, card) + free_bytes / max(1, card.storage_bytes)
+    fraction = downloaded_fraction(state, node_id, card) + free_bytes / max(
+        1, card.storage_bytes + (card.projector_bytes or 0)
+    )
     return min(card.n_layers, int(fraction * card.n_layers + 1e-9))

@@ -83,6 +83,7 @@ ENGINES: dict[str, EngineProfile] = {
         backends=(),
         runner_bytes=62 << 20,
         vocab_token_bytes=640,
+        capabilities=("completion", "vision"),
         can_shard=False,
         is_optional=True,
         extra="llamacpp",

@@ -62,6 +62,13 @@ def missing_capability_error(
 ) -> UsageError:
     """Build the error for a request that a model cannot serve on `engine`."""
     label = CAPABILITY_LABELS[required]
+    if required == "vision" and card.source == "gguf" and engine in {"mlx", "llamacpp"}:
+        if card.projector_bytes:
+            hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine llamacpp"
+            return UsageError(f"{label} to a GGUF model requires the llamacpp engine", hint, code="missing_capability")
+        reason = f"{card.model_id} does not support {label}: it has no matching mmproj file"
+        hints = "put its projector beside it, as mmproj-MODEL_FILE.gguf", f"exo place {EXAMPLE_MODELS[required]}"
+        return UsageError(reason, *hints, code="missing_capability")
     if engine == "mlx" and card.supports(required):
         reason = f"{label} requires the multimodal extra on the node that runs {card.model_id}"
         return UsageError(reason, install_hint("multimodal"), code="missing_extra")

@@ -33,6 +33,7 @@ from exo_cli.engine.runner import supervisor
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.files import import_model_files
+from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.store.inventory import not_stored_error, read_capabilities
 from exo_cli.engine.store.lookup import file_selection, is_hub_model
 from exo_cli.engine.store.models import ModelStore
@@ -285,9 +286,9 @@ class ModelImportHandlers:
         name = _default_name(card.model_id) if (requested_name := params.get("model")) is None else requested_name
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, card.storage_bytes)
         on_progress = make_progress_callback(emit, name, "copying")
-        await trio.to_thread.run_sync(
-            import_model_files, Path(card.path or path), target, on_progress, file_selection(card)
-        )
+        source = Path(card.path or path)
+        projector = await trio.to_thread.run_sync(find_projector, source) if card.projector_bytes else None
+        await trio.to_thread.run_sync(import_model_files, source, target, on_progress, file_selection(card), projector)
         return await self._local_models.complete_model_response(name)
 
     async def convert_model(

@@ -198,8 +198,9 @@ def download_model(
         raise FailedError(f"cannot download into {folder}: it is a symlink", details=PERMANENT)
     folder.mkdir(parents=True, exist_ok=True)
     with _wait_for_lock(folder, selection, on_progress):
-        if (full_manifest := _resumable_manifest(folder, name)) is None:
-            full_manifest = fetch_manifest(hub, name)
+        full_manifest = _resumable_manifest(folder, name)
+        if full_manifest is None or (selection.projector and not full_manifest.projector_file):
+            full_manifest = fetch_manifest(hub, name, projector=selection.projector)
             prepare_download(full_manifest, folder)
         manifest, missing = full_manifest.select(selection), missing_files(folder, selection)
         downloaded = {
@@ -213,7 +214,8 @@ def download_model(
         progress = ProgressTracker(manifest.total_bytes, downloaded, on_progress)
         urls = {file: hub.file_url(name, manifest.commit, file) for file in missing}
         if missing and manifest.gguf_file:  # the manifest does not record subdirectories
-            urls |= list_files(hub, f"{manifest.repository}@{manifest.commit}").urls
+            reference = f"{manifest.repository}@{manifest.commit}"
+            urls |= list_files(hub, reference, projector=manifest.projector_file in missing).urls
 
         def download_file(file: str) -> None:
             local_copies = (copy / file for copy in copies if file_size(copy / file) == manifest.files[file] > 0)

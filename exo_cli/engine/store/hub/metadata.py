@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from huggingface_hub.errors import HFValidationError
@@ -16,6 +17,7 @@ from huggingface_hub.errors import HFValidationError
 from exo_cli.engine.core.errors import PERMANENT, BadDataError, NotFoundError
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter
 from exo_cli.engine.core.models.capabilities import read_pooling_settings
+from exo_cli.engine.core.models.gguf_projector import select_projector
 from exo_cli.engine.core.models.hub_names import gguf_variants, parse_hub_name
 from exo_cli.engine.core.models.weight_files import (
     has_native_weights,
@@ -33,6 +35,8 @@ from exo_cli.engine.system.files import parse_json_object
 
 if TYPE_CHECKING:
     from huggingface_hub.hf_api import HfApi, ModelInfo, RepoSibling
+
+    from exo_cli.engine.core.models.gguf_header import Header
 
 # Matches the default of huggingface_hub.
 MAX_CONCURRENT_REQUESTS = 8
@@ -53,13 +57,13 @@ class Listing:
     weight_map: dict[str, str]
 
 
-def fetch_manifest(hub: HubEndpoint, name: str) -> Manifest:
-    """Resolve `org/name[:TAG][@revision]` to a commit and return its manifest.
+def fetch_manifest(hub: HubEndpoint, name: str, *, projector: bool = False) -> Manifest:
+    """Resolve `org/name[:TAG][@revision]` to a commit and return its manifest; see `list_files`.
 
     Raises:
         ExoError: the hub rejects the request, or the repository has no runnable model.
     """
-    listing = list_files(hub, name)
+    listing = list_files(hub, name, projector=projector)
     manifest, weight_map = listing.manifest, listing.weight_map
     if len(set(weight_map.values())) < 2:
         return manifest
@@ -68,8 +72,11 @@ def fetch_manifest(hub: HubEndpoint, name: str) -> Manifest:
     return replace(manifest, layers=layers_by_file(weight_map)) if is_shardable else manifest
 
 
-def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Listing:
-    """List the files of a model. GGUF files in subdirectories are stored under their base names."""
+def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projector: bool = False) -> Listing:
+    """List the files of a model, with `projector` also the image projector of a GGUF model.
+
+    GGUF files in subdirectories are stored under their base names.
+    """
     commit, entries = _fetch_entries(hub, name)
     top_level = {path: entry for path, entry in entries.items() if "/" not in path}
     has_safetensors = CONFIG in top_level and any(path.endswith(".safetensors") for path in top_level)
@@ -78,6 +85,9 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Lis
         paths = _select_diffusion_paths(hub, name, commit, entries)
     elif accepts_gguf and (parse_hub_name(name).tag or (not has_safetensors and gguf_variants(entries))):
         paths = select_gguf_paths(name, entries)
+        read_header = partial(_fetch_parsed_header, hub, name, commit, entries)
+        if projector and (found := select_projector(paths[0], entries, read_header, is_repository=True)):
+            paths.append(found)
     else:
         index = (
             _fetch_json(hub, name, hub.file_url(name, commit, INDEX), _MAX_INDEX_BYTES) if INDEX in entries else None
@@ -94,6 +104,20 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> Lis
         urls[file] = hub.file_url(name, commit, path)
         files[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
     return Listing(Manifest(name.partition("@")[0], commit, files, hashes), urls, weight_map)
+
+
+def _fetch_parsed_header(
+    hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, "RepoSibling"], path: str
+) -> "Header | None":
+    """Return the header of a GGUF file, or None if it is invalid."""
+    from exo_cli.engine.core.models.gguf_header import parse_header  # Imports pydantic.
+
+    url = hub.file_url(name, commit, path)
+    size, _ = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, url)
+    try:
+        return parse_header(fetch_gguf_header(hub, name, url, size), size)
+    except BadDataError:
+        return None
 
 
 def _select_diffusion_paths(hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, object]) -> list[str]:
@@ -130,7 +154,7 @@ def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSib
 
 def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> dict[str, object]:
     """Fetch the inputs of a model card: its config, or under `gguf` the size and base64 header of each part."""
-    listing = list_files(hub, name, accepts_gguf=accepts_gguf)
+    listing = list_files(hub, name, accepts_gguf=accepts_gguf, projector=True)
     manifest = listing.manifest
 
     def fetch_json_file(file: str) -> dict[str, object]:
@@ -142,7 +166,9 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
 
     if manifest.gguf_file:
         with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
-            return {"gguf": list(pool.map(fetch_part, manifest.files)), "commit": manifest.commit}
+            parts = list(pool.map(fetch_part, manifest.gguf_parts))
+        projector_bytes = manifest.files.get(manifest.projector_file or "")
+        return {"gguf": parts, "projector_bytes": projector_bytes, "commit": manifest.commit}
     weight_bytes = sum(
         size for file, size in manifest.files.items() if file.endswith(".safetensors") and not is_module_file(file)
     )

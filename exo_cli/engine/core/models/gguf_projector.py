@@ -1,0 +1,92 @@
+"""Match a GGUF model with its image projector, the `mmproj` file that holds its vision encoder.
+
+Neither file refers to the other, and llama.cpp accepts any projector of the right width, so the names must agree too.
+The download subprocess imports this module, so keep its imports light.
+"""
+
+import re
+from collections.abc import Callable, Collection
+from posixpath import dirname
+from typing import TYPE_CHECKING
+
+from exo_cli.engine.core.models.hub_names import gguf_variants, is_projector_file, split_gguf_name
+
+if TYPE_CHECKING:
+    from exo_cli.engine.core.cards import ModelCard
+    from exo_cli.engine.core.models.gguf_header import Header
+
+PROJECTOR_ARCHITECTURE = "clip"
+_PREFERRED_TYPES = ("F16", "BF16", "Q8_0", "F32")
+_GENERIC_NAMES = ("", "model")
+
+
+def select_projector(
+    model: str, paths: Collection[str], read_header: "Callable[[str], Header | None]", *, is_repository: bool = False
+) -> str | None:
+    """Return the path of a model's projector, which lies in its directory or above.
+
+    The projector must have the model's width, and its name in either the file name or the header. If `paths` hold only
+    one model, a projector may have no name, and in a hub repository any name.
+
+    Args:
+        model: The first part of the model, one of the relative `paths`.
+        read_header: Returns the header of a path, or None if it is unreadable.
+    """
+    name = _parse_model_name(model)
+
+    def rank(path: str) -> tuple[bool, int, int, str]:
+        preference = (*_PREFERRED_TYPES, kind := split_gguf_name(path)[1]).index(kind)
+        return _parse_model_name(path) != name, -path.count("/"), preference, path
+
+    candidates = [path for path in paths if is_projector_file(path) and _is_beside_or_above(path, model)]
+    if not candidates or model in candidates or (model_header := read_header(model)) is None:
+        return None
+    is_only_model = all(_parse_model_name(path) == name for path in gguf_variants(paths).values())
+    fallback = None
+    for path in sorted(candidates, key=rank):
+        if (header := read_header(path)) is None or not projects_into(header, model_header):
+            continue
+        file_name, header_name = _parse_model_name(path), _read_model_name(header)
+        if file_name == name or (header_name and header_name == _normalize(model_header.metadata.get("general.name"))):
+            return path
+        if is_only_model and (is_repository or (file_name in _GENERIC_NAMES and not header_name)):
+            fallback = fallback or path
+    return fallback
+
+
+def projects_into(projector: "Header", model: "Header") -> bool:
+    """Return whether a file is a vision encoder whose output has the width of a model's embeddings."""
+    if projector.metadata.get("clip.has_vision_encoder") is not True:
+        return False
+    width = model.metadata.get(f"{model.metadata.get('general.architecture')}.embedding_length")
+    if not _is_legacy(projector):
+        return projector.metadata.get("clip.vision.projection_dim") == width
+    return any(width in tensor.shape for tensor in projector.tensors if not tensor.name.startswith("v."))
+
+
+def add_projector(card: "ModelCard", projector_bytes: int | None) -> "ModelCard":
+    """Return the card of a GGUF model with the size of its projector, if it has one, and with image input."""
+    if not projector_bytes:
+        return card
+    return card.model_copy(update={"projector_bytes": projector_bytes, "capabilities": ("completion", "vision")})
+
+
+def _is_legacy(projector: "Header") -> bool:
+    """Return whether the header's name and dimensions are those of the vision encoder, not of the language model."""
+    return projector.metadata.get("general.type") not in ("mmproj", "clip-vision")
+
+
+def _is_beside_or_above(path: str, model: str) -> bool:
+    return not dirname(path) or model.startswith(f"{dirname(path)}/")
+
+
+def _read_model_name(projector: "Header") -> str:
+    return "" if _is_legacy(projector) else _normalize(projector.metadata.get("general.name"))
+
+
+def _parse_model_name(path: str) -> str:
+    return _normalize(split_gguf_name(path)[0])
+
+
+def _normalize(name: object) -> str:
+    return re.sub(r"[\W_]", "", name.lower()) if isinstance(name, str) else ""

@@ -1,0 +1,44 @@
+"""Find the image projector of a GGUF model on disk."""
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+
+from exo_cli.engine.core.models.gguf_header import Header
+from exo_cli.engine.core.models.gguf_projector import projects_into, select_projector
+from exo_cli.engine.core.models.hub_names import split_gguf_name
+from exo_cli.engine.store.external_gguf import find_ollama_projector
+from exo_cli.engine.store.gguf_reader import read_cached_header
+from exo_cli.engine.store.manifest import read_manifest
+
+_LOG = logging.getLogger(__name__)
+
+
+def find_projector(model_path: Path) -> Path | None:
+    """Return the `mmproj` file of the GGUF model whose first or only part is `model_path`, or None.
+
+    Pass the path that the store gave, without resolving symlinks. Load the projector only if the instance's card has
+    `projector_bytes`: otherwise no memory is reserved for it.
+    """
+    with suppress(OSError):
+        manifest = read_manifest(folder := model_path.parent)
+        if manifest and manifest.gguf_file == model_path.name and manifest.projector_file:
+            return file if (file := folder / manifest.projector_file).is_file() else None
+        if blob := find_ollama_projector(model_path):
+            projector, model = _read_header(blob), _read_header(model_path)
+            return blob if projector and model and projects_into(projector, model) else None
+        # Repositories keep each large quantization in a directory that is named after it.
+        root = folder.parent if folder.name.upper() == split_gguf_name(model_path.name)[1] else folder
+        files = (file for parent in {root, folder} for file in parent.glob("[!.]*.gguf") if file.is_file())
+        paths = [file.relative_to(root).as_posix() for file in files]
+        found = select_projector(model_path.relative_to(root).as_posix(), paths, lambda path: _read_header(root / path))
+        return root / found if found else None
+    return None
+
+
+def _read_header(file: Path) -> Header | None:
+    try:
+        return read_cached_header(file)
+    except (OSError, ValueError) as error:
+        _LOG.info("cannot use %s for image input: %s", file, error)
+        return None
