@@ -1,0 +1,194 @@
+"""Turn a shard's plan into llama.cpp settings, and those into `llama-server` arguments. Nothing here does I/O."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from exo_cli.engine.core.devices import OffloadPlan
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.placement.engines import ENGINES
+from exo_cli.engine.inference import EngineError
+
+MAX_CONCURRENT_REQUESTS = 8
+CHUNK_TOKENS = 96
+"""Prefill chunk size on CPU, which bounds cancellation latency and decode stalls.
+
+Smaller chunks slow down prefill; larger ones make the first of many requests wait for the last.
+"""
+LOG_LEVEL_ERROR = 1
+LOOKUP_NGRAM_TOKENS, LOOKUP_DRAFT_TOKENS = 5, 7
+MAX_DRAFT_TOKENS, MIN_DRAFT_PROBABILITY = 3, 0.6
+ALL_LAYERS = 99_999
+_GPU_LOGICAL_BATCH_TOKENS = 2048
+_CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
+"""Without a plan: checkpoints of sliding-window and recurrent layers per slot, and the context that can hold them."""
+_CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
+
+
+@dataclass(frozen=True, slots=True)
+class ServerSettings:
+    """What either backend configures, besides a unified KV cache, error-only logging and no fitting.
+
+    Attributes:
+        context_tokens: The most tokens of one request.
+        gpu_layers: The layer count of each device, in layer order. None lets llama.cpp spread all over all devices.
+        maps_file: Whether the weights are memory-mapped rather than read.
+        speculates: Whether prompt lookup is on, along with any draft model.
+    """
+
+    model_path: Path
+    threads: int
+    context_tokens: int
+    plan: OffloadPlan
+    gpu_layers: dict[str, int] | None
+    cache_type: str
+    maps_file: bool
+    speculates: bool
+    draft_path: Path | None
+    projector_path: Path | None
+
+    @property
+    def first_device(self) -> str | None:
+        """The device that holds any draft model and projector."""
+        return next(iter(self.gpu_layers or ()), None)
+
+    @property
+    def logical_batch_tokens(self) -> int:
+        """Several batches per step keep GPUs busy, but llama.cpp aborts if it must split a bidirectional image."""
+        if self.gpu_layers == {} or self.projector_path:
+            return self.plan.batch_tokens
+        return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
+
+    @property
+    def prompt_cache_mib(self) -> int:
+        return -(-self.plan.prompt_cache_bytes >> 20)
+
+    @property
+    def tensor_override(self) -> str | None:
+        """The rule that keeps experts in RAM."""
+        layers = "|".join(map(str, self.plan.cpu_expert_layers))
+        return rf"^blk\.({layers})\.ffn_\w+_(ch)?exps\.=CPU" if layers else None
+
+
+def default_plan(instance: Instance, shard: Shard, *, has_gpu: bool) -> OffloadPlan:
+    """Return the plan for which releases before format 5 reserved memory.
+
+    Idle prompts move to a separate cache of one context length, because they slow every step in the unified cache.
+    """
+    profile, context_tokens = ENGINES["llamacpp"], instance.context_tokens
+    return OffloadPlan(
+        cache_tokens=2 * context_tokens,
+        n_slots=MAX_CONCURRENT_REQUESTS,
+        batch_tokens=profile.gpu_batch_tokens if has_gpu else CHUNK_TOKENS,
+        prompt_cache_bytes=instance.model_card.kv_bytes(context_tokens, len(shard.layers), 2) + 1,
+        n_checkpoints=_CHECKPOINTS if context_tokens >= _MIN_CHECKPOINTS_CONTEXT_TOKENS else 1,
+    )
+
+
+def plan_settings(
+    instance: Instance,
+    shard: Shard,
+    model_path: Path,
+    *,
+    threads: int = 1,
+    draft_path: Path | None = None,
+    projector_path: Path | None = None,
+    has_gpu: bool = False,
+    fits_in_ram: bool = True,
+) -> ServerSettings:
+    """Return a shard's settings. `has_gpu` describes the build, and matters only to a shard without a plan.
+
+    Raises:
+        EngineError: A reserved device has no name in llama.cpp.
+    """
+    plan = shard.offload or default_plan(instance, shard, has_gpu=has_gpu)
+    gpu_layers = dict[str, int]()
+    for device in shard.devices:
+        if device.llamacpp_name is None:
+            raise EngineError(f"llama.cpp cannot use the reserved device {device.device_id}", "no_backend")
+        gpu_layers[device.llamacpp_name] = device.n_layers
+    uses_all_devices = shard.offload is None and has_gpu
+    is_all_on_gpu = uses_all_devices or (sum(gpu_layers.values()) > shard.n_layers and not plan.cpu_expert_layers)
+    return ServerSettings(
+        model_path=model_path,
+        threads=threads,
+        context_tokens=instance.context_tokens,
+        plan=plan,
+        gpu_layers=None if uses_all_devices else gpu_layers,
+        cache_type=_CACHE_TYPES[instance.kv_bits],
+        # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. A model that was forced onto
+        # a node with too little memory stays mapped, so that it can be paged.
+        maps_file=is_all_on_gpu or bool(plan.mapped_bytes) or not fits_in_ram,
+        speculates=instance.effective_draft != "none",
+        draft_path=draft_path,
+        projector_path=projector_path,
+    )
+
+
+def server_arguments(settings: ServerSettings, options: Collection[str] = ()) -> list[str]:
+    """Return the arguments of `llama-server`, except its address. `options` are the flags in the build's help."""
+    plan = settings.plan
+    values: dict[str, object] = {
+        "--model": settings.model_path,
+        "--threads": settings.threads,
+        "--threads-batch": settings.threads,
+        "--fit": "off",
+        "--flash-attn": "auto",
+        "--ctx-size": plan.cache_tokens,
+        "--parallel": plan.n_slots,
+        "--batch-size": settings.logical_batch_tokens,
+        "--ubatch-size": plan.batch_tokens,
+        "--cache-type-k": settings.cache_type,
+        "--cache-type-v": settings.cache_type,
+        "--cache-ram": settings.prompt_cache_mib,
+        "--ctx-checkpoints": plan.n_checkpoints,
+        "--override-tensor": settings.tensor_override,
+        "--mmproj": settings.projector_path,
+        "--log-verbosity": LOG_LEVEL_ERROR,
+        "--log-colors": "off",
+        # Prompts arrive rendered. The server would refuse to start if it could not parse the model's template.
+        "--chat-template": "chatml",
+        **_device_values(settings),
+        **(_speculation_values(settings) if settings.speculates else {}),
+    }
+    # --special emits special tokens as text for the output parser.
+    switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-webui", "--no-slots", "--offline"]
+    if not settings.maps_file:
+        switches += ["--load-mode", "none"] if "--load-mode" in options else ["--no-mmap"]
+    if plan.mapped_bytes:
+        switches.append("--no-repack")
+    if settings.projector_path and settings.gpu_layers == {}:
+        switches.append("--no-mmproj-offload")
+    return [*(part for flag, value in values.items() if value is not None for part in (flag, str(value))), *switches]
+
+
+def _device_values(settings: ServerSettings) -> dict[str, object]:
+    if (gpu_layers := settings.gpu_layers) is None:
+        return {"--gpu-layers": ALL_LAYERS}
+    return {
+        "--device": ",".join(gpu_layers) or "none",
+        "--gpu-layers": sum(gpu_layers.values()),
+        "--split-mode": "layer",
+        "--tensor-split": ",".join(map(str, gpu_layers.values())) if len(gpu_layers) > 1 else None,
+    }
+
+
+def _speculation_values(settings: ServerSettings) -> dict[str, object]:
+    """Enable prompt lookup and any draft model. Only long matches and confident predictions become drafts."""
+    values: dict[str, object] = {
+        "--spec-type": "ngram-simple",
+        "--spec-ngram-simple-size-n": LOOKUP_NGRAM_TOKENS,
+        "--spec-ngram-simple-size-m": LOOKUP_DRAFT_TOKENS,
+    }
+    if settings.draft_path is None:
+        return values
+    return values | {
+        "--spec-type": "ngram-simple,draft-simple",
+        "--spec-draft-model": settings.draft_path,
+        "--spec-draft-n-max": MAX_DRAFT_TOKENS,
+        "--spec-draft-p-min": MIN_DRAFT_PROBABILITY,
+        "--spec-draft-threads": settings.threads,
+        "--spec-draft-threads-batch": settings.threads,
+        "--spec-draft-device": None if settings.gpu_layers is None else settings.first_device or "none",
+        "--spec-draft-ngl": 0 if settings.gpu_layers == {} else ALL_LAYERS,
+    }
