@@ -106,6 +106,7 @@ _KINDS_BY_FLAG: dict[str, CompletionKind] = {
     "--draft": "draft",
     "--keep-alive": "keep-alive",
     "--bits": ("4", "8"),
+    "--llama-server": "file",
 }
 
 

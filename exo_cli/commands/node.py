@@ -38,7 +38,7 @@ from exo_cli.engine.client.service import (
 )
 from exo_cli.engine.core.lib.units import parse_bytes
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.node_options import CPU_DTYPES, NodeOptions
+from exo_cli.engine.system.node_options import CPU_DTYPES, NodeOptions, parse_device_option
 from exo_cli.engine.system.paths import path_error
 from exo_cli.schemas import documents
 from exo_cli.ui import views
@@ -227,6 +227,20 @@ MaxMemoryOption = Annotated[
     str | None,
     typer.Option(metavar="SIZE", show_default="all free memory", help="Most memory that models may use (e.g. 24GB)."),
 ]
+DeviceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="ID[=SIZE]", show_default="all GPUs",
+        help="Use only this GPU, up to SIZE of its memory; repeatable. cpu selects none. exo doctor lists the IDs.",
+    ),
+]  # fmt: skip
+LlamaServerOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="PROGRAM", envvar="EXO_LLAMA_SERVER", show_envvar=False, show_default="auto",
+        help="The llama-server that runs GGUF models, or wheel. auto prefers one on PATH if it drives more GPUs.",
+    ),
+]  # fmt: skip
 TrustOption = Annotated[
     bool, typer.Option("--trust-remote-code", help="Run code shipped with a model, with your full privileges.")
 ]
@@ -292,9 +306,18 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         rdma=params["rdma"],
         preferred_links=tuple(params["prefer_link"] or ()),
         chaos=params.get("chaos"),
+        devices=tuple(params.get("device") or ()),
+        llama_server=_resolve_llama_server(params.get("llama_server")),
     )
     check_node_options(options)
     return options
+
+
+def _resolve_llama_server(setting: str | None) -> str | None:
+    """Make a program's path absolute, since a service has another PATH and working directory. Raises UsageError."""
+    from exo_cli.engine.system.llama_server import AUTO, WHEEL, locate_program
+
+    return setting or None if setting in (None, "", AUTO, WHEEL) else str(locate_program(setting))
 
 
 def parse_prefix_cache_size(text: str | None) -> int:
@@ -323,6 +346,7 @@ def check_node_options(options: NodeOptions) -> None:
     from exo_cli.engine.system.graph_options import read_graph_options
 
     read_graph_options()  # Otherwise an invalid value would fail only when a runner loads a model.
+    parse_device_option(options.devices)
     if options.listen is not None:
         parse_address_option(options.listen, "--listen")
     if options.advertise is not None:
@@ -349,6 +373,22 @@ def check_node_options(options: NodeOptions) -> None:
             f"--cpu-dtype: {options.cpu_dtype!a} is not one of {', '.join(CPU_DTYPES)}",
             "exo node start --cpu-dtype stored",
         )
+
+
+def _check_devices(options: NodeOptions) -> None:
+    """Raise the UsageError with which a node in the background would exit."""
+    if options.devices or os.sep in (options.llama_server or ""):
+        from exo_cli.engine.system.device_inventory import discover_devices
+
+        discover_devices(options)
+
+
+def _pin_llama_server(options: NodeOptions) -> NodeOptions:
+    """Name the program that `auto` takes from this shell's PATH, which a service does not have."""
+    from exo_cli.engine.system.llama_server import choose_build
+
+    build = choose_build(options.llama_server)
+    return replace(options, llama_server=build.setting) if build and build.program and not build.fault else options
 
 
 def _check_preferred_links(options: NodeOptions) -> None:
@@ -425,7 +465,8 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     host, options = Host.of(ctx), parse_node_options(ctx.params)
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
-    spec = build_service_spec(host.paths, options.argv, os.environ)
+    _check_devices(options)
+    spec = build_service_spec(host.paths, _pin_llama_server(options).argv, os.environ)
     service = create_service(sys.platform, spec, os.environ, system=system)
     if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
         raise UsageError(
@@ -491,6 +532,8 @@ def start(
     engine: EngineOption = None,
     output: OutputOption = None,
     max_memory: MaxMemoryOption = None,
+    device: DeviceOption = None,
+    llama_server: LlamaServerOption = None,
 ) -> None:
     """Start a node on this machine.
 
@@ -519,6 +562,7 @@ def _print_ready(host: Host, info: rpc.Node) -> None:
 
 def _start_detached(host: Host, options: NodeOptions) -> None:
     check_no_node_running()
+    _check_devices(options)
     # The arguments already include the settings. Disable config so that it cannot restore overridden ones.
     item = start_detached_node(host.paths.output(), *options.argv, **{NO_CONFIG_ENV: "1"})
     warn_if_logout_isolates(host.paths, options, host.console.info)

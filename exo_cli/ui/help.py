@@ -31,6 +31,7 @@ _SAMPLING = (
 _NODE_GROUPS = {
     "Network options": "--listen --advertise --peer --beacon --interface --prefer-link --rdma",
     "Model options": "--engine --keep-alive --save-prefixes --cpu-dtype --share --trust-remote-code",
+    "Hardware options": "--device --max-memory --llama-server",
     "Consistency options": "--vote --strict --fsync",
 }
 OPTION_GROUPS = {

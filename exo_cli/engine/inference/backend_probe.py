@@ -1,6 +1,6 @@
 """Probe the backends, engines and memory available on this machine."""
 
-from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU, engine_profile
+from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.inference import EngineError, available_engines
 from exo_cli.engine.inference.mlx.device import detect_backends, has_jaccl, measure_memory_bandwidth, working_set_bytes
@@ -28,9 +28,4 @@ def probe_capabilities() -> dict[str, object]:
         backend_names += [JACCL_BACKEND] if has_jaccl() else []
     if backend_names:
         memory["bytes_per_second"] = measure_memory_bandwidth()
-    if "llamacpp" in engines:
-        from exo_cli.engine.inference.llamacpp.engine import has_gpu_device
-
-        # Listing a Metal device may compile its shaders, which can outlast the probe's timeout.
-        backend_names.append(LLAMACPP_GPU if "mlx_metal" in backend_names or has_gpu_device() else LLAMACPP_CPU)
     return {"backends": backend_names, "engines": engines, "memory": memory}

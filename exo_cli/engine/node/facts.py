@@ -1,6 +1,7 @@
 """Probing and reporting of this node's facts: its hardware, free memory and disk, endpoints and speed."""
 
-from collections.abc import Callable, Iterable
+import os
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -13,7 +14,9 @@ from exo_cli.engine.net.interfaces import list_endpoints
 from exo_cli.engine.node.bootstrap import has_dynamic_address
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.speed_probe import SpeedProbe
+from exo_cli.engine.system.device_inventory import discover_devices
 from exo_cli.engine.system.hardware import free_disk_bytes, probe_node
+from exo_cli.engine.system.memory_monitor import MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import Paths
 
@@ -27,6 +30,10 @@ class FactsProbe:
     def __init__(
         self, name: str, options: NodeOptions, paths: Paths, secret: Callable[[], Secret | None], stopping: trio.Event
     ) -> None:
+        """Discover the devices, and confine all later subprocesses to them. Raises UsageError."""
+        inventory = discover_devices(options)
+        os.environ.update(inventory.environment)
+        self._monitor = MemoryMonitor(inventory)
         self._name, self._options, self._paths = name, options, paths
         self._secret, self._stopping = secret, stopping
         self.speed_probe = SpeedProbe(paths, options.cpu_dtype)
@@ -35,7 +42,7 @@ class FactsProbe:
     def has_dynamic_address(self) -> bool:
         return has_dynamic_address(self._options, self._secret())
 
-    async def probe(self, address: str, runner_pids: tuple[int, ...] = ()) -> NodeFacts:
+    async def probe(self, address: str, runners: Sequence[RunnerProcess] = ()) -> NodeFacts:
         """Return the current facts of the node at `address`. Raises OSError."""
         probe_hardware = partial(
             probe_node,
@@ -43,7 +50,8 @@ class FactsProbe:
             (address,),
             log_dir=None if self._options.solo else str(self._paths.log),
             cache=self._paths.cache,
-            runner_pids=runner_pids,
+            runners=runners,
+            monitor=self._monitor,
             options=self._options,
         )
         facts = await trio.to_thread.run_sync(probe_hardware)
@@ -63,8 +71,9 @@ class FactsProbe:
 class FactsReporter:
     """Sends the replica new facts periodically, and as soon as a network interface changes."""
 
-    def __init__(self, probe: FactsProbe, event_loop: EventLoop, runner_pids: Callable[[], Iterable[int]]) -> None:
+    def __init__(self, probe: FactsProbe, event_loop: EventLoop, runner_pids: Callable[[], Mapping[str, int]]) -> None:
         self._probe, self._event_loop, self._runner_pids = probe, event_loop, runner_pids
+        self._runners: dict[int, RunnerProcess] = {}
 
     async def run(self) -> None:
         while True:
@@ -74,8 +83,19 @@ class FactsReporter:
 
     async def report(self) -> None:
         with suppress(OSError):  # e.g. too many open files; keep the previous facts
-            facts = await self._probe.probe(self._event_loop.replica.address, tuple(self._runner_pids()))
+            facts = await self._probe.probe(self._event_loop.replica.address, self._list_runners())
             await self._event_loop.enqueue(FactsChanged(facts))
+
+    def _list_runners(self) -> list[RunnerProcess]:
+        """List the live runners. One that has left the state, such as a paused one, keeps its last reservations."""
+        previous, self._runners = self._runners, {}
+        for runner_id, pid in self._runner_pids().items():
+            shard = self._event_loop.replica.state.shard_of_runner(runner_id)
+            if shard is not None and (shard.devices or shard.offload):
+                self._runners[pid] = RunnerProcess(pid, {part.device_id: part.memory_bytes for part in shard.devices})
+            else:
+                self._runners[pid] = previous.get(pid) or RunnerProcess(pid)
+        return list(self._runners.values())
 
     async def _wait_for_endpoint_change(self) -> None:
         if not self._probe.has_dynamic_address:

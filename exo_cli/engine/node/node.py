@@ -201,7 +201,7 @@ class Node:
         nursery, event_loop = self._nursery, self.event_loop
         self.discovery = Discovery(self.options, self.paths, event_loop)
         self._link_prober = LinkProber(event_loop, event_loop.submit)
-        self._facts_reporter = FactsReporter(self._facts_probe, event_loop, lambda: self.executor.pids.values())
+        self._facts_reporter = FactsReporter(self._facts_probe, event_loop, lambda: self.executor.pids)
         method_table = build_method_table(self, nursery)
         self.relay = RpcRelay(nursery, method_table)
         bandwidth = BandwidthServer(nursery, RING_PORTS)

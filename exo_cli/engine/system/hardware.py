@@ -3,6 +3,7 @@
 Only the runner program may import MLX, so backends are probed in a subprocess and the result is cached.
 """
 
+import hashlib
 import json
 import os
 import platform
@@ -10,7 +11,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import lru_cache
@@ -21,16 +22,22 @@ from pathlib import Path
 import psutil
 
 from exo_cli import __version__
+from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families import find_family
+from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.core.topology import NodeFacts, address_host
+from exo_cli.engine.system.device_inventory import discover_devices
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.files import atomic_write
-from exo_cli.engine.system.macos_memory import physical_footprint_bytes, wired_limit_mb
+from exo_cli.engine.system.llama_server import locate_program
+from exo_cli.engine.system.macos_memory import wired_limit_mb
+from exo_cli.engine.system.memory_monitor import MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.model_libraries import find_implementation, list_model_types
-from exo_cli.engine.system.node_options import NodeOptions, emulates_gpu
+from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions, emulates_gpu
+from exo_cli.engine.system.nvidia import VISIBLE_DEVICES_ENV, has_nvidia_driver
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.thunderbolt import detect_rdma
 
@@ -55,7 +62,7 @@ _DISTRIBUTIONS = (
 class Backends:
     """The result of a backend probe. Field names are stored in the probe cache.
 
-    `names` starts with the default backend. `working_set_bytes` is Metal's memory limit, `bytes_per_second` the
+    `names` lists MLX's backends, the default first. `working_set_bytes` is Metal's memory limit, `bytes_per_second` the
     measured memory bandwidth, and `fault` the error message of a failed probe.
     """
 
@@ -81,18 +88,30 @@ def probe_node(
     *,
     log_dir: str | None = None,
     cache: Path | None = None,
-    runner_pids: Iterable[int] = (),
+    runners: Sequence[RunnerProcess] = (),
     options: NodeOptions = _DEFAULT_OPTIONS,
+    monitor: MemoryMonitor | None = None,
 ) -> NodeFacts:
-    """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'."""
-    capabilities, pids = probe_backends(cache), tuple(runner_pids)
+    """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'.
+
+    A node passes the same `monitor` each time. Without one, the devices are discovered anew.
+    """
+    monitor = monitor or MemoryMonitor(discover_devices(options))
+    capabilities = probe_backends(cache)
     total, available = memory_bytes()
-    model_bytes = available + sum(map(_process_memory_bytes, pids))
+    host = monitor.read_host(available, runners)
+    shared_bytes = capabilities.working_set_bytes or _default_gpu_limit_bytes(total)
+    has_mlx_gpu = capabilities.names[:1] in (("mlx_cuda",), ("mlx_metal",))
+    devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=shared_bytes)
+    model_bytes = available + host.runner_bytes
     if capabilities.working_set_bytes:
         available, model_bytes = (min(size, capabilities.working_set_bytes) for size in (available, model_bytes))
-    if capabilities.names[:1] == ("mlx_cuda",):
-        gpu_bytes = gpu_memory_bytes(pids)
-        model_bytes = model_bytes if gpu_bytes is None else gpu_bytes
+    if (mlx_device := next((device for device in devices if device.runs_mlx), None)) is not None:
+        model_bytes = model_bytes if mlx_device.shares_ram else mlx_device.free_bytes + mlx_device.runner_bytes
+        model_bytes = min(model_bytes, mlx_device.max_memory_bytes or model_bytes)
+    backends = capabilities.names
+    if "llamacpp" in capabilities.engines:
+        backends += (LLAMACPP_GPU if any(device.llamacpp_name for device in devices) else LLAMACPP_CPU,)
     rdma = None
     if options.rdma:
         rdma = detect_rdma(has_jaccl=JACCL_BACKEND in capabilities.names, address=next(iter(addresses), "")).facts
@@ -106,7 +125,7 @@ def probe_node(
         gpu_limit_bytes=capabilities.working_set_bytes if "mlx_metal" in capabilities.names else None,
         bytes_per_second=capabilities.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
-        backends=capabilities.names,
+        backends=backends,
         cores=usable_cpu_count(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],
         engines=capabilities.engines,
@@ -121,7 +140,15 @@ def probe_node(
         protocol=PROTOCOL_VERSION,
         fast_kernels=(options.cpu_dtype is None and sys.platform == "linux" and bool(find_spec("llvmlite"))) or None,
         widens=options.cpu_dtype == "float32" or None,
+        host=host,
+        devices=devices,
     )
+
+
+def _default_gpu_limit_bytes(total_bytes: int) -> int:
+    """Return the RAM that a GPU may use if MLX does not say. macOS allows at least two thirds by default."""
+    limit_mb = wired_limit_mb()
+    return total_bytes if limit_mb is None else limit_mb << 20 or total_bytes * 2 // 3
 
 
 def threads_per_runner(cores: int, runners_on_machine: int) -> int:
@@ -147,44 +174,6 @@ def interface_addresses() -> tuple[str, ...]:
     return tuple(dict.fromkeys(sorted(external or addresses, key=_address_priority)))
 
 
-def gpu_memory_bytes(runner_pids: Sequence[int], program: str = "nvidia-smi") -> int | None:
-    """Return the free memory of MLX's CUDA device plus what the given runners use, or None if unknown."""
-    device = os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0].strip() or "0"
-    free = _query_nvidia_smi(program, f"--id={device}", "--query-gpu=memory.free")
-    if not free or not free[0][0].isdecimal():
-        return None  # Unified memory is not reported separately.
-    processes = _query_nvidia_smi(program, f"--id={device}", "--query-compute-apps=pid,used_memory")
-    runner_sizes = [
-        size for pid, size, *_ in processes if pid.isdecimal() and size.isdecimal() and int(pid) in runner_pids
-    ]
-    return (int(free[0][0]) + sum(map(int, runner_sizes))) << 20
-
-
-def _query_nvidia_smi(program: str, *arguments: str) -> list[list[str]]:
-    """Run nvidia-smi and return its CSV rows (sizes in MiB), or no rows on failure."""
-    try:
-        process = subprocess.run(
-            [program, *arguments, "--format=csv,noheader,nounits"],
-            capture_output=True,
-            text=True,
-            timeout=5,
-            check=True,
-        )
-    except (OSError, subprocess.SubprocessError):
-        return []
-    return [[cell.strip() for cell in line.split(",")] for line in process.stdout.splitlines() if line.strip()]
-
-
-def _process_memory_bytes(pid: int) -> int:
-    """Return the resident memory that a process would free on exit, excluding shared pages."""
-    try:
-        memory = psutil.Process(pid).memory_info()
-    except psutil.Error:
-        return 0
-    # On macOS, RSS omits Metal buffers, and the footprint omits the mapped file that holds llama.cpp's weights.
-    return max(physical_footprint_bytes(pid) or 0, int(memory.rss) - int(getattr(memory, "shared", 0)))
-
-
 def _link_megabits(address: str) -> int | None:
     """Return the link speed in Mbit/s of the interface for `host:port`, if known."""
     host = address_host(address)
@@ -204,7 +193,11 @@ def free_disk_bytes(folder: Path) -> int:
 
 def probe_backends(cache: Path | None = None) -> Backends:
     """Probe the available backends once per process, persisting a successful result in the `cache` directory."""
-    return _probe_backends_cached(cache, install_fingerprint())
+    fingerprint = install_fingerprint()
+    with suppress(UsageError):  # If the program was removed, its runners report that.
+        if not find_spec("xllamacpp") and locate_program():
+            fingerprint += " llama-server"
+    return _probe_backends_cached(cache, fingerprint)
 
 
 @lru_cache(maxsize=8)
@@ -223,13 +216,17 @@ def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
     return result
 
 
-_PROBE_VERSION = "probe=2"
+_PROBE_VERSION = "probe=3"
 """Changes with the method of a measurement."""
 
 
 def install_fingerprint() -> str:
-    """Return the probe cache key: platform, package versions, engine plugins, NVIDIA driver and GPU memory limit."""
-    parts = [_PROBE_VERSION, platform.machine(), platform.python_version(), f"nvidia={Path('/dev/nvidiactl').exists()}"]
+    """Return the probe cache key: platform, package versions, engine plugins, and MLX's GPU and its limit."""
+    parts = [_PROBE_VERSION, platform.machine(), platform.python_version(), f"nvidia={has_nvidia_driver()}"]
+    if os.environ.get(CPU_ONLY_ENV):
+        parts.append("gpu=excluded")
+    elif has_nvidia_driver() and (visible := os.environ.get(VISIBLE_DEVICES_ENV)) is not None:
+        parts.append(f"cuda={hashlib.sha256(visible.encode()).hexdigest()[:8]}")
     if emulates_gpu():
         parts.append("gpu=emulated")
     if (limit := wired_limit_mb()) is not None:

@@ -23,9 +23,11 @@ def install_command(extra: str) -> str:
 
 def backend_install_command() -> str:
     """Return the command that installs the MLX backend for this machine."""
+    from exo_cli.engine.system.nvidia import has_nvidia_driver
+
     if sys.platform != "linux":
         return reinstall_command()
-    return install_command("cuda" if Path("/dev/nvidiactl").exists() else "cpu")
+    return install_command("cuda" if has_nvidia_driver() else "cpu")
 
 
 def reinstall_command() -> str:

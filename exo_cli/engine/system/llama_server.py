@@ -21,7 +21,7 @@ LLAMA_SERVER_ENV = "EXO_LLAMA_SERVER"
 AUTO, WHEEL = "auto", "wheel"
 LIST_TIMEOUT_SECONDS = 15.0
 WHEEL_LIST_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.inference.llamacpp.wheel_devices")
-_DEVICE_LINE = re.compile(r"^\s+([A-Za-z][\w.-]{0,63}): (.*) \((\d{1,12}) MiB, (\d{1,12}) MiB free\)\s*$", re.M | re.A)
+_DEVICE_LINE = re.compile(r"(?am)^ +([A-Za-z][\w.-]{0,63}): (.*) \((\d{1,11}) MiB, (\d{1,11}) MiB free\)\s*$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +50,14 @@ class LlamaBuild:
         return str(self.program or WHEEL)
 
 
+def resolve_setting(setting: str | None = None) -> str:
+    """Return the value of `--llama-server` if there is one, else that of `EXO_LLAMA_SERVER` or the default."""
+    return setting or os.environ.get(LLAMA_SERVER_ENV) or AUTO
+
+
 def find_llama_server() -> Path | None:
     """Return the `llama-server` to run, or None for the wheel. Raises UsageError if a configured one is missing."""
-    setting = os.environ.get(LLAMA_SERVER_ENV) or AUTO
+    setting = resolve_setting()
     program = locate_program(setting)
     if program is None or setting != AUTO:
         return program
@@ -66,7 +71,7 @@ def locate_program(setting: str | None = None) -> Path | None:
     Raises:
         UsageError: The named program is missing.
     """
-    setting = setting or os.environ.get(LLAMA_SERVER_ENV) or AUTO
+    setting = resolve_setting(setting)
     if setting == WHEEL:
         return None
     path = os.path.expanduser(setting)  # noqa: PTH111  # Path drops a leading "./", and raises for an unknown user.
@@ -86,7 +91,7 @@ def choose_build(setting: str | None = None) -> LlamaBuild | None:
 
     A configured program always wins. One on PATH replaces the wheel only if it drives more GPUs.
     """
-    setting = setting or os.environ.get(LLAMA_SERVER_ENV) or AUTO
+    setting = resolve_setting(setting)
     program = locate_program(setting)
     wheel = _inspect_wheel() if setting in (AUTO, WHEEL) else None
     if program is None or (wheel is not None and sys.platform == "darwin"):  # The wheel drives a Mac's only GPU.

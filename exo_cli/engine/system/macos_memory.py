@@ -52,6 +52,18 @@ def wired_limit_mb() -> int | None:
     return value.value
 
 
+def boot_session_id() -> str | None:
+    """Return the UUID that the kernel drew when it booted."""
+    value = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(ctypes.sizeof(value))
+    library = _libsystem()
+    if library is None or library.sysctlbyname(
+        b"kern.bootsessionuuid", value, ctypes.pointer(size), None, ctypes.c_size_t(0)
+    ):
+        return None
+    return value.value.decode()
+
+
 def physical_footprint_bytes(pid: int) -> int | None:
     """Return the memory charged to a process. Unlike RSS, it includes Metal buffers."""
     usage = ctypes.create_string_buffer(_RUSAGE_FOOTPRINT.size)

@@ -1,9 +1,12 @@
 """Node startup options and their command-line form."""
 
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.lib.units import parse_bytes
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 
 PREFIX_CACHE_FLAG = "--prefixes"
@@ -11,13 +14,40 @@ PREFIX_CACHE_FLAG = "--prefixes"
 CPU_DTYPE_FLAG, CPU_DTYPES = "--cpu-dtype", ("stored", "float32")
 """The node and runner flag that selects the CPU weight dtype, and its allowed values."""
 MAX_MEMORY_ENV = "EXO_RUNNER_MEMORY_IS_CAPPED"
-"""Set in the runners of a node with `--max-memory`, which must stay within their reservations."""
+"""Set in the runners of a node with `--max-memory` or a capped device, which must stay within their reservations."""
+CPU_ONLY_ENV = "EXO_RUNNER_CPU_ONLY"
+"""Set in the subprocesses of a node whose `--device` excludes the GPU that MLX would use."""
+NO_GPU_NAMES = ("cpu", "none")
 EMULATE_GPU_ENV = "EXO_EMULATE_GPU"
 
 
 def emulates_gpu() -> bool:
     """Whether this process and its children take the GPU code path even on a CPU, which is meant for testing."""
     return os.environ.get(EMULATE_GPU_ENV) == "1"
+
+
+def parse_device_option(values: Iterable[str]) -> list[tuple[str, int | None]]:
+    """Parse the values of `--device` into the name and the cap in bytes of each GPU. Raises UsageError."""
+    entries = [entry.strip() for value in values for entry in value.split(",")]
+    devices: list[tuple[str, int | None]] = []
+    for entry in entries:
+        name, has_cap, size = entry.partition("=")
+        cap = parse_bytes(size) if has_cap else None
+        if not name:
+            raise UsageError(f"--device: {','.join(entries)!a} has an empty name", "exo doctor  # lists the devices")
+        if name.lower() in NO_GPU_NAMES:
+            if has_cap:
+                raise UsageError(f"--device: {name} takes no size", f"exo node start --device {name} --max-memory 8GB")
+            if len(entries) > 1:
+                raise UsageError(
+                    f"--device: {name} selects no GPU, so it cannot be listed with one; a node always uses its CPU",
+                    "exo node start --device cpu",
+                )
+        elif has_cap and (cap is None or not 1 << 20 <= cap < 1 << 60):
+            raise UsageError(f"--device: invalid size {size!a} (e.g. 800MB or 24GB)", "exo node start --device ID=8GB")
+        else:
+            devices.append((name, cap))
+    return devices
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +69,8 @@ class NodeOptions:
         rdma: whether to detect and publish Thunderbolt RDMA ports.
         chaos: faults to inject into received messages and outgoing requests; see `net/faults.py`.
         max_memory_bytes: the most memory that placements may reserve on this node (None: whatever is free).
+        devices: the values of `--device` (empty: all GPUs).
+        llama_server: the `llama-server` program, `wheel` or `auto` (None: `EXO_LLAMA_SERVER`, else `auto`).
     """
 
     listen: str | None = None
@@ -62,6 +94,8 @@ class NodeOptions:
     preferred_links: tuple[str, ...] = ()
     rdma: bool = False
     max_memory_bytes: int | None = None
+    devices: tuple[str, ...] = ()
+    llama_server: str | None = None
 
     @property
     def argv(self) -> list[str]:
@@ -72,6 +106,7 @@ class NodeOptions:
             "--advertise": self.advertise,
             "--name": self.name,
             "--engine": self.engine,
+            "--llama-server": self.llama_server,
             "--record": self.record,
             "--chaos": self.chaos,
             "--save-prefixes": f"{self.prefix_cache_bytes}B" if self.prefix_cache_bytes else None,
@@ -91,6 +126,7 @@ class NodeOptions:
         return [
             *(switch for switch, enabled in switches.items() if enabled),
             *(f"{option}={value}" for option, value in values.items() if value is not None),
+            *(f"--device={device}" for device in self.devices),
             *(f"--peer={peer}" for peer in self.peers),
             *(f"--interface={interface}" for interface in self.interfaces),
             *(f"--prefer-link={interface}" for interface in self.preferred_links),

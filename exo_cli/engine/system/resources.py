@@ -26,6 +26,19 @@ def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
     return total, available
 
 
+def memory_cgroup_id(root: Path = ROOT) -> int | None:
+    """Return the inode of the cgroup with the tightest memory limit, or None if none is below the host's RAM.
+
+    Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
+    """
+    tightest, inode = _host_memory_bytes(root)[0] - 1, None
+    for directory in _cgroup_dirs(root, "memory"):
+        for limit_name, _, _ in _CGROUP_MEMORY_FILES:
+            if (limit := _read_int(directory / limit_name)) is not None and limit <= tightest:
+                tightest, inode = limit, directory.stat().st_ino
+    return inode
+
+
 def usable_cpu_count(root: Path = ROOT) -> int:
     """Return the number of whole CPUs allowed by this process's affinity mask and cgroup quotas."""
     if sys.platform == "linux":

@@ -17,12 +17,12 @@ from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.system import hardware as probe
 from exo_cli.engine.system.hardware import (
     Backends,
-    gpu_memory_bytes,
     interface_addresses,
     probe_backends,
     probe_node,
     threads_per_runner,
 )
+from exo_cli.engine.system.memory_monitor import RunnerProcess
 from tests.support.builders import make_card, make_place_command, make_state
 
 
@@ -138,9 +138,9 @@ def test_probe_node_collects_facts(monkeypatch, tmp_path):
 def test_runner_memory_counts_toward_model_memory(monkeypatch, tmp_path):
     stub_probe_process(monkeypatch, tmp_path, "raise SystemExit(1)")
     exited = subprocess.run([sys.executable, "-c", "import os; print(os.getpid())"], capture_output=True, check=True)
-    without_runner = probe_node("laptop", cache=tmp_path, runner_pids=[int(exited.stdout)])
+    without_runner = probe_node("laptop", cache=tmp_path, runners=[RunnerProcess(int(exited.stdout))])
     assert without_runner.model_memory_bytes == without_runner.memory_available_bytes
-    with_runner = probe_node("laptop", cache=tmp_path, runner_pids=[os.getpid()])
+    with_runner = probe_node("laptop", cache=tmp_path, runners=[RunnerProcess(os.getpid())])
     assert with_runner.model_memory_bytes - with_runner.memory_available_bytes > 10 << 20
 
 
@@ -156,27 +156,6 @@ def test_link_speed_is_unknown_when_permission_is_denied(monkeypatch):
 
     monkeypatch.setattr(psutil, "net_if_addrs", deny)
     assert probe._link_megabits("10.0.0.5:7101") is None
-
-
-FAKE_NVIDIA_SMI = """#!/bin/sh
-case "$1 $2" in
-"--id=GPU-7 --query-gpu=memory.free") echo "{free}" ;;
-"--id=GPU-7 --query-compute-apps=pid,used_memory") printf '12, 300\\n13, 500\\n14, [N/A]\\n' ;;
-*) exit 9 ;;
-esac
-"""
-
-
-@pytest.mark.parametrize(("free", "expected"), [("1000", 1300 << 20), ("[N/A]", None)])
-def test_cuda_memory_is_read_from_nvidia_smi(monkeypatch, tmp_path, free, expected):
-    program = tmp_path / "smi"
-    program.write_text(FAKE_NVIDIA_SMI.format(free=free))
-    program.chmod(0o755)
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-7,GPU-8")
-    assert gpu_memory_bytes([12, 14], str(program)) == expected
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
-    assert gpu_memory_bytes([12], str(program)) is None
-    assert gpu_memory_bytes([12], str(tmp_path / "none")) is None
 
 
 def test_real_probe_detects_mlx_cpu(tmp_path):
@@ -225,5 +204,8 @@ def test_gpu_limit_is_named_in_rejections_and_reread_when_raised(monkeypatch, tm
 def test_loaded_metal_buffers_count_towards_the_model_budget(monkeypatch):
     monkeypatch.setattr(probe, "probe_backends", lambda _: Backends(("mlx_metal",), ("mlx",), 56 << 30))
     monkeypatch.setattr(probe, "memory_bytes", lambda: (64 << 30, 10 << 30))
-    monkeypatch.setattr(probe, "physical_footprint_bytes", lambda _: 40 << 30)
-    assert probe_node("studio", runner_pids=[os.getpid()]).model_memory_bytes == 50 << 30
+    monkeypatch.setattr(
+        "exo_cli.engine.system.memory_monitor.physical_footprint_bytes",
+        lambda pid: 40 << 30 if pid == os.getpid() else 0,
+    )
+    assert probe_node("studio", runners=[RunnerProcess(os.getpid())]).model_memory_bytes >> 30 == 50

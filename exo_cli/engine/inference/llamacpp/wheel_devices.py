@@ -8,6 +8,7 @@ import sys
 
 
 def list_wheel_devices() -> list[dict[str, object]]:
+    """List the wheel's GPUs. The default Linux wheel finds none."""
     import xllamacpp
 
     types = xllamacpp.ggml_backend_dev_type

@@ -7,18 +7,28 @@ import sys
 import time
 import timeit
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.installation import backend_install_command
-from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, emulates_gpu
+from exo_cli.engine.system.node_options import CPU_ONLY_ENV, MAX_MEMORY_ENV, emulates_gpu
 from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
 
 _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _BANDWIDTH_ELEMENTS = 5, 1 << 23
 _CPU_BANDWIDTH_BYTES = 128 << 20
 """Larger than last-level caches."""
+
+
+def apply_device_selection() -> None:
+    """Make the CPU the default device if the node's `--device` excludes the GPU."""
+    if os.environ.get(CPU_ONLY_ENV):
+        with suppress(ImportError, RuntimeError, OSError):  # `detect_backends` explains a broken installation.
+            import mlx.core as mx
+
+            mx.set_default_device(mx.Device(mx.cpu))
 
 
 def detect_backends() -> list[str]:
@@ -31,6 +41,8 @@ def detect_backends() -> list[str]:
     except (ImportError, RuntimeError, OSError) as error:
         raise EngineError(_explain_backend_error(error), "no_backend") from error
     names = ["mlx_cpu"]
+    if os.environ.get(CPU_ONLY_ENV):
+        return names
     if sys.platform == "darwin" and mx.metal.is_available():
         names.insert(0, "mlx_metal")
     elif mx.cuda.is_available():
