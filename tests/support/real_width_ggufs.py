@@ -1,0 +1,224 @@
+"""GGUF files with the published dimensions of real models. They are sparse: only the header takes up space."""
+
+import functools
+import math
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from exo_cli.engine.store.inventory import read_gguf
+
+
+class Recipe(NamedTuple):
+    """`layer(index)` returns the shapes of a layer's tensors. `keys` lack the architecture's prefix."""
+
+    architecture: str
+    n_layers: int
+    width: int
+    vocab_size: int
+    keys: dict
+    layer: object
+    is_tied: bool = False
+
+
+def _norms(width, *names):
+    return {f"{name}.weight": (width,) for name in names}
+
+
+def _attention(width, heads, kv_heads, head_dim, *, query_factor=1, has_norms=True):
+    kv_shape = kv_heads * head_dim, width
+    shapes = {"q": (query_factor * heads * head_dim, width), "k": kv_shape, "v": kv_shape}
+    shapes |= {"output": (width, heads * head_dim)}
+    norms = _norms(head_dim, "attn_q_norm", "attn_k_norm") if has_norms else {}
+    return {f"attn_{name}.weight": shape for name, shape in shapes.items()} | norms
+
+
+def _mlp(width, inner, *experts, suffix=""):
+    shapes = {"gate": (inner, width), "up": (inner, width), "down": (width, inner)}
+    return {f"ffn_{name}{suffix}.weight": (*experts, *shape) for name, shape in shapes.items()}
+
+
+def _experts(width, inner, n_experts):
+    return _mlp(width, inner, n_experts, suffix="_exps") | {"ffn_gate_inp.weight": (n_experts, width)}
+
+
+def _head_keys(heads, kv_heads, head_dim):
+    keys = {"head_count": heads, "head_count_kv": kv_heads, "key_length": head_dim, "value_length": head_dim}
+    return {f"attention.{key}": value for key, value in keys.items()}
+
+
+def _expert_keys(n_experts, n_used, inner):
+    return {"expert_count": n_experts, "expert_used_count": n_used, "expert_feed_forward_length": inner}
+
+
+def _qwen3(n_layers, width, heads, inner):
+    layer = _norms(width, "attn_norm", "ffn_norm") | _attention(width, heads, 8, 128) | _mlp(width, inner)
+    keys = _head_keys(heads, 8, 128) | {"feed_forward_length": inner}
+    return Recipe("qwen3", n_layers, width, 151936, keys, lambda _: layer)
+
+
+def _qwen3_moe(n_layers, width, heads, inner):
+    layer = _norms(width, "attn_norm", "ffn_norm") | _attention(width, heads, 4, 128) | _experts(width, inner, 128)
+    keys = _head_keys(heads, 4, 128) | _expert_keys(128, 8, inner) | {"feed_forward_length": 3 * width}
+    return Recipe("qwen3moe", n_layers, width, 151936, keys, lambda _: layer)
+
+
+def _qwen3_5(n_layers, width, heads, kv_heads, value_heads, inner, n_experts=0):
+    values, channels = 128 * value_heads, 128 * (value_heads + 2 * 16)
+    delta = {"attn_qkv.weight": (channels, width), "attn_gate.weight": (values, width), "ssm_a": (value_heads,)}
+    delta |= {"ssm_alpha.weight": (value_heads, width), "ssm_beta.weight": (value_heads, width)}
+    delta |= {"ssm_out.weight": (width, values), "ssm_conv1d.weight": (channels, 4), "ssm_dt.bias": (value_heads,)}
+    delta |= _norms(128, "ssm_norm")
+    attention = _attention(width, heads, kv_heads, 256, query_factor=2)
+    keys = _head_keys(heads, kv_heads, 256) | {"full_attention_interval": 4, "rope.dimension_count": 64}
+    keys |= {"ssm.conv_kernel": 4, "ssm.inner_size": values, "ssm.state_size": 128, "ssm.group_count": 16}
+    keys |= {"ssm.time_step_rank": value_heads, "rope.dimension_sections": [11, 11, 10, 0]}
+    rest = _norms(width, "attn_norm", "post_attention_norm")
+    if n_experts:
+        rest |= _experts(width, inner, n_experts) | _mlp(width, inner, suffix="_shexp")
+        rest |= _norms(width, "ffn_gate_inp_shexp")
+        keys |= _expert_keys(n_experts, 8, inner) | {"expert_shared_feed_forward_length": inner}
+    else:
+        rest |= _mlp(width, inner)
+        keys |= {"feed_forward_length": inner}
+    architecture = "qwen35moe" if n_experts else "qwen35"
+    return Recipe(architecture, n_layers, width, 248320, keys, lambda i: rest | (delta if (i + 1) % 4 else attention))
+
+
+def _gemma3(n_layers, width, heads, kv_heads, head_dim, inner):
+    layer = _norms(width, "attn_norm", "post_attention_norm", "ffn_norm", "post_ffw_norm")
+    layer |= _attention(width, heads, kv_heads, head_dim) | _mlp(width, inner)
+    keys = _head_keys(heads, kv_heads, head_dim) | {"feed_forward_length": inner, "attention.sliding_window": 1024}
+    return Recipe("gemma3", n_layers, width, 262144, keys, lambda _: layer, is_tied=True)
+
+
+def _gemma4(n_layers, width, heads, kv_heads, inner, expert_inner=0):
+    is_sliding = [(index + 1) % 6 != 0 for index in range(n_layers)]
+    keys = _head_keys(heads, [kv_heads if flag else kv_heads // 4 for flag in is_sliding], 512)
+    keys |= {"attention.key_length_swa": 256, "attention.value_length_swa": 256, "attention.sliding_window": 1024}
+    keys |= {"attention.sliding_window_pattern": is_sliding, "feed_forward_length": inner}
+    keys |= {"embedding_length_per_layer_input": 0, "rope.dimension_count": 512, "rope.dimension_count_swa": 256}
+    rest = _norms(width, "attn_norm", "post_attention_norm", "ffn_norm", "post_ffw_norm") | _mlp(width, inner)
+    if expert_inner:
+        keys |= _expert_keys(128, 8, expert_inner)
+        rest |= _norms(width, "pre_ffw_norm_2", "post_ffw_norm_1", "post_ffw_norm_2")
+        rest |= {"ffn_gate_inp.weight": (128, width), "ffn_gate_inp.scale": (width,)}
+        rest |= {"ffn_gate_up_exps.weight": (128, 2 * expert_inner, width)}
+        rest |= {"ffn_down_exps.weight": (128, width, expert_inner)}
+    sliding, full = _attention(width, heads, kv_heads, 256), _attention(width, heads, kv_heads // 4, 512)
+    del full["attn_v.weight"]  # The keys serve as values.
+    return Recipe("gemma4", n_layers, width, 262144, keys, lambda i: rest | (sliding if is_sliding[i] else full), True)
+
+
+def _gpt_oss(n_layers, n_experts):
+    layer = _attention(2880, 64, 8, 64, has_norms=False) | _experts(2880, 2880, n_experts)
+    layer |= {name.replace("weight", "bias"): shape[:-1] for name, shape in layer.items()}
+    layer |= _norms(2880, "attn_norm", "post_attention_norm") | _norms(64, "attn_sinks")
+    keys = _head_keys(64, 8, 64) | _expert_keys(n_experts, 4, 2880)
+    keys |= {"feed_forward_length": 2880, "attention.sliding_window": 128}
+    return Recipe("gpt-oss", n_layers, 2880, 201088, keys, lambda _: layer)
+
+
+def _glm_flash():
+    shapes = {"q_a": (768, 2048), "q_b": (20 * 256, 768), "kv_a_mqa": (576, 2048), "k_b": (20, 512, 192)}
+    shapes |= {"v_b": (20, 256, 512), "output": (2048, 20 * 256), "q_a_norm": (768,), "kv_a_norm": (512,)}
+    rest = {f"attn_{name}.weight": shape for name, shape in shapes.items()} | _norms(2048, "attn_norm", "ffn_norm")
+    sparse = _experts(2048, 1536, 64) | _mlp(2048, 1536, suffix="_shexp") | {"exp_probs_b.bias": (64,)}
+    keys = _head_keys(20, 1, 576) | _expert_keys(64, 4, 1536) | {"attention.value_length": 512}
+    keys |= {"attention.key_length_mla": 256, "attention.value_length_mla": 256, "rope.dimension_count": 64}
+    keys |= {"attention.q_lora_rank": 768, "attention.kv_lora_rank": 512, "leading_dense_block_count": 1}
+    keys |= {"expert_shared_count": 1, "expert_gating_func": 2, "expert_weights_scale": 1.8}
+    keys |= {"feed_forward_length": 10240}
+    return Recipe("deepseek2", 47, 2048, 154880, keys, lambda i: rest | (sparse if i else _mlp(2048, 10240)))
+
+
+RECIPES = {
+    "qwen3-8b": _qwen3(36, 4096, 32, 12288),
+    "qwen3-32b": _qwen3(64, 5120, 64, 25600),
+    "qwen3-30b-a3b": _qwen3_moe(48, 2048, 32, 768),
+    "qwen3-235b-a22b": _qwen3_moe(94, 4096, 64, 1536),
+    "qwen3.6-27b": _qwen3_5(64, 5120, 24, 4, 48, 17408),
+    "qwen3.6-35b-a3b": _qwen3_5(40, 2048, 16, 2, 32, 512, n_experts=256),
+    "gemma3-12b": _gemma3(48, 3840, 16, 8, 256, 15360),
+    "gemma4-31b": _gemma4(60, 5376, 32, 16, 21504),
+    "gemma4-26b-a4b": _gemma4(30, 2816, 16, 8, 2112, expert_inner=704),
+    "gpt-oss-20b": _gpt_oss(24, 32),
+    "gpt-oss-120b": _gpt_oss(36, 128),
+    "glm-4.7-flash": _glm_flash(),
+}
+
+
+def _select_type(recipe, name, shape):
+    """Approximate a Q4_K_M file, in which the output and half of the down projections have six bits."""
+    from gguf import GGMLQuantizationType as Type
+
+    if len(shape) == 1 or not name.endswith(".weight") or "gate_inp" in name or "conv1d" in name:
+        return Type.F32
+    if recipe.architecture == "gpt-oss":
+        return Type.MXFP4 if "_exps" in name else Type.Q8_0
+    is_head = name == ("token_embd.weight" if recipe.is_tied else "output.weight")
+    is_wider = is_head or ("ffn_down" in name and int(name.split(".")[1]) % 2 == 0)
+    if shape[-1] % 256:
+        return Type.Q8_0 if is_wider else Type.Q5_0
+    return Type.Q6_K if is_wider else Type.Q4_K
+
+
+def _reduce(recipe, n_layers, vocab_size, n_experts):
+    keys, n_layers = dict(recipe.keys), n_layers or recipe.n_layers
+    for key, value in keys.items():
+        if isinstance(value, list) and len(value) == recipe.n_layers:
+            keys[key] = value[:n_layers]
+    if "expert_count" in keys:
+        keys["expert_count"] = n_experts or keys["expert_count"]
+
+    def layer(index):
+        shapes = dict(recipe.layer(index))
+        for name, shape in shapes.items():
+            if "_exps" in name or name.startswith(("exp_probs_b", "ffn_gate_inp.weight", "ffn_gate_inp.bias")):
+                shapes[name] = keys["expert_count"], *shape[1:]
+        return shapes
+
+    return recipe._replace(n_layers=n_layers, vocab_size=vocab_size or recipe.vocab_size, keys=keys, layer=layer)
+
+
+def write_sparse_gguf(folder, name, *, n_layers=None, vocab_size=None, n_experts=None):
+    """Write the model `name`, optionally with smaller counts, and return its path. Its weights read as zeros."""
+    import gguf
+    import numpy as np
+
+    recipe, path = _reduce(RECIPES[name], n_layers, vocab_size, n_experts), folder / f"{name}.gguf"
+    shapes = {"token_embd.weight": (recipe.vocab_size, recipe.width), "output_norm.weight": (recipe.width,)}
+    if not recipe.is_tied:
+        shapes["output.weight"] = shapes["token_embd.weight"]
+    if recipe.architecture == "gemma4":
+        shapes["rope_freqs.weight"] = (256,)
+    for index in range(recipe.n_layers):
+        shapes |= {f"blk.{index}.{tensor}": shape for tensor, shape in recipe.layer(index).items()}
+    writer = gguf.GGUFWriter(path, recipe.architecture)
+    keys = {"block_count": recipe.n_layers, "embedding_length": recipe.width, "vocab_size": recipe.vocab_size}
+    keys |= {"context_length": 131072, "attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6}
+    for key, value in (keys | recipe.keys).items():
+        kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
+        writer.add_key_value(f"{recipe.architecture}.{key}", value, kind)
+    writer.add_tokenizer_model("no_vocab")
+    data_bytes = 0
+    for tensor, shape in shapes.items():
+        kind = _select_type(recipe, tensor, shape)
+        block_size, block_bytes = gguf.GGML_QUANT_SIZES[kind]
+        size = math.prod(shape) // block_size * block_bytes
+        writer.add_tensor_info(tensor, shape, np.dtype(np.float32), size, raw_dtype=kind)
+        data_bytes += writer.ggml_pad(size, writer.data_alignment)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    writer.close()
+    with path.open("r+b") as file:
+        file.truncate(writer.ggml_pad(path.stat().st_size, writer.data_alignment) + data_bytes)
+    return path
+
+
+@functools.cache
+def read_real_width_model(name):
+    """Return the card and the headers of the model `name`."""
+    with tempfile.TemporaryDirectory() as folder:
+        return read_gguf(write_sparse_gguf(Path(folder), name), name)
