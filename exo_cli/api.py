@@ -187,7 +187,8 @@ class Host(OutputPrinter):
         item = call_place(client, rpc.place(**request), self.console.info)["item"]
         for instance_id in item.get("evicted") or ():
             self.console.info(f"evicting idle instance {instance_id}")
-        for warning in filter(None, (item.get("prefix_warning"), item.get("conversion_warning"))):
+        warnings = item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning")
+        for warning in filter(None, warnings):
             self.console.info(f"warning: {views.format_cell(warning)}")
         self.console.info(views.format_placement(self.with_names(item)))
         return item

@@ -147,6 +147,7 @@ def _show_plans(host: Host, reply: rpc.Placement) -> None:
     else:
         host.show_list(views.NODE_FIT, {"items": item.get("memory")})
         host.console.info(views.format_dry_run(host.with_names(item), reply.get("revision")))
+        _print_pools(host, item)
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
@@ -156,12 +157,18 @@ def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: 
     _print_warnings(host, item)
     if item.get("context_tokens"):
         host.console.info(views.format_placement(host.with_names(item)))
+        _print_pools(host, item)
     if item.get("pending_reason"):
         host.console.info(f"to place it with other options, first run: exo delete {item['instance_id']}")
     if wait and item.get("status") != "ready":
         reply["item"] = host.wait_until_ready(client, item, timeout)
     if host.format in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")
+
+
+def _print_pools(host: Host, item: rpc.Instance) -> None:
+    for line in views.format_pools(item):
+        host.console.info(line)
 
 
 def _print_warnings(host: Host, item: rpc.Instance) -> None:
@@ -173,7 +180,7 @@ def _print_warnings(host: Host, item: rpc.Instance) -> None:
         host.console.info(views.format_force_warning(item))
     if names := item.get("unmeasured_nodes"):
         host.console.info(f"warning: cannot measure the speed of {views.format_cell(names)} (busy, or see its log)")
-    for warning in filter(None, (item.get("prefix_warning"), item.get("conversion_warning"))):
+    for warning in filter(None, (item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning"))):
         host.console.info(f"warning: {views.format_cell(warning)}")
     if item.get("warning"):
         host.console.info(views.format_model_warning(item))

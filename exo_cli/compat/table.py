@@ -140,6 +140,10 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "DRAFT_KEYWORDS": "exo_cli.engine.core.placement_options:DRAFT_KEYWORDS",
         "draft_name": ("display_value", {"draft": "value"}),
     },
+    "exo_cli.engine.core.placement.memory": {
+        name: f"exo_cli.engine.core.placement.pools:{name}"
+        for name in ("NodeMemory", "has_failed_permanently", "headroom_bytes", "node_memory", "spare_cache_bytes")
+    },
     "exo_cli.engine.core.invariants.findings": {
         "Findings.in_order": "sorted_by_index",
     },

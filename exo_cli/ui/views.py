@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes
+from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases, kind_fields
 from exo_cli.ui.table import Role, Table
@@ -357,6 +357,20 @@ def format_placement(item: rpc.Instance) -> str:
         f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}{_format_shares(item)}, "
         f"{format_cell(item.get('context_tokens'))} tokens of context{note}"
     )
+
+
+def format_pools(item: rpc.Instance) -> list[str]:
+    """Format a line for each GPU of a placement and for the RAM: `  gpu0 (RTX 3060): 10 GiB, 48 layers`."""
+    lines = []
+    for pool in (pool for node in item.get("memory") or () for pool in node.get("pools", ())):
+        parts = [format_bytes(pool["needed_bytes"])]
+        if pool["n_layers"]:
+            parts.append(format_count(pool["n_layers"], "layer"))
+        if pool["n_expert_layers"]:
+            parts.append(f"the experts of {format_count(pool['n_expert_layers'], 'layer')}")
+        name = f"{pool['device_id']} ({pool['name']})" if pool["device_id"] else pool["name"]
+        lines.append(f"  {format_cell(name)}: {', '.join(parts)}")
+    return lines
 
 
 def _format_shares(item: rpc.Instance) -> str:

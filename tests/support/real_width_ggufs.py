@@ -3,6 +3,7 @@
 import functools
 import math
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -219,6 +220,10 @@ def write_sparse_gguf(folder, name, *, n_layers=None, vocab_size=None, n_experts
 
 @functools.cache
 def read_real_width_model(name):
-    """Return the card and the headers of the model `name`."""
+    """Return the card and the headers of the model `name`, as if it had a tokenizer that both engines know."""
     with tempfile.TemporaryDirectory() as folder:
-        return read_gguf(write_sparse_gguf(Path(folder), name), name)
+        card, [header] = read_gguf(write_sparse_gguf(Path(folder), name), name)
+    tokenizer = {"model": "gpt2", "pre": "qwen2", "tokens": (card.vocab_size, None), "merges": (1, None)}
+    tokenizer |= {"token_type": (card.vocab_size, 3), "eos_token_id": 1}
+    metadata = header.metadata | {f"tokenizer.ggml.{key}": value for key, value in tokenizer.items()}
+    return card, [replace(header, metadata=metadata)]

@@ -20,7 +20,7 @@ from exo_cli.engine.core.models.capabilities import (
     capabilities_from_config,
 )
 from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, list_blocks
-from exo_cli.engine.core.models.layout import ModelLayout
+from exo_cli.engine.core.models.layout import GgufLayout, ModelLayout
 from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.quantization import read_foreign_quantization
 from exo_cli.engine.core.models.sharding import (
@@ -87,6 +87,8 @@ class ModelCard(FrozenModel):
     """How finely tensor parallelism can divide the layers. Without it, all ranks get equal shares."""
     layout: ModelLayout | None = Field(default=None, exclude_if=lambda value: value is None)
     """Each layer's weights and cache in the MLX engine. Without it, all layers are equal and have full attention."""
+    gguf_layout: GgufLayout | None = Field(default=None, exclude_if=lambda value: value is None)
+    """The same for the llamacpp engine. Only a card that is placed on that engine has it."""
     capabilities: tuple[Capability, ...] | None = Field(
         default=None, max_length=16, exclude_if=lambda value: value is None
     )
@@ -102,7 +104,7 @@ class ModelCard(FrozenModel):
 
     @model_validator(mode="after")
     def _check_layout(self) -> Self:
-        if self.layout is not None and len(self.layout.pattern) != self.n_layers:
+        if any(each is not None and len(each.pattern) != self.n_layers for each in (self.layout, self.gguf_layout)):
             raise ValueError(f"the layout must have {self.n_layers} layers")
         if not all(0 < cut < self.n_layers for cut in self.cuts or ()):
             raise ValueError("a cut must lie between two layers")

@@ -13,7 +13,7 @@ from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.placement.engines import engine_name
-from exo_cli.engine.core.placement.memory import spare_cache_bytes
+from exo_cli.engine.core.placement.pools import spare_cache_bytes
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus

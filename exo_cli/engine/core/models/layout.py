@@ -70,8 +70,7 @@ class ModelLayout(FrozenModel):
 
     @model_validator(mode="after")
     def _check_pattern(self) -> Self:
-        if max(self.pattern) >= len(self.specs):
-            raise ValueError("the pattern refers to an undefined layer type")
+        _check_indexes(self.pattern, len(self.specs))
         return self
 
     @classmethod
@@ -111,3 +110,58 @@ def grouped_query_attention(
 def mlp_activation_size(hidden_size: int, inner_size: int) -> int:
     """Count the intermediate values per token of a gated MLP, including its input and output."""
     return 3 * inner_size + 2 * hidden_size
+
+
+class GgufLayer(FrozenModel):
+    """One type of layer, as llama.cpp holds it.
+
+    Attributes:
+        dense_bytes: The weights that every token reads.
+        expert_bytes: The routed experts.
+        kv_size: The cache elements per position.
+        window: The sliding window, if the cache holds only that.
+        state_size: The float32 convolution and recurrent state per sequence.
+    """
+
+    dense_bytes: Size
+    expert_bytes: Size = 0
+    kv_size: Size = 0
+    window: Size | None = None
+    state_size: Size = 0
+
+
+class GgufLayout(FrozenModel):
+    """A GGUF model's distinct layer types, for each layer an index into them, and its other weights.
+
+    Attributes:
+        input_bytes: The embeddings, which always stay in RAM.
+        output_bytes: The output head, which may be a second copy of the embeddings.
+        largest_tensor_bytes: The largest tensor of any layer. During prefill, a GPU copies such tensors from RAM.
+        activation_size: The most intermediate values per token that any layer needs.
+    """
+
+    specs: tuple[GgufLayer, ...] = Field(min_length=1, max_length=10_000)
+    pattern: tuple[Size, ...] = Field(min_length=1, max_length=10_000)
+    input_bytes: Size
+    output_bytes: Size
+    largest_tensor_bytes: Size
+    activation_size: Size
+
+    @model_validator(mode="after")
+    def _check_pattern(self) -> Self:
+        _check_indexes(self.pattern, len(self.specs))
+        return self
+
+    @property
+    def has_experts(self) -> bool:
+        return any(spec.expert_bytes for spec in self.specs)
+
+    @property
+    def layers(self) -> list[GgufLayer]:
+        """One spec per layer."""
+        return [self.specs[index] for index in self.pattern]
+
+
+def _check_indexes(pattern: tuple[int, ...], n_specs: int) -> None:
+    if max(pattern) >= n_specs:
+        raise ValueError("the pattern refers to an undefined layer type")

@@ -1,7 +1,8 @@
 """Placement: choose a model's nodes and layer split, deterministically and in polynomial time.
 
-Reading order: `memory` (costs and reservations), `feasibility` (candidate nodes), `plan`, `selection` (the best plan
-and evictions), `throughput` and `fastest` (`--strategy auto`), `explain` (reports and suggestions).
+Reading order: `memory` (costs), `pools` (budgets and reservations), `feasibility` (candidate nodes), `plan`,
+`selection` (the best plan and evictions), `offload` (llama.cpp on one machine's GPUs and RAM), `throughput` and
+`fastest` (`--strategy auto`), `explain` (reports and suggestions).
 """
 
 from dataclasses import replace
@@ -18,7 +19,7 @@ from exo_cli.engine.core.placement.explain import (
     suggest_alternative,
 )
 from exo_cli.engine.core.placement.feasibility import format_broken_link_suffix, format_cordon_suffix
-from exo_cli.engine.core.placement.plan import Plan, estimate_tokens_per_second
+from exo_cli.engine.core.placement.plan import Plan, PlannedShard, estimate_tokens_per_second
 from exo_cli.engine.core.placement.selection import (
     add_blocking_instances,
     choose_plan,
@@ -27,6 +28,7 @@ from exo_cli.engine.core.placement.selection import (
 )
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
 
 __all__ = [
     "Fit",
@@ -70,13 +72,20 @@ def _reject_insufficient_memory(state: State, command: PlaceInstance, plan: Plan
     fit = explain_plan(plan, suggest_alternative(state, command))
     # Suggest --force only if freeing memory could make the model fit.
     fits_total_memory = all(
-        state.nodes[shard.node_id].facts.memory_bytes >= shard.memory_bytes for shard in plan.shards
+        _total_bytes(state.nodes[shard.node_id].facts, shard) >= shard.memory_bytes for shard in plan.shards
     )
     fallback_hint = f"{format_place_command(command)} --force" if fits_total_memory else "exo node list"
     hint = fit.nearest.command if fit.nearest else fallback_hint
     suffix = format_cordon_suffix(state, command) + format_broken_link_suffix(state, plan.problem.node_ids)
     lines = [fit.lines[0] + suffix, *fit.lines[1:], *explain_gpu_limits(state, fit)]
     return Rejection("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.json_fields)
+
+
+def _total_bytes(facts: NodeFacts, shard: PlannedShard) -> int:
+    """Return the size of the memory that a shard could use on an otherwise empty node."""
+    used = {reservation.device_id for reservation in shard.devices}
+    card_bytes = sum(each.memory_bytes for each in facts.devices if each.device_id in used and not each.shares_ram)
+    return card_bytes + facts.memory_bytes if shard.offload or not card_bytes else card_bytes
 
 
 def _add_suggestion(state: State, command: PlaceInstance, rejection: Rejection) -> Rejection:

@@ -10,7 +10,8 @@ from dataclasses import replace
 
 from exo_cli.engine.core.placement.fastest import TOLERANCE
 from exo_cli.engine.core.placement.feasibility import CONTEXT_DEFAULT, CONTEXT_STEP
-from exo_cli.engine.core.placement.plan import Plan, build_plan
+from exo_cli.engine.core.placement.offload import count_offloadable_bytes
+from exo_cli.engine.core.placement.plan import Plan, PlannedShard, build_plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -65,14 +66,24 @@ def extend_context(plan: Plan) -> Plan:
             return None
         if is_auto and _is_slower(longer, plan):
             return None
-        leaves_room = all(
-            2 * shard.memory_bytes <= problem.memory[shard.node_id].usable_bytes for shard in longer.shards
-        )
-        return longer if leaves_room or context_tokens <= AGENT_CONTEXT_TOKENS else None
+        return longer if context_tokens <= AGENT_CONTEXT_TOKENS or _leaves_room(longer) else None
 
     lengths = range(CONTEXT_DEFAULT + _STEP_TOKENS, limit + _STEP_TOKENS, _STEP_TOKENS)
     n_feasible = bisect_left(lengths, True, key=lambda length: replan(min(length, limit)) is None)
     return (replan(min(lengths[n_feasible - 1], limit)) if n_feasible else None) or plan
+
+
+def _leaves_room(plan: Plan) -> bool:
+    """Return whether a plan takes at most half of each pool, and would on llama.cpp give up nothing for its context."""
+    problem, first = plan.problem, plan.shards[0]
+    if first.offload is None:
+        return all(2 * shard.memory_bytes <= problem.memory[shard.node_id].usable_bytes for shard in plan.shards)
+    is_divided = not problem.on_cpu(first.node_id) and first.gpu_weight_bytes != count_offloadable_bytes(problem.card)
+    if is_divided or first.offload.n_slots == 1:
+        return False
+    instance = plan.to_instance("trial")
+    demands = problem.pools.demands(first.node_id, [(instance, instance.shards[0])])
+    return all(2 * size <= memory.usable_bytes for size, memory in demands)
 
 
 def with_context(command: PlaceInstance, context_tokens: int) -> PlaceInstance:
@@ -92,4 +103,10 @@ def _is_slower(plan: Plan, baseline: Plan) -> bool:
 
 
 def _layout(plan: Plan) -> list[tuple[bool, str]]:
-    return sorted((plan.problem.on_cpu(shard.node_id), shard.precision or "") for shard in plan.shards)
+    return sorted((_has_cpu_layers(plan, shard), shard.precision or "") for shard in plan.shards)
+
+
+def _has_cpu_layers(plan: Plan, shard: PlannedShard) -> bool:
+    if shard.offload is None:
+        return plan.problem.on_cpu(shard.node_id)
+    return sum(reservation.n_layers for reservation in shard.devices) <= len(shard.layers)

@@ -6,6 +6,7 @@ Overheads are measured peaks of a runner with a tiny model. Model-dependent cost
 from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.devices import Device
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -153,3 +154,11 @@ def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
     if engine == "llamacpp":
         return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
     return next((backend for backend in node.backends if backend in engine_profile(engine).backends), "") == "mlx_cpu"
+
+
+def default_device(engine: str, node: NodeFacts) -> Device | None:
+    """Return the GPU that holds a whole shard of an engine on a node, or None if it stays in RAM."""
+    if engine == "llamacpp":
+        return next((device for device in node.devices if device.llamacpp_name), None)
+    uses_mlx = bool(engine_profile(engine).backends)
+    return next((device for device in node.devices if device.runs_mlx and uses_mlx), None)

@@ -9,15 +9,16 @@ from pydantic import Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import engine_profile
-from exo_cli.engine.core.placement.feasibility import build_problem, reject_infeasible, validate_sharding
-from exo_cli.engine.core.placement.memory import NodeMemory, has_failed_permanently, node_memory, shard_bytes
+from exo_cli.engine.core.placement.feasibility import build_problem, reject_infeasible, select_budget, validate_sharding
+from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.pools import RAM, MemoryPools, has_failed_permanently
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.throughput import DecodeModel, ring_hops
 from exo_cli.engine.core.placement_options import PlacementOptions, option_values, options_of
@@ -29,10 +30,25 @@ from exo_cli.engine.core.topology import Edge
 _MAX_NODE_LINES = 8
 
 
+class PoolFit(FrozenModel):
+    """A shard's part on one GPU, or with a null `device_id` in RAM. The latter includes GPUs that share the RAM.
+
+    `n_layers` excludes the output head. `n_expert_layers` counts the layers whose experts are here.
+    """
+
+    device_id: str | None
+    name: str
+    needed_bytes: int
+    usable_bytes: int
+    n_layers: int
+    n_expert_layers: int
+
+
 class NodeFit(FrozenModel):
     """A node's memory and its shard of a plan. `usable_bytes` is free memory minus headroom and reservations.
 
-    `layers` [start, end) and `needed_bytes` are null for a node without a shard.
+    `layers` [start, end) and `needed_bytes` are null for a node without a shard. `pools` divides a shard that uses a
+    GPU.
     """
 
     node_id: Identifier
@@ -43,6 +59,7 @@ class NodeFit(FrozenModel):
     free_bytes: int
     margin_bytes: int
     reserved_bytes: int
+    pools: tuple[PoolFit, ...] = omitted_if_unset(())
 
 
 class Nearest(FrozenModel):
@@ -81,7 +98,8 @@ class Fit(FrozenModel):
             f"{self.model} needs {format_bytes(self.needed_bytes)} on {node_count}"
             f" with {self.context_tokens} tokens of context{missing}"
         ]
-        lines += [_format_node_fit(node) for node in self.memory[:_MAX_NODE_LINES]]
+        for node in self.memory[:_MAX_NODE_LINES]:
+            lines += [_format_node_fit(node), *map(_format_pool_fit, node.pools if len(node.pools) > 1 else ())]
         if len(self.memory) > _MAX_NODE_LINES:
             lines.append(f"and {len(self.memory) - _MAX_NODE_LINES} more nodes")
         return [*lines, self.nearest.what] if self.nearest else lines
@@ -93,6 +111,11 @@ def _format_node_fit(node: NodeFit) -> str:
     sizes = {"free": node.free_bytes, "headroom": node.margin_bytes, "reserved": node.reserved_bytes}
     breakdown = ", ".join(f"{format_bytes(size)} {label}" for label, size in sizes.items() if size or label == "free")
     return f"{_format_node_name(node)}: {needs}usable {format_bytes(node.usable_bytes)} ({breakdown})"
+
+
+def _format_pool_fit(pool: PoolFit) -> str:
+    sizes = f"needs {format_bytes(pool.needed_bytes)}, usable {format_bytes(pool.usable_bytes)}"
+    return f"  {pool.device_id or pool.name}: {sizes}"
 
 
 def _format_node_name(node: NodeFit) -> str:
@@ -119,16 +142,14 @@ def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
 def explain_plan(plan: Plan, nearest: Nearest | None = None) -> Fit:
     """Build the memory report of a plan."""
     problem = plan.problem
-    shards = {shard.node_id: (shard.layers, shard.memory_bytes) for shard in plan.shards}
     name = (problem.command.adapter or problem.card).model_id
-    memory = _build_node_fits(problem.state, problem.memory, shards, problem.node_ids)
+    memory = _build_node_fits(problem.state, problem.pools, plan.to_instance("dry-run"), problem.node_ids)
     return _build_fit(name, problem.strategy, plan.context_tokens, memory, plan.missing_bytes, nearest)
 
 
 def explain_instance(state: State, instance: Instance) -> Fit:
     """Build the memory report of a placed instance, counting its own memory as reserved."""
-    shards = {shard.node_id: (shard.layers, shard_bytes(instance, shard)) for shard in instance.shards}
-    memory = _build_node_fits(state, node_memory(state, instance.engine), shards, ())
+    memory = _build_node_fits(state, MemoryPools(state), instance, ())
     return _build_fit(instance.served_card.model_id, instance.strategy, instance.context_tokens, memory, 0, None)
 
 
@@ -148,33 +169,71 @@ def _build_fit(
 
 
 def _build_node_fits(
-    state: State, memory: dict[str, NodeMemory], shards: dict[str, tuple[range, int]], others: Iterable[str]
+    state: State, pools: MemoryPools, instance: Instance, others: Iterable[str]
 ) -> tuple[NodeFit, ...]:
-    return tuple(
-        NodeFit(
+    fits = []
+    for node_id in dict.fromkeys([*instance.node_ids, *others]):
+        if node_id not in state.nodes:
+            continue
+        shard, memory = (
+            instance.shard_on_node(node_id),
+            select_budget(pools, node_id, instance.engine, instance.model_card),
+        )
+        fit = NodeFit(
             node_id=node_id,
             name=state.nodes[node_id].facts.name,
-            layers=(shards[node_id][0].start, shards[node_id][0].stop) if node_id in shards else None,
-            needed_bytes=shards[node_id][1] if node_id in shards else None,
-            usable_bytes=memory[node_id].usable_bytes,
-            free_bytes=memory[node_id].free_bytes,
-            margin_bytes=memory[node_id].margin_bytes,
-            reserved_bytes=memory[node_id].reserved_bytes,
+            layers=(shard.start_layer, shard.end_layer) if shard else None,
+            needed_bytes=shard_bytes(instance, shard) if shard else None,
+            usable_bytes=memory.usable_bytes,
+            free_bytes=memory.free_bytes,
+            margin_bytes=memory.margin_bytes,
+            reserved_bytes=memory.reserved_bytes,
+            pools=tuple(_build_pool_fits(state, pools, instance, shard)) if shard and shard.devices else (),
         )
-        for node_id in dict.fromkeys([*shards, *others])
-        if node_id in state.nodes
-    )
+        fits.append(fit)
+    return tuple(fits)
+
+
+def _build_pool_fits(state: State, pools: MemoryPools, instance: Instance, shard: Shard) -> Iterator[PoolFit]:
+    """Yield the GPUs in layer order, and then the RAM if llama.cpp runs the shard."""
+    layout, devices = instance.model_card.gguf_layout, state.nodes[shard.node_id].facts.devices
+    with_experts = {index for index, layer in enumerate(layout.layers if layout else ()) if layer.expert_bytes}
+    n_on_gpus = sum(reservation.n_layers for reservation in shard.devices)
+    first = start = shard.end_layer + (shard.offload is not None) - n_on_gpus
+    in_ram = with_experts & {*range(first), *(shard.offload.cpu_expert_layers if shard.offload else ())}
+    for reservation in shard.devices:
+        layers = range(start, min(start + reservation.n_layers, shard.end_layer))
+        start += reservation.n_layers
+        device = next((each for each in devices if each.device_id == reservation.device_id), None)
+        yield PoolFit(
+            device_id=reservation.device_id,
+            name=device.name if device else "absent",
+            needed_bytes=reservation.memory_bytes,
+            usable_bytes=pools.device(shard.node_id, device).usable_bytes if device else 0,
+            n_layers=len(layers),
+            n_expert_layers=len(with_experts.intersection(layers) - in_ram),
+        )
+    if shard.offload is not None:
+        yield PoolFit(
+            device_id=None,
+            name="RAM",
+            needed_bytes=pools.sum_charges([(instance, shard)])[RAM],
+            usable_bytes=pools.ram(shard.node_id).usable_bytes,
+            n_layers=first,
+            n_expert_layers=len(in_ram),
+        )
 
 
 def check_restart_memory(state: State, instance: Instance) -> Rejection | None:
     """Return a rejection if a permanently failed instance's memory has since been reserved by others, else None."""
     if not has_failed_permanently(state, instance):
         return None
-    memory = node_memory(state, instance.engine)
-    for shard in instance.shards:
-        needed, node = shard_bytes(instance, shard), memory.get(shard.node_id)
+    pools = MemoryPools(state)
+    shards = (shard for shard in instance.shards if shard.node_id in state.nodes)
+    demands = ((shard, *each) for shard in shards for each in pools.demands(shard.node_id, [(instance, shard)]))
+    for shard, needed, node in demands:
         # An instance placed with --force never fit, and may still restart.
-        if node is not None and node.usable_bytes < needed <= node.usable_bytes + node.reserved_bytes:
+        if node.usable_bytes < needed <= node.usable_bytes + node.reserved_bytes:
             reason = (
                 f"{instance.instance_id} needs {format_bytes(needed)} on node {shard.node_id}, but its memory is now"
                 f" reserved by other instances: usable {format_bytes(node.usable_bytes)}"
@@ -345,6 +404,8 @@ def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInsta
         transport = None if command.transport == "rdma" else command.transport
         pipeline = _amend_command(command, strategy="pipeline", min_nodes=1, layers=None, transport=transport)
         yield "with the pipeline strategy", pipeline
+    if (layout := command.model_card.gguf_layout) and layout.has_experts and not command.mmap_experts:
+        yield "with some experts left on disk, which is much slower", _amend_command(command, mmap_experts=True)
 
 
 def _amend_command(command: PlaceInstance, **changes: object) -> PlaceInstance:

@@ -6,6 +6,7 @@ polynomial and complete.
 
 import math
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
@@ -31,14 +32,8 @@ from exo_cli.engine.core.placement.engines import (
     runs_on,
     runs_on_cpu,
 )
-from exo_cli.engine.core.placement.memory import (
-    MemoryCost,
-    NodeMemory,
-    estimate_draft_bytes,
-    estimate_memory,
-    node_memory,
-    weights_per_second,
-)
+from exo_cli.engine.core.placement.memory import MemoryCost, estimate_draft_bytes, estimate_memory, weights_per_second
+from exo_cli.engine.core.placement.pools import MemoryPools, NodeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.rdma import MAX_RDMA_RANKS, explain_incomplete_mesh, rdma_links
 from exo_cli.engine.core.state import State
@@ -358,7 +353,7 @@ class PlacementProblem:
 
     `node_ids` is in order of preference: as requested, else by downloaded files, free memory, link speed and join
     order. `node_counts` lists the allowed numbers of nodes in ascending order. With `counts_disk`, a node gets no more
-    layers than it can store.
+    layers than it can store. `memory` has each node's budget for this engine and model.
     """
 
     command: PlaceInstance
@@ -368,9 +363,10 @@ class PlacementProblem:
     memory: dict[str, NodeMemory]
     node_counts: tuple[int, ...]
     state: State
+    pools: MemoryPools
     counts_disk: bool = False
-    _capacities: dict[tuple[int, TensorSlice], dict[str, NodeCapacity]] = field(
-        default_factory=dict[tuple[int, TensorSlice], dict[str, NodeCapacity]]
+    _capacities: dict[tuple[int, TensorSlice, bool], dict[str, NodeCapacity]] = field(
+        default_factory=dict[tuple[int, TensorSlice, bool], dict[str, NodeCapacity]]
     )
     _bandwidths: dict[tuple[str, str], int] = field(default_factory=dict[tuple[str, str], int])
 
@@ -381,6 +377,10 @@ class PlacementProblem:
     @property
     def rules(self) -> Strategy:
         return load_strategy(self.strategy)
+
+    @property
+    def is_offloaded(self) -> bool:
+        return is_offloaded(self.command.engine, self.card)
 
     @property
     def cuts(self) -> tuple[int, ...] | None:
@@ -436,12 +436,26 @@ class PlacementProblem:
         units = self.card.tensor_units if self.is_sliced(n_nodes) else None
         tp_size = self.rules.tensor_parallel_size(n_nodes)
         smallest = units.largest_slice(1) if units else TensorSlice.even(tp_size) if tp_size > 1 else WHOLE
-        if (key := (context_tokens, smallest)) not in self._capacities:
-            self._capacities[key] = dict(self._compute_capacities(context_tokens, smallest, units))
+        if (key := (context_tokens, smallest, n_nodes > 1)) not in self._capacities:
+            budgets = self._divide_pools() if n_nodes > 1 else {}
+            self._capacities[key] = dict(self._compute_capacities(context_tokens, smallest, units, budgets))
         return self._capacities[key]
 
+    def _divide_pools(self) -> dict[str, int]:
+        """Return the budgets of the candidates that share a pool, which they divide equally within their own limits."""
+        members: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+        for node_id in self.node_ids:
+            if pool := self.memory[node_id].pool:
+                members[pool].append(node_id)
+        budgets: dict[str, int] = {}
+        for node_ids in members.values():
+            total_bytes = min(self.memory[node_id].pool_bytes or 0 for node_id in node_ids)
+            limits = [self.memory[node_id].usable_bytes for node_id in node_ids]
+            budgets |= zip(node_ids, map(int, water_fill(total_bytes, [1.0] * len(limits), limits)), strict=True)
+        return budgets
+
     def _compute_capacities(
-        self, context_tokens: int, smallest: TensorSlice, units: TensorUnits | None
+        self, context_tokens: int, smallest: TensorSlice, units: TensorUnits | None, budgets: Mapping[str, int]
     ) -> Iterator[tuple[str, NodeCapacity]]:
         cost_of = cache(partial(self.cost, context_tokens))
 
@@ -458,7 +472,7 @@ class PlacementProblem:
 
         for node_id in self.node_ids:
             on_cpu = self.on_cpu(node_id)
-            cost, usable = cost_of(smallest, on_cpu=on_cpu), self.memory[node_id].usable_bytes
+            cost, usable = cost_of(smallest, on_cpu=on_cpu), budgets.get(node_id, self.memory[node_id].usable_bytes)
             if self.counts_disk and (n_stored := storable_layers(self.state, node_id, self.card)) < self.card.n_layers:
                 # As a memory limit, so that more spare bytes still never mean fewer layers.
                 is_sliced = smallest != WHOLE  # every rank needs every file
@@ -502,7 +516,8 @@ def build_problem(state: State, command: PlaceInstance, *, counts_disk: bool = F
         )
     if error is not None:
         return reject_infeasible(error, "exo node list")
-    memory = node_memory(state, command.engine)
+    pools = MemoryPools(state)
+    memory = {node_id: select_budget(pools, node_id, command.engine, card) for node_id in state.nodes}
     node_ids = tuple(eligible if command.nodes else sorted(eligible, key=_NodePreference(state, card, memory).sort_key))
     groups = find_groups(state, node_ids)
     if command.engine == "mlx" and load_strategy(strategy).tensor_parallel_size(sizes[0]) > 1:
@@ -517,7 +532,17 @@ def build_problem(state: State, command: PlaceInstance, *, counts_disk: bool = F
         groups = list(find_meshes(groups, rdma_links(nodes)))
         if not any(group.allows_size(sizes[0]) for group in groups) and (reason := explain_incomplete_mesh(nodes)):
             return reject_infeasible(f"cannot use RDMA: {reason}", "exo doctor  # on each Mac")
-    return PlacementProblem(command, strategy, node_ids, tuple(groups), memory, sizes, state, counts_disk)
+    return PlacementProblem(command, strategy, node_ids, tuple(groups), memory, sizes, state, pools, counts_disk)
+
+
+def is_offloaded(engine: str, card: ModelCard) -> bool:
+    """Return whether `offload` plans a model's memory. Cards from before format 5 lack the layout for that."""
+    return engine == "llamacpp" and card.gguf_layout is not None
+
+
+def select_budget(pools: MemoryPools, node_id: str, engine: str, card: ModelCard) -> NodeMemory:
+    """Return a node's budget for a shard of a model."""
+    return pools.for_offload(node_id) if is_offloaded(engine, card) else pools.for_engine(node_id, engine)
 
 
 def _partition_groups(groups: Sequence[NodeGroup], kind: Collection[str]) -> Iterator[NodeGroup]:

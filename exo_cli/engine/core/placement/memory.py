@@ -1,32 +1,21 @@
-"""The memory model: shard costs, node capacity and reservations, all in bytes.
-
-An instance reserves its full cost, including an empty KV cache, from placement until deletion or permanent failure,
-loaded or not. Nodes therefore report the budget for all their runners, not just currently free memory.
-"""
+"""The memory that a shard costs, in bytes. `gguf_memory` has the costs on llama.cpp, and `pools` the budgets."""
 
 import math
 from bisect import bisect_right
-from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import accumulate
 from operator import sub
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
-from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu, runs_on_cpu
+from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.placement_options import EngineOptions
-from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
-# Each node keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
-HEADROOM_DIVISOR, MAX_HEADROOM_BYTES = 32, 1 << 30
 RUNNER_MARGIN_BYTES = 64 << 20
 """Added to an MLX runner's expected peak. Its process overhead varies by 40 MiB between models and placements."""
 
@@ -218,75 +207,3 @@ def shard_bytes(instance: Instance, shard: Shard) -> int:
     tensor_slice = instance.tensor_slices[shard.rank]
     cost = estimate_memory(instance.model_card, instance.engine, instance.context_tokens, tensor_slice=tensor_slice)
     return cost.total_bytes(len(shard.layers), is_first=shard.rank == 0)
-
-
-@dataclass(frozen=True, slots=True)
-class NodeMemory:
-    """A node's memory budget for all runners (`free_bytes`), with its headroom (`margin_bytes`) and reservations."""
-
-    free_bytes: int
-    margin_bytes: int
-    reserved_bytes: int
-
-    @property
-    def usable_bytes(self) -> int:
-        """The memory available to a new placement."""
-        return max(0, self.free_bytes - self.margin_bytes - self.reserved_bytes)
-
-
-def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
-    """Return each node's memory budget for an engine. On a CUDA node, VRAM and host memory are separate pools."""
-
-    def bypasses_vram(name: str, node_id: str) -> bool:
-        facts = state.nodes[node_id].facts
-        return "mlx_cuda" in facts.backends and runs_on_cpu(name, facts)
-
-    reserved, loaded = dict.fromkeys(state.nodes, 0), dict.fromkeys(state.nodes, 0)
-    for instance, shard in _reserved_shards(state):
-        node_id = shard.node_id
-        if node_id in reserved and bypasses_vram(instance.engine, node_id) == bypasses_vram(engine, node_id):
-            size = shard_bytes(instance, shard)
-            reserved[shard.node_id] += size
-            runner = state.runners.get(shard.runner_id)
-            loaded[shard.node_id] += size if runner is not None and runner.status.type in SERVING else 0
-    by_node: dict[str, NodeMemory] = {}
-    for node_id, node in state.nodes.items():
-        free = None if bypasses_vram(engine, node_id) else node.facts.model_memory_bytes
-        # Older nodes report only available memory, so add back the loaded shards.
-        free = node.facts.memory_available_bytes + loaded[node_id] if free is None else free
-        budget = min(free, node.facts.max_memory_bytes or free)  # Memory beyond the limit serves as headroom.
-        by_node[node_id] = NodeMemory(budget, max(0, headroom_bytes(node.facts) - (free - budget)), reserved[node_id])
-    return by_node
-
-
-def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
-    """Return how much memory each rank's prefix cache may use beyond its reservation.
-
-    A node's runners share half of what is neither reserved nor used by other programs. The other half absorbs changes
-    that are not yet in the state. A node's budget includes what its runners hold, so placement sees this as free.
-    """
-    by_node = node_memory(state, instance.engine)
-    n_runners = Counter(shard.node_id for _, shard in _reserved_shards(state))
-    return tuple(
-        by_node[node_id].usable_bytes // (2 * max(1, n_runners[node_id])) if node_id in by_node else 0
-        for node_id in instance.node_ids
-    )
-
-
-def headroom_bytes(facts: NodeFacts) -> int:
-    """Return the memory that placement leaves unused on a node."""
-    return min(MAX_HEADROOM_BYTES, facts.memory_bytes // HEADROOM_DIVISOR)
-
-
-def _reserved_shards(state: State) -> Iterator[tuple[Instance, Shard]]:
-    for instance in state.instances.values():
-        if not has_failed_permanently(state, instance):
-            yield from ((instance, shard) for shard in instance.shards)
-
-
-def has_failed_permanently(state: State, instance: Instance) -> bool:
-    """Return whether an instance or its download has failed and will not be retried without a manual restart."""
-    failures = state.failures.get(instance.instance_id)
-    if failures is not None and failures.terminal:
-        return True
-    return any(download.kind == DownloadKind.FAILED and download.permanent for download in state.downloads_of(instance))

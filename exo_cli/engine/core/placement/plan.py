@@ -3,18 +3,24 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from exo_cli.engine.core.devices import DeviceReservation, OffloadPlan
 from exo_cli.engine.core.ids import derive_instance_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.placement.disk import storable_layers
+from exo_cli.engine.core.placement.engines import default_device
 from exo_cli.engine.core.placement.feasibility import PlacementProblem
 from exo_cli.engine.core.placement.memory import weight_bytes_per_token
+from exo_cli.engine.core.placement.offload import MachineBudget, plan_offload
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedShard:
-    """One node's layers in a plan. `missing_bytes` is the node's memory shortfall."""
+    """One node's layers in a plan. `missing_bytes` is the node's memory shortfall.
+
+    `gpu_weight_bytes` is as in `Offload`, and only for llama.cpp.
+    """
 
     node_id: str
     layers: range
@@ -23,6 +29,9 @@ class PlannedShard:
     precision: Precision | None
     share: int
     tensor_slice: TensorSlice
+    devices: tuple[DeviceReservation, ...] = ()
+    offload: OffloadPlan | None = None
+    gpu_weight_bytes: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +46,16 @@ class Plan:
     def missing_bytes(self) -> int:
         """The total memory shortfall; 0 if the plan fits."""
         return sum(shard.missing_bytes for shard in self.shards)
+
+    @property
+    def mapped_bytes(self) -> int:
+        """The size of the experts that stay on disk."""
+        return sum(shard.offload.mapped_bytes for shard in self.shards if shard.offload)
+
+    @property
+    def uses_gpu(self) -> bool:
+        """Whether any part of the model is on a GPU."""
+        return any(shard.devices if shard.offload else not self.problem.on_cpu(shard.node_id) for shard in self.shards)
 
     @property
     def node_ids(self) -> tuple[str, ...]:
@@ -69,6 +88,8 @@ class Plan:
                 memory_bytes=shard.memory_bytes,
                 precision=shard.precision,
                 share=shard.share,
+                devices=shard.devices,
+                offload=shard.offload,
             )
             for rank, shard in enumerate(self.shards)
         )
@@ -101,12 +122,47 @@ def build_plan(
     shares: Sequence[int] = (),
 ) -> Plan:
     """Build the plan that assigns `layers[rank]` to `node_ids[rank]`. Tensor `shares` are equal by default."""
+    if problem.is_offloaded:
+        return Plan(problem, context_tokens, (_plan_offloaded_shard(problem, context_tokens, node_ids[0]),))
     n_ranks = len(node_ids)
     shares = shares or [1] * n_ranks
     slices = problem.card.tensor_slices(shares) if problem.is_sliced(n_ranks) else [WHOLE] * n_ranks
-    ranks = enumerate(zip(node_ids, layers, shares, slices, strict=True))
-    shards = (_plan_shard(problem, context_tokens, *parts, is_first=rank == 0) for rank, parts in ranks)
+    shards: list[PlannedShard] = []
+    for parts in zip(node_ids, layers, shares, slices, strict=True):
+        usable_bytes = _find_usable_bytes(problem, parts[0], shards)
+        shards.append(_plan_shard(problem, context_tokens, *parts, usable_bytes, is_first=not shards))
     return Plan(problem, context_tokens, tuple(shards))
+
+
+def _find_usable_bytes(problem: PlacementProblem, node_id: str, earlier: Sequence[PlannedShard]) -> int:
+    """Return a node's budget, after the `earlier` ranks have taken their part of a pool that they share with it."""
+    memory = problem.memory[node_id]
+    if memory.pool_bytes is None:
+        return memory.usable_bytes
+    taken_bytes = sum(shard.memory_bytes for shard in earlier if problem.memory[shard.node_id].pool == memory.pool)
+    return min(memory.usable_bytes, max(0, memory.pool_bytes - taken_bytes))
+
+
+def _plan_offloaded_shard(problem: PlacementProblem, context_tokens: int, node_id: str) -> PlannedShard:
+    pools, devices = problem.pools, problem.state.nodes[node_id].facts.devices
+    budget = MachineBudget(
+        pools.ram(node_id).usable_bytes,
+        [(device, pools.device(node_id, device).usable_bytes) for device in devices if device.llamacpp_name],
+        pools.allowance_bytes(node_id),
+    )
+    offload = plan_offload(problem.command, context_tokens, budget)
+    return PlannedShard(
+        node_id,
+        range(problem.card.n_layers),
+        offload.memory_bytes,
+        offload.missing_bytes,
+        precision=None,
+        share=1,
+        tensor_slice=WHOLE,
+        devices=offload.devices,
+        offload=offload.plan,
+        gpu_weight_bytes=offload.gpu_weight_bytes,
+    )
 
 
 def _plan_shard(
@@ -116,20 +172,24 @@ def _plan_shard(
     layers: range,
     share: int,
     tensor_slice: TensorSlice,
+    usable: int,
     *,
     is_first: bool,
 ) -> PlannedShard:
-    on_cpu, usable = problem.on_cpu(node_id), problem.memory[node_id].usable_bytes
+    on_cpu, facts = problem.on_cpu(node_id), problem.state.nodes[node_id].facts
 
     def required_bytes(precision: Precision | None) -> int:
         cost = problem.cost(context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
         return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
 
     precision: Precision | None = None
-    if on_cpu and problem.command.engine == "mlx" and problem.state.nodes[node_id].facts.widens:
+    if on_cpu and problem.command.engine == "mlx" and facts.widens:
         precision = "float32" if required_bytes("float32") <= usable else "stored"
     needed = required_bytes(precision)
-    return PlannedShard(node_id, layers, needed, max(0, needed - usable), precision, share, tensor_slice)
+    devices: tuple[DeviceReservation, ...] = ()
+    if device := default_device(problem.command.engine, facts):
+        devices = (DeviceReservation(device_id=device.device_id, memory_bytes=needed, n_layers=len(layers)),)
+    return PlannedShard(node_id, layers, needed, max(0, needed - usable), precision, share, tensor_slice, devices)
 
 
 def estimate_tokens_per_second(plan: Plan, active_fraction: float = 1.0) -> float | None:

@@ -7,6 +7,7 @@ much faster links, fewest stranded nodes and most free memory. The search is pol
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import accumulate, pairwise
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
@@ -25,6 +26,7 @@ from exo_cli.engine.core.placement.feasibility import (
     candidate_context_lengths,
     count_stranded,
     find_meshes,
+    is_offloaded,
     layer_limits,
     mutual_neighbors,
     reject_unreachable,
@@ -41,6 +43,7 @@ from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 _FASTER_LINK_RATIO = 4
 """Separates a cable from Wi-Fi, and is well above the measurement error."""
+_MIN_GPU_FRACTION = 0.9
 
 
 def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
@@ -87,7 +90,7 @@ def _choose_fastest(state: State, command: PlaceInstance, *, counts_disk: bool) 
     variants = [command.model_copy(update={"strategy": strategy}) for strategy in strategies]
     outcomes = [_choose_for_text(state, variant, counts_disk=counts_disk) for variant in variants]
     fitting = [plan for plan in outcomes if isinstance(plan, Plan) and not plan.missing_bytes]
-    if not fitting or command.layers:
+    if not fitting or command.layers or fitting[0].problem.is_offloaded:
         return outcomes[0]
     context_tokens = max(plan.context_tokens for plan in fitting)
     plan = fastest_plan([plan for plan in fitting if plan.context_tokens == context_tokens])
@@ -97,6 +100,8 @@ def _choose_fastest(state: State, command: PlaceInstance, *, counts_disk: bool) 
 def best_plan(problem: PlacementProblem) -> Plan | Rejection:
     """Return the preferred plan at the longest context that fits, else the best overcommitted plan."""
     lengths = candidate_context_lengths(problem.command)
+    if problem.is_offloaded:
+        return _best_offloaded_plan(problem, lengths)
     if not _fits_context(problem, lengths[0]):
         return _best_overcommitted_plan(problem, lengths[0])
     # Binary search, trying the longest context first because it usually fits.
@@ -105,6 +110,29 @@ def best_plan(problem: PlacementProblem) -> Plan | Rejection:
         middle = high - 1 if high == len(lengths) else (low + high) // 2
         low, high = (middle, high) if _fits_context(problem, lengths[middle]) else (low, middle)
     return _prefer_faster_links(_preferred_plan(problem, lengths[low]))
+
+
+def _best_offloaded_plan(problem: PlacementProblem, lengths: Sequence[int]) -> Plan:
+    """Choose one node for llama.cpp: the first that the user listed, or else the one whose GPUs hold the most."""
+
+    @cache
+    def list_plans(context_tokens: int) -> list[Plan]:
+        layers = [range(problem.card.n_layers)]
+        plans = [build_plan(problem, context_tokens, [node_id], layers) for node_id in problem.node_ids]
+        return [plan for plan in plans if not (problem.counts_disk and plan.shards_without_disk)] or plans
+
+    def list_fitting(context_tokens: int) -> list[Plan]:
+        return [plan for plan in list_plans(context_tokens) if not plan.missing_bytes]
+
+    n_fitting = len(lengths)
+    if not list_fitting(lengths[-1]):
+        n_fitting = bisect_left(lengths, True, key=lambda length: not list_fitting(length))
+    if not n_fitting:
+        return min(list_plans(lengths[0]), key=lambda plan: plan.missing_bytes)
+    plans = list_fitting(lengths[n_fitting - 1])
+    if problem.command.nodes:
+        return plans[0]
+    return max(plans, key=lambda plan: (-plan.mapped_bytes, plan.shards[0].gpu_weight_bytes))
 
 
 def _prefer_faster_links(plan: Plan) -> Plan:
@@ -144,10 +172,10 @@ class _FeasibleGroup:
 
 def _feasible_groups(problem: PlacementProblem, context_tokens: int) -> Iterator[_FeasibleGroup]:
     """Yield each group and node count that can hold the model, fewest nodes first."""
-    tp_size, candidates = 0, list[tuple[NodeGroup, list[NodeCapacity], list[NodeCapacity]]]()
+    capacities, candidates = None, list[tuple[NodeGroup, list[NodeCapacity], list[NodeCapacity]]]()
     for size in problem.node_counts:
-        if problem.rules.tensor_parallel_size(size) != tp_size:
-            tp_size, capacities = problem.rules.tensor_parallel_size(size), problem.capacities(context_tokens, size)
+        if (cached := problem.capacities(context_tokens, size)) is not capacities:
+            capacities = cached
             members = [(group, [capacities[node_id] for node_id in group.node_ids]) for group in problem.groups]
             candidates = [(group, nodes, sort_by_capacity(nodes)) for group, nodes in members]
         for group, nodes, by_size in candidates:
@@ -257,12 +285,19 @@ def select_evictions(
 ) -> tuple[Instance, ...] | None:
     """Return a minimal set of candidates to evict so that the model fits, preferring earlier candidates.
 
-    The result is empty if the model already fits, and None if evicting all candidates is not enough.
+    The result is empty if the model already fits, and None if evicting all candidates is not enough. A model that
+    llama.cpp could run from RAM fits only if its GPUs hold nearly as much of it as they would after all evictions.
     """
+    min_gpu_bytes = 0.0
+    if is_offloaded(command.engine, command.model_card):
+        best = choose_plan(without_instances(state, candidates), command)
+        min_gpu_bytes = _MIN_GPU_FRACTION * sum(best.shards[0].gpu_weight_bytes) if isinstance(best, Plan) else 0
 
     def fits(evicted: Sequence[Instance]) -> bool:
         plan = choose_plan(without_instances(state, evicted), command)
-        return isinstance(plan, Plan) and plan.missing_bytes == 0
+        return (
+            isinstance(plan, Plan) and not plan.missing_bytes and sum(plan.shards[0].gpu_weight_bytes) >= min_gpu_bytes
+        )
 
     # Evicting more never hurts, so bisect for the shortest sufficient prefix.
     count = bisect_left(range(len(candidates) + 1), True, key=lambda count: fits(candidates[:count]))

@@ -14,7 +14,7 @@ from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_plan
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_drain_overdue, is_draining, is_in_use
-from exo_cli.engine.core.placement.memory import has_failed_permanently
+from exo_cli.engine.core.placement.pools import has_failed_permanently
 from exo_cli.engine.core.protocol.commands import CordonNode, MoveInstance, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command

@@ -8,7 +8,7 @@ with a replacement on other nodes, with the placement, or after `PAUSE_SECONDS`.
 from exo_cli.engine.core.events import DeleteReason, Event
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement.memory import node_memory, shard_bytes
+from exo_cli.engine.core.placement.pools import MemoryPools
 from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
 from exo_cli.engine.core.state import PendingPlacement, State
 
@@ -28,19 +28,22 @@ def find_pause(state: State, instance: Instance) -> PendingPlacement | None:
 
 
 def is_memory_needed(state: State, node_id: str) -> bool:
-    """Return whether an instance that is starting on a node needs the memory of the paused shards there."""
+    """Return whether an instance that is starting on a node's host needs the memory of the node's paused shards."""
     paused = [
         (pending.instance, shard)
         for pending in state.pending_placements.values()
         if pending.is_paused and (shard := pending.instance.shard_on_node(node_id))
     ]
-    paused_bytes = sum(shard_bytes(instance, shard) for instance, shard in paused)
-    return node_id in state.nodes and any(
-        node_memory(state, instance.engine)[node_id].usable_bytes < paused_bytes
+    if not paused or node_id not in state.nodes:
+        return False
+    pools = MemoryPools(state)
+    is_starting = any(
+        (runner := state.runners.get(shard.runner_id)) is None or runner.status.type in _NOT_LOADED
         for instance in state.instances.values()
-        if (shard := instance.shard_on_node(node_id))
-        and ((runner := state.runners.get(shard.runner_id)) is None or runner.status.type in _NOT_LOADED)
+        for shard in instance.shards
+        if shard.node_id in pools.neighbors(node_id)
     )
+    return is_starting and any(size > memory.usable_bytes for size, memory in pools.demands(node_id, paused))
 
 
 _NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
@@ -51,12 +54,11 @@ def fits_again(state: State, pending: PendingPlacement) -> bool:
 
     Free memory does not matter on a node that has neither restarted nor been given to another instance.
     """
-    instance, memory = pending.instance, node_memory(state, pending.instance.engine)
-    is_forced = instance.placement is not None and instance.placement.force
-    return is_forced or all(
-        (before == now and not memory[shard.node_id].reserved_bytes)
-        or shard_bytes(instance, shard) <= memory[shard.node_id].usable_bytes
-        for shard, before, now in zip(
-            instance.shards, pending.incarnations, state.incarnations_of(instance), strict=False
-        )
-    )
+    instance, pools = pending.instance, MemoryPools(state)
+    if instance.placement is not None and instance.placement.force:
+        return True
+    for shard, before, now in zip(instance.shards, pending.incarnations, state.incarnations_of(instance), strict=False):
+        for size, memory in pools.demands(shard.node_id, [(instance, shard)]):
+            if size > memory.usable_bytes and (before != now or memory.reserved_bytes):
+                return False
+    return True

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.models.gguf_header import Header
+from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Header
+from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.gguf_mlx import converted_card, unsupported_feature
 from exo_cli.engine.core.placement import Plan, format_place_command
 from exo_cli.engine.core.placement.adapter import validate_adapter
@@ -60,11 +61,28 @@ def resolve_command(
         raise _unsupported(f"--adapter: {reason}", hint)
     check_capabilities(state, command, capability)
     if command.kv_bits:
-        hint = format_place_command(copy_with(command, {"kv_bits": None}))
-        if command.engine != "mlx":
-            raise _unsupported(f"--kv-bits requires the mlx engine, not {command.engine!a}", hint)
-        check_kv_quantization(command.model_card, command, hint)
+        _check_kv_bits(command)
+    if command.mmap_experts:
+        _check_mmap_experts(command)
     return resolve_transport(command, has_secret=has_secret)
+
+
+def _check_kv_bits(command: PlaceInstance) -> None:
+    card, hint = command.model_card, format_place_command(copy_with(command, {"kv_bits": None}))
+    if command.engine == "mlx":
+        check_kv_quantization(card, command, hint)
+    elif command.engine != "llamacpp":
+        raise _unsupported(f"--kv-bits requires the mlx or llamacpp engine, not {command.engine!a}", hint)
+    elif card.head_dim % GROUP_SIZE:
+        raise _unsupported(f"--kv-bits: the head size of {card.model_id} is not a multiple of {GROUP_SIZE}", hint)
+
+
+def _check_mmap_experts(command: PlaceInstance) -> None:
+    card, hint = command.model_card, format_place_command(copy_with(command, {"mmap_experts": False}))
+    if card.gguf_layout is None:
+        raise _unsupported("--mmap-experts requires a GGUF file on the llamacpp engine", hint)
+    if not card.gguf_layout.has_experts:
+        raise _unsupported(f"--mmap-experts: {card.model_id} is not a mixture of experts", hint)
 
 
 def _unsupported(reason: str, *hints: str) -> InfeasibleError:
@@ -82,19 +100,25 @@ def resolve_engine(state: State, command: PlaceInstance, facts: ModelFacts) -> P
     has_safetensors_draft = isinstance(command.draft, ModelCard) and command.draft.source != "gguf"
     if command.engine in {AUTO, "mlx"} and (dedicated := dedicated_engine(card)):
         command = copy_with(command, {"engine": dedicated})
-    elif command.engine == AUTO and (command.kv_bits or command.transport in {"tls", "rdma"} or has_safetensors_draft):
+    elif command.engine == AUTO and (command.transport in {"tls", "rdma"} or has_safetensors_draft):
         command = copy_with(command, {"engine": "mlx"})
     elif command.engine == AUTO:
-        command = select_engine(state, command, mlx_supported=feature is None)
+        command = select_engine(state, command, mlx_supported=feature is None, headers=headers)
     _check_model_format(state, card, command.engine, facts)
-    if command.engine != "mlx" or not headers:
-        return command
-    if feature:
+    if feature and command.engine == "mlx":
         hints = [f"exo place {shlex.quote(card.path or card.model_id)} --engine llamacpp  # runs on one node"]
         if not any(runs_on("llamacpp", node.facts) for node in state.nodes.values()):
             hints.insert(0, install_hint("llamacpp"))
         raise _unsupported(f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}", *hints)
-    return copy_with(command, {"model_card": converted_card(card, headers)})
+    return _size_for_engine(command, headers)
+
+
+def _size_for_engine(command: PlaceInstance, headers: Sequence[Header]) -> PlaceInstance:
+    """Give the card of a GGUF model the sizes that it has in the command's engine."""
+    if not headers or command.engine not in {"mlx", "llamacpp"}:
+        return command
+    size_card = converted_card if command.engine == "mlx" else with_gguf_layout
+    return copy_with(command, {"model_card": size_card(command.model_card, headers)})
 
 
 def _check_model_format(state: State, card: ModelCard, engine: str, facts: ModelFacts) -> None:
@@ -111,11 +135,13 @@ def _check_model_format(state: State, card: ModelCard, engine: str, facts: Model
         raise _unsupported(f"{card.model_id} is not a causal language model (architecture {card.family!a})")
 
 
-def select_engine(state: State, command: PlaceInstance, *, mlx_supported: bool = True) -> PlaceInstance:
+def select_engine(
+    state: State, command: PlaceInstance, *, mlx_supported: bool = True, headers: Sequence[Header] = ()
+) -> PlaceInstance:
     """Choose the engine for a command that does not specify one, and return the updated command.
 
-    A model that is already placed keeps its engine. An unsplit GGUF model goes to llamacpp, unless mlx can run it and
-    llamacpp does not fit or would leave a GPU unused. Everything else goes to mlx.
+    A model that is already placed keeps its engine. An unsplit GGUF model goes to the engine on which it fits. If it
+    fits on both, it goes to llamacpp, unless only mlx would use a GPU. Everything else goes to mlx.
     """
     with_mlx, with_llamacpp = (command.model_copy(update={"engine": name}) for name in ("mlx", "llamacpp"))
     for candidate in (with_llamacpp, with_mlx):
@@ -130,16 +156,28 @@ def select_engine(state: State, command: PlaceInstance, *, mlx_supported: bool =
     pool = [node.facts for node_id, node in state.nodes.items() if not command.nodes or node_id in command.nodes]
     if not is_unsharded_gguf or not any(runs_on("llamacpp", candidate) for candidate in pool):
         return with_mlx
-    if not mlx_supported or not any(runs_on("mlx", candidate) for candidate in pool):
+    if command.mmap_experts or not mlx_supported or not any(runs_on("mlx", candidate) for candidate in pool):
         return with_llamacpp
-    plan = plan_with_evictions(state, with_llamacpp)[1]
-    if not isinstance(plan, Plan) or plan.missing_bytes:
-        return with_mlx
+    on_llamacpp, on_mlx = (_plan_trial(state, each, headers) for each in (with_llamacpp, with_mlx))
+    if on_llamacpp is None or on_mlx is None:
+        return with_mlx if on_llamacpp is None else with_llamacpp
+    if on_llamacpp.missing_bytes or on_mlx.missing_bytes:
+        return with_llamacpp if on_llamacpp.missing_bytes < on_mlx.missing_bytes else with_mlx
     gpu_needs_mlx = any(
         has_gpu(candidate) and (not runs_on("llamacpp", candidate) or runs_on_cpu("llamacpp", candidate))
         for candidate in pool
     )
-    return with_mlx if gpu_needs_mlx and plan.problem.on_cpu(plan.shards[0].node_id) else with_llamacpp
+    return with_mlx if gpu_needs_mlx and not on_llamacpp.uses_gpu else with_llamacpp
+
+
+def _plan_trial(state: State, command: PlaceInstance, headers: Sequence[Header]) -> Plan | None:
+    """Return an engine's best plan, even if it does not fit, or None if the engine cannot take the command."""
+    command = _size_for_engine(command, headers)
+    layout = command.model_card.layout
+    if command.kv_bits and command.engine == "mlx" and layout is not None and layout.kv_group_size is None:
+        return None
+    plan = plan_with_evictions(state, copy_with(command, {"force": True}))[1]
+    return plan if isinstance(plan, Plan) else None
 
 
 def _resolve_draft(state: State, command: PlaceInstance, facts: ModelFacts) -> PlaceInstance:

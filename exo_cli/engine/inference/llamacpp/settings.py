@@ -133,7 +133,8 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--threads": settings.threads,
         "--threads-batch": settings.threads,
         "--fit": "off",
-        "--flash-attn": "auto",
+        # With `auto`, one layer on the CPU can turn it off for all, and the attention scores then take gigabytes.
+        "--flash-attn": "on",
         "--ctx-size": plan.cache_tokens,
         "--parallel": plan.n_slots,
         "--batch-size": settings.logical_batch_tokens,

@@ -27,6 +27,7 @@ from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance, split_counts
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
@@ -159,6 +160,11 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
     item = instance_item(state, instance)
     if reason := _explain_unsaved_prefixes(state, instance):
         item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
+    if mapped_bytes := sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload):
+        size = format_bytes(mapped_bytes)
+        item["mmap_warning"] = f"{size} of experts do not fit in memory; reading them from disk is much slower"
+    if any(shard.offload and shard.devices for shard in instance.shards):
+        item["memory"] = cast("list[rpc.NodeFit]", explain_instance(state, instance).json_fields["memory"])
     return {**item, "encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else item
 
 

@@ -9,7 +9,7 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError, NotFoundError
-from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import idle_since
@@ -95,10 +95,16 @@ class ModelInfoHandlers:
 
 def _describe_residency(state: State, instance: Instance) -> rpc.ModelInfo:
     on_gpu = {node_id for node_id, node in state.nodes.items() if not runs_on_cpu(instance.engine, node.facts)}
+
+    def count_gpu_bytes(shard: Shard) -> int:
+        if shard.devices or shard.offload:
+            return sum(reservation.memory_bytes for reservation in shard.devices)
+        return shard.memory_bytes or 0 if shard.node_id in on_gpu else 0
+
     since, seconds = idle_since(state, instance), instance.keep_alive_seconds
     return {
         "reserved_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards),
-        "gpu_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards if shard.node_id in on_gpu),
+        "gpu_bytes": sum(map(count_gpu_bytes, instance.shards)),
         "expires_at": format_rfc3339(since + timedelta(seconds=min(seconds, 10**9))) if since and seconds else None,
     }
 

@@ -5,7 +5,8 @@ import pytest
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import choose_plan, list_plan_options, suggest_alternative
 from exo_cli.engine.core.placement.engines import PLUGIN_PROFILE, engine_profile, runs_on
-from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
+from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.core.placement.pools import node_memory
 from exo_cli.engine.core.scheduler.placement_policy import select_engine
 from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_place_command, make_state
 
@@ -69,10 +70,10 @@ def test_sharded_request_uses_mlx(split):
 
 def test_model_too_large_for_one_node_uses_mlx():
     nodes = {
-        name: make_node_facts(name, engines=ALL_ENGINES, memory_bytes=0, memory_available_bytes=170 * MIB)
+        name: make_node_facts(name, engines=ALL_ENGINES, memory_bytes=0, memory_available_bytes=1024 * MIB)
         for name in ("a", "b")
     }
-    large = make_card(source="gguf", path="/m.gguf", n_layers=20, layer_bytes=9 * MIB)
+    large = make_card(source="gguf", path="/m.gguf", n_layers=20, layer_bytes=60 * MIB)
     assert choose_engine(nodes, make_place_command(large)) == "mlx"
 
 

@@ -4,7 +4,8 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.placement import Plan, check_restart_memory, choose_plan, explain_plan, plan_placement
-from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
+from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.core.placement.pools import node_memory
 from exo_cli.engine.core.state import Failures
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import (

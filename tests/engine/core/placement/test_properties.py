@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import choose_plan
-from exo_cli.engine.core.placement.memory import estimate_memory, node_memory
+from exo_cli.engine.core.placement.memory import estimate_memory
+from exo_cli.engine.core.placement.pools import node_memory
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
 

@@ -36,9 +36,9 @@ def test_options_select_the_engine_and_strategy(options, engine, strategy):
         ({"transport": "tls", "has_secret": False}, "requires a cluster secret", "exo cluster init"),
         ({"transport": "tls", "engine": "llamacpp"}, "requires the mlx engine", "--transport tls"),
         ({"transport": "rdma", "engine": "llamacpp"}, "the tensor strategy", "--strategy tensor --transport rdma"),
-        ({"kv_bits": 8, "engine": "llamacpp"}, "requires the mlx engine", "--engine llamacpp"),
+        ({"kv_bits": 8, "engine": "llamacpp"}, "not a multiple of 32", "--engine llamacpp"),
         ({"draft": "mtp", "engine": "llamacpp"}, "mtp needs the mlx engine", "--engine llamacpp"),
-        ({"kv_bits": 8, "reschedule": False}, "cannot be quantized", " --no-reschedule"),
+        ({"kv_bits": 8, "engine": "mlx", "reschedule": False}, "cannot be quantized", " --no-reschedule"),
     ],
 )
 def test_incompatible_options_are_refused_with_a_working_hint(options, reason, hint):

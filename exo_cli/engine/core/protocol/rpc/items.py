@@ -268,6 +268,17 @@ class Shard(TypedDict):
     precision: str | None
 
 
+class PoolFit(TypedDict):
+    """A shard's part on one GPU, or with a null `device_id` in RAM. `n_expert_layers` have their experts there."""
+
+    device_id: str | None
+    name: str
+    needed_bytes: int
+    usable_bytes: int
+    n_layers: int
+    n_expert_layers: int
+
+
 class NodeFit(TypedDict):
     """A node's memory and its shard of a plan, if any. `usable_bytes` is free memory minus margin and reservations."""
 
@@ -279,6 +290,7 @@ class NodeFit(TypedDict):
     free_bytes: int
     margin_bytes: int
     reserved_bytes: int
+    pools: NotRequired[list[PoolFit]]
 
 
 class Nearest(TypedDict):
@@ -341,6 +353,7 @@ class Instance(Outcome, Warned, total=False):
     unmeasured_nodes: list[str]
     prefix_warning: str
     conversion_warning: str
+    mmap_warning: str
 
 
 class PlanOption(TypedDict):

@@ -1,0 +1,131 @@
+"""Derive from a GGUF header what llama.cpp allocates for each layer.
+
+A layer's tensors tell its kind and the width of its cache, so that no architecture needs a case of its own. A layer
+that cannot be recognized is charged full attention.
+"""
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+
+from exo_cli.engine.core.cards import ModelCard, parse_optional_size
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.models.families import FAMILIES, find_family
+from exo_cli.engine.core.models.gguf_header import Header, Tensor
+from exo_cli.engine.core.models.gguf_metadata import flag_all_but_every
+from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout
+
+_LAYER_TENSOR = re.compile(r"blk\.(\d{1,5})\.(.+)")
+_EXPERT_TENSOR = re.compile(r"ffn_\w+_(ch)?exps\.")
+_INPUT_PREFIXES = ("token_embd.", "per_layer_token_embd.", "position_embd.", "token_types.")
+_RECURRENT_PREFIXES = ("ssm_", "shortconv.", "time_mix_")
+_MAX_SIZE = 1 << 48
+"""Bounds what a forged header can claim, so that the layout stays valid."""
+
+Tensors = Mapping[str, Tensor]
+"""The tensors of one layer, by their names without `blk.N.`."""
+
+
+def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
+    """Return the card of a GGUF model with its `gguf_layout`."""
+    by_layer: list[dict[str, Tensor]] = [{} for _ in range(card.n_layers)]
+    others: dict[str, int] = {}
+    for tensor in (tensor for header in headers for tensor in header.tensors):
+        match = _LAYER_TENSOR.fullmatch(tensor.name)
+        if match and int(match[1]) < card.n_layers:
+            by_layer[int(match[1])][match[2]] = tensor
+        else:
+            others[tensor.name] = tensor.size_bytes
+    input_bytes = sum(size for name, size in others.items() if name.startswith(_INPUT_PREFIXES))
+    tied_bytes = 0 if "output.weight" in others else others.get("token_embd.weight", 0)
+    reader = _LayerReader(card, headers[0].metadata)
+    indexes: dict[GgufLayer, int] = {}
+    layers = (reader.read_layer(index, tensors) for index, tensors in enumerate(by_layer))
+    pattern = tuple(indexes.setdefault(layer, len(indexes)) for layer in layers)
+    layout = GgufLayout(
+        specs=tuple(indexes),
+        pattern=pattern,
+        input_bytes=input_bytes,
+        output_bytes=sum(others.values()) - input_bytes + tied_bytes,
+        largest_tensor_bytes=max((tensor.size_bytes for each in by_layer for tensor in each.values()), default=0),
+        activation_size=min(_MAX_SIZE, max(map(reader.count_activations, by_layer))),
+    )
+    return copy_with(card, {"gguf_layout": layout})
+
+
+class _LayerReader:
+    def __init__(self, card: ModelCard, metadata: Mapping[str, object]) -> None:
+        self._card, self._metadata = card, metadata
+        # The last layers may attend to the caches of earlier ones, or be a draft head that does not run.
+        n_uncached = self._get_size("attention.shared_kv_layers") + self._get_size("nextn_predict_layers")
+        self._n_cached = card.n_layers - n_uncached
+        self._window = self._get_size("attention.sliding_window")
+        self._is_sliding = self._read_window_pattern()
+
+    def _get_size(self, key: str) -> int:
+        """Return a setting, or 0 if it is absent. Of a value per layer, return the largest."""
+        value = self._metadata.get(f"{self._card.family}.{key}")
+        return parse_optional_size(value[1] if isinstance(value, tuple) else value) or 0
+
+    def _read_window_pattern(self) -> list[bool]:
+        architecture, n_layers = self._card.family, self._card.n_layers
+        pattern = self._metadata.get(f"{architecture}.attention.sliding_window_pattern")
+        if isinstance(pattern, list) and len(pattern) == n_layers:
+            return [flag is True for flag in pattern]
+        named = (family for family in FAMILIES if any(each.name == architecture for each in family.gguf))
+        period = next(named, find_family(architecture)).layout.window_period
+        return flag_all_but_every(parse_optional_size(pattern) or period or 1, n_layers)
+
+    def read_layer(self, index: int, tensors: Tensors) -> GgufLayer:
+        expert_bytes = sum(tensor.size_bytes for name, tensor in tensors.items() if _EXPERT_TENSOR.match(name))
+        is_recurrent = any(name.startswith(_RECURRENT_PREFIXES) for name in tensors)
+        # Recurrent layers reuse the names of attention's projections, unless they have their own beside attention.
+        may_attend = index < self._n_cached and (not is_recurrent or "ssm_in.weight" in tensors)
+        return GgufLayer(
+            dense_bytes=sum(tensor.size_bytes for tensor in tensors.values()) - expert_bytes,
+            expert_bytes=expert_bytes,
+            kv_size=min(_MAX_SIZE, self._count_kv(tensors)) if may_attend else 0,
+            window=self._window if self._window and self._is_sliding[index] else None,
+            state_size=min(_MAX_SIZE, self._count_state(tensors)) if is_recurrent else 0,
+        )
+
+    def _count_kv(self, tensors: Tensors) -> int:
+        indexer_size = self._get_size("attention.indexer.key_length")
+        if keys := _count_rows(tensors, "attn_k"):
+            return keys + (_count_rows(tensors, "attn_v") or keys) + indexer_size
+        if "attn_k_b.weight" in tensors:  # Latent attention caches one vector, which serves as key and value.
+            return _count_rows(tensors, "attn_kv_a_mqa") + indexer_size
+        if not any(name.startswith("attn_q") for name in tensors):
+            return 0
+        card = self._card
+        value_dim = self._get_size("attention.value_length") or card.head_dim
+        return card.n_kv_heads * (card.head_dim + value_dim) + indexer_size
+
+    def _count_state(self, tensors: Tensors) -> int:
+        filters = (tensor.shape for name, tensor in tensors.items() if "conv" in name and "proj" not in name)
+        conv_size = sum(math.prod(shape[:-1]) * (shape[-1] - 1) for shape in filters if len(shape) > 1)
+        # Mamba and gated delta, Kimi's delta attention, and RWKV. A model has the settings of only one.
+        return conv_size + max(
+            self._get_size("ssm.state_size") * self._get_size("ssm.inner_size"),
+            self._get_size("kda.head_dim") ** 2 * self._card.n_heads,
+            (self._get_size("wkv.head_size") + self._get_size("token_shift_count")) * self._card.hidden_size,
+        )
+
+    def count_activations(self, tensors: Tensors) -> int:
+        """Count the values per token at a layer's peak: three per MLP unit, and some copies of the hidden state."""
+        n_active = self._get_size("expert_used_count") if "ffn_down_exps.weight" in tensors else 0
+        inner_size = sum(
+            tensors[name].shape[-1] * count
+            for name, count in (
+                ("ffn_down.weight", 1),
+                ("ffn_down_shexp.weight", 1),
+                ("ffn_down_exps.weight", n_active),
+            )
+            if name in tensors
+        )
+        return 3 * inner_size + (6 + n_active) * self._card.hidden_size
+
+
+def _count_rows(tensors: Tensors, module: str) -> int:
+    tensor = tensors.get(f"{module}.weight")
+    return tensor.shape[0] if tensor else 0

@@ -1,0 +1,66 @@
+"""The sizes of the buffers that llama.cpp allocates for a GGUF model, with flash attention and a unified KV cache.
+
+tests/engine/core/placement/test_gguf_memory.py compares them with what llama.cpp reports.
+"""
+
+from dataclasses import dataclass
+from fractions import Fraction
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout
+
+_KV_ELEMENT_BYTES = {None: Fraction(2), 8: Fraction(34, 32), 4: Fraction(18, 32)}
+_CACHE_ALIGNMENT_TOKENS = 256
+_MASK_BYTES = 6
+"""Per batch token and cache position: the attention mask in float32, and its float16 copy."""
+
+
+@dataclass(frozen=True, slots=True)
+class GgufMemory:
+    """The memory of a model whose card has a `gguf_layout`, at one configuration of the server."""
+
+    card: ModelCard
+    cache_tokens: int
+    n_slots: int
+    batch_tokens: int
+    kv_bits: int | None = None
+
+    @property
+    def layout(self) -> GgufLayout:
+        assert self.card.gguf_layout is not None, "only a card with a GGUF layout can be sized for llama.cpp"
+        return self.card.gguf_layout
+
+    def cache_bytes(self, layer: GgufLayer) -> int:
+        """Return the size of a layer's KV cache and recurrent state, for all slots."""
+        n_tokens = self.cache_tokens
+        if layer.window is not None:
+            n_tokens = min(n_tokens, self.n_slots * layer.window + self.batch_tokens)
+        n_tokens += -n_tokens % _CACHE_ALIGNMENT_TOKENS
+        return self._kv_bytes(layer, n_tokens) + 4 * self.n_slots * layer.state_size
+
+    def _kv_bytes(self, layer: GgufLayer, n_tokens: int) -> int:
+        return int(n_tokens * layer.kv_size * _KV_ELEMENT_BYTES[self.kv_bits])
+
+    def checkpoint_bytes(self, context_tokens: int) -> int:
+        """Return the size of one sequence's sliding windows and recurrent states, which cannot be rolled back."""
+        return sum(
+            self._kv_bytes(layer, min(context_tokens, layer.window or 0)) + 4 * layer.state_size
+            for layer in self.layout.layers
+        )
+
+    def sequence_bytes(self, context_tokens: int) -> int:
+        """Return the size of all that one sequence keeps in the caches."""
+        full_layers = (layer for layer in self.layout.layers if layer.window is None)
+        return self.checkpoint_bytes(context_tokens) + sum(self._kv_bytes(each, context_tokens) for each in full_layers)
+
+    def compute_bytes(self, *, has_head: bool) -> int:
+        """Return the size of a device's compute buffer. The logits reuse the space of the layers' activations."""
+        n_values = self.layout.activation_size
+        if has_head:
+            n_values = max(n_values, self.card.vocab_size + 2 * self.card.hidden_size)
+        return self.batch_tokens * (4 * n_values + _MASK_BYTES * self.cache_tokens)
+
+    def resident_bytes(self) -> int:
+        """Return the size of all but the embeddings, if one device holds the whole model."""
+        layers = (layer.dense_bytes + layer.expert_bytes + self.cache_bytes(layer) for layer in self.layout.layers)
+        return sum(layers) + self.layout.output_bytes + self.compute_bytes(has_head=True)

@@ -1,0 +1,181 @@
+"""Placement of GGUF models with real dimensions on invented machines."""
+
+import pytest
+
+from exo_cli.engine.core.errors import InfeasibleError, Rejection
+from exo_cli.engine.core.placement import explain_plan, plan_placement, select_evictions
+from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
+from exo_cli.engine.core.placement.pools import MemoryPools
+from tests.support.builders import make_state
+from tests.support.machines import (
+    GIB,
+    MIB,
+    make_card_device,
+    make_machine,
+    make_unified_machine,
+    plan_real_model,
+    resolve_real_model,
+)
+
+MACHINES = {
+    "12+64": make_machine("a", 64, make_card_device(12)),
+    "8+32": make_machine("a", 32, make_card_device(8)),
+    "24+32": make_machine("a", 32, make_card_device(24)),
+    "two cards": make_machine("a", 64, make_card_device(12), make_card_device(16, 1)),
+    "mac": make_unified_machine("a", 32, 24),
+    "unified": make_unified_machine("a", 128, 96, "vulkan"),
+    "cpu": make_machine("a", 64),
+}
+
+
+def state_of(machine, instances=()):
+    return make_state(nodes={"a": MACHINES[machine] if isinstance(machine, str) else machine}, instances=instances)
+
+
+def place(machine, name, **options):
+    plan = plan_real_model(state_of(machine), name, **options)
+    assert not isinstance(plan, Rejection), plan.reason
+    return plan.to_instance(name)
+
+
+def count_gpu_layers(instance):
+    return {each.device_id: each.n_layers for each in instance.shards[0].devices}
+
+
+@pytest.mark.parametrize("machine", MACHINES)
+@pytest.mark.parametrize("name", ["qwen3-30b-a3b", "gemma4-31b", "gemma4-26b-a4b", "qwen3.6-27b"])
+def test_model_gets_the_context_of_an_agent_within_every_pool(machine, name):
+    instance = place(machine, name)
+    assert instance.engine == "llamacpp"
+    assert instance.context_tokens >= 32768
+    assert bool(instance.shards[0].devices) == (machine != "cpu")
+    demands = MemoryPools(state_of(machine)).demands("a", [(instance, instance.shards[0])])
+    assert all(size <= memory.usable_bytes for size, memory in demands)
+
+
+def test_card_holds_all_dense_weights_and_as_many_experts_as_fit():
+    instance = place("12+64", "qwen3-30b-a3b")
+    shard, expert_bytes = instance.shards[0], max(each.expert_bytes for each in instance.model_card.gguf_layout.specs)
+    assert count_gpu_layers(instance) == {"gpu0": 48 + 1}
+    in_ram = shard.offload.cpu_expert_layers
+    assert in_ram == tuple(range(len(in_ram)))
+    assert 0 < len(in_ram) < 48
+    left = MemoryPools(state_of("12+64", [instance])).device("a", MACHINES["12+64"].devices[0]).usable_bytes
+    assert left < expert_bytes
+
+
+def test_sliding_window_layers_are_charged_only_their_window():
+    on_card = place(make_machine("a", 64, make_card_device(26)), "gemma4-31b", context_tokens=65536)
+    layers = on_card.model_card.gguf_layout.layers
+    assert [(layer.kv_size, layer.window) for layer in layers[4:6]] == [(2 * 16 * 256, 1024), (2 * 4 * 512, None)]
+    assert count_gpu_layers(on_card) == {"gpu0": 60 + 1}
+    assert on_card.shards[0].devices[0].memory_bytes - on_card.model_card.storage_bytes < 8e9
+
+
+def test_default_context_does_not_push_layers_off_the_gpu():
+    instance = place("8+32", "qwen3-8b")
+    assert count_gpu_layers(instance) == {"gpu0": 36 + 1}
+    assert 8192 <= instance.context_tokens < 32768
+    assert count_gpu_layers(place("8+32", "qwen3-8b", context_tokens=32768))["gpu0"] < 36
+    assert place("8+32", "qwen3-8b", kv_bits=4).context_tokens == 32768
+
+
+def test_concurrency_never_displaces_weights():
+    tight, roomy = (place(machine, "gpt-oss-20b").shards[0].offload for machine in ("12+64", "24+32"))
+    assert (tight.n_slots, tight.cache_tokens) == (1, 32768)
+    assert (roomy.n_slots, roomy.cache_tokens, roomy.cpu_expert_layers) == (8, 2 * 32768, ())
+
+
+def test_second_card_is_used_only_when_the_first_is_full():
+    assert count_gpu_layers(place("two cards", "qwen3-8b")) == {"gpu1": 36 + 1}
+    layers = count_gpu_layers(place("two cards", "qwen3.6-27b"))
+    assert list(layers) == ["gpu1", "gpu0"]
+    assert sum(layers.values()) == 64 + 1
+
+
+def test_integrated_gpu_is_not_added_to_a_card():
+    integrated = make_card_device(30, 1, backend="vulkan", shares_ram=True)
+    assert list(count_gpu_layers(place(make_machine("a", 64, make_card_device(12), integrated), "qwen3-32b"))) == [
+        "gpu0"
+    ]
+
+
+def test_gpu_that_shares_the_ram_adds_no_memory():
+    rejection = plan_real_model(state_of("unified"), "qwen3-235b-a22b")
+    assert rejection.details["usable_bytes"]["a"] < 128 * GIB
+    assert rejection.details["missing_bytes"] > 0
+
+
+def test_limits_cap_a_device_and_the_node():
+    capped = make_machine("a", 64, make_card_device(24, max_memory_bytes=6 * GIB))
+    assert 5 * GIB < place(capped, "qwen3-30b-a3b").shards[0].devices[0].memory_bytes <= 6 * GIB
+    limited = make_machine("a", 64, make_card_device(12), max_memory_bytes=16 * GIB)
+    assert "--max-memory" in plan_real_model(state_of(limited), "qwen3-30b-a3b").reason
+
+
+def test_card_too_small_for_the_output_head_stays_unused():
+    instance = place(
+        make_machine("a", 64, make_card_device(12, max_memory_bytes=DEVICE_MARGIN_BYTES + MIB)), "qwen3-8b"
+    )
+    assert (instance.shards[0].devices, instance.shards[0].offload.batch_tokens) == ((), 96)
+
+
+@pytest.mark.parametrize("machine", ["12+64", "mac"])
+def test_experts_stay_on_disk_only_on_request(machine):
+    rejection = plan_real_model(state_of(machine), "qwen3-235b-a22b")
+    assert rejection.hint.endswith("--mmap-experts")
+    assert "much slower" in rejection.reason
+    instance = place(machine, "qwen3-235b-a22b", mmap_experts=True)
+    shard = instance.shards[0]
+    assert shard.memory_bytes + shard.offload.mapped_bytes > instance.model_card.storage_bytes
+    demands = MemoryPools(state_of(machine)).demands("a", [(instance, shard)])
+    assert all(size <= memory.usable_bytes for size, memory in demands)
+    assert place(machine, "gpt-oss-20b", mmap_experts=True).shards[0].offload.mapped_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "engine", "reason"), [("qwen3-8b", "auto", "not a mixture"), ("qwen3-30b-a3b", "mlx", "llamacpp engine")]
+)
+def test_mmap_experts_is_refused_where_it_would_do_nothing(name, engine, reason):
+    with pytest.raises(InfeasibleError, match=reason) as raised:
+        resolve_real_model(state_of("12+64"), name, engine=engine, mmap_experts=True)
+    assert "--mmap-experts" not in raised.value.hints[0]
+
+
+def test_engine_that_fits_is_taken():
+    only_mlx_has_card = make_machine("a", 64, make_card_device(12, runs_mlx=True, llamacpp_name=None))
+    small, large = (place(only_mlx_has_card, name) for name in ("qwen3-8b", "qwen3-30b-a3b"))
+    assert (small.engine, list(count_gpu_layers(small))) == ("mlx", ["gpu0"])
+    assert (large.engine, large.shards[0].devices) == ("llamacpp", ())
+    two_macs = make_state(nodes={name: make_unified_machine(name, 20, 15) for name in "ab"})
+    plan = plan_real_model(two_macs, "qwen3-32b")
+    assert (plan.problem.command.engine, len(plan.shards)) == ("mlx", 2)
+
+
+def test_node_whose_gpus_hold_the_most_is_preferred_unless_nodes_are_listed():
+    state = make_state(
+        nodes={"pc": make_machine("pc", 128, make_card_device(12)), "mac": make_unified_machine("mac", 48, 36)}
+    )
+    assert plan_real_model(state, "qwen3-30b-a3b").node_ids == ("mac",)
+    assert plan_real_model(state, "qwen3-30b-a3b", strategy="auto").node_ids == ("mac",)
+    assert plan_real_model(state, "qwen3-30b-a3b", nodes=("pc", "mac")).node_ids == ("pc",)
+
+
+def test_idle_model_is_evicted_from_the_card_although_the_ram_has_room():
+    idle = place("12+64", "qwen3-8b")
+    state = state_of("12+64", [idle])
+    command = resolve_real_model(state, "gemma3-12b", context_tokens=8192)
+    assert not plan_placement(state, command).missing_bytes
+    assert select_evictions(state, command, [idle]) == (idle,)
+    roomy = state_of(make_machine("a", 64, make_card_device(48)), [idle])
+    assert select_evictions(roomy, command, [idle]) == ()
+
+
+def test_dry_run_divides_the_layers_and_bytes_among_the_pools():
+    plan = plan_real_model(state_of("two cards"), "gpt-oss-120b")
+    [node] = explain_plan(plan).memory
+    assert [pool.device_id for pool in node.pools] == ["gpu1", "gpu0", None]
+    assert sum(pool.needed_bytes for pool in node.pools) == node.needed_bytes
+    assert sum(pool.usable_bytes for pool in node.pools) == node.usable_bytes
+    assert sum(pool.n_layers for pool in node.pools) == sum(pool.n_expert_layers for pool in node.pools) == 36
+    assert node.pools[-1].n_expert_layers == len(plan.shards[0].offload.cpu_expert_layers) > 0

@@ -1,0 +1,54 @@
+"""Invented facts of machines with GPUs, and placement of real models' headers on them."""
+
+from exo_cli.engine.core.devices import Device, Host
+from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.instances import select_context
+from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
+from tests.support.builders import make_node_facts
+from tests.support.real_width_ggufs import read_real_width_model
+
+MIB, GIB = 1 << 20, 1 << 30
+SYSTEM_BYTES, DESKTOP_BYTES = 3 * GIB, 400 * MIB
+"""What other programs use of the RAM and of a card."""
+
+
+def make_card_device(gib, index=0, **overrides):
+    """Build a graphics card that only llama.cpp can use."""
+    size = int(gib * GIB)
+    fields = {"device_id": f"gpu{index}", "name": f"{gib} GB card", "backend": "cuda", "llamacpp_name": f"CUDA{index}"}
+    return Device(**fields | {"memory_bytes": size, "free_bytes": size - DESKTOP_BYTES} | overrides)
+
+
+def make_machine(name, ram_gib, *devices, host_id=None, runner_bytes=0, **overrides):
+    """Build the facts of a node with both engines."""
+    free_bytes = ram_gib * GIB - SYSTEM_BYTES - runner_bytes
+    backends = [f"mlx_{device.backend}" for device in devices if device.runs_mlx]
+    backends += ["mlx_cpu", "llamacpp_gpu" if any(device.llamacpp_name for device in devices) else "llamacpp_cpu"]
+    facts = {
+        "memory_available_bytes": free_bytes,
+        "host": Host(host_id=host_id or name, free_bytes=free_bytes, runner_bytes=runner_bytes),
+        "devices": devices,
+        "backends": backends,
+        "engines": ("mlx", "llamacpp"),
+        "fast_kernels": True,
+        "protocol": 5,
+    }
+    return make_node_facts(name, memory_bytes=ram_gib * GIB, **facts | overrides)
+
+
+def make_unified_machine(name, ram_gib, gpu_gib, backend="metal", **overrides):
+    """Build a machine whose GPU may use `gpu_gib` of its RAM."""
+    device = make_card_device(gpu_gib, backend=backend, shares_ram=True, runs_mlx=backend == "metal")
+    return make_machine(name, ram_gib, device, **overrides)
+
+
+def resolve_real_model(state, name, **options):
+    """Return the command that a node submits for `exo place NAME.gguf`."""
+    card, headers = read_real_width_model(name)
+    command = PlaceInstance(model_card=card, **{"engine": "auto"} | options)
+    return select_context(state, resolve_command(state, command, ModelFacts(headers), ModelFacts(), has_secret=True))
+
+
+def plan_real_model(state, name, **options):
+    return plan_placement(state, resolve_real_model(state, name, **options))
