@@ -187,7 +187,7 @@ def _plan_shard(
         precision = "float32" if required_bytes("float32") <= usable else "stored"
     needed = required_bytes(precision)
     devices: tuple[DeviceReservation, ...] = ()
-    if device := default_device(problem.command.engine, facts):
+    if problem.command.engine != "llamacpp" and (device := default_device(problem.command.engine, facts)):
         devices = (DeviceReservation(device_id=device.device_id, memory_bytes=needed, n_layers=len(layers)),)
     return PlannedShard(node_id, layers, needed, max(0, needed - usable), precision, share, tensor_slice, devices)
 

@@ -1,7 +1,8 @@
 """Rescheduling: give each pending placement a new instance with its original options and the smallest download.
 
-An instance whose nodes cannot reach each other or store its files is replaced in the same way, if others can hold it.
-The master submits each step as a `ReconcilePlacement` command. Rescheduling never evicts another instance.
+An instance whose nodes cannot reach each other, store its files or offer its GPUs is replaced in the same way, if
+there is room. The master submits each step as a `ReconcilePlacement` command. Rescheduling never evicts another
+instance.
 """
 
 from bisect import bisect_left
@@ -56,6 +57,9 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
         case [instance] if _must_leave_broken_link(instance, {*find_broken_links(state, state.nodes)}):
             others = without_instances(state, [instance])
             plan = plan_rescheduling(others, instance, allow_download=command.allow_download)
+            return _move_events(state, instance, plan, command_id) if isinstance(plan, Plan) else ()
+        case [instance] if _has_lost_device(state, instance):
+            plan = plan_rescheduling(without_instances(state, [instance]), instance, allow_download=False)
             return _move_events(state, instance, plan, command_id) if isinstance(plan, Plan) else ()
         case [instance] if _is_out_of_disk(state, instance):
             plan = plan_rescheduling(without_instances(state, [instance]), instance, allow_download=True)
@@ -120,6 +124,24 @@ def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) ->
     hops = [] if instance.transport == "rdma" else ring_hops(instance.node_ids)
     # Rank 0 also sends each task to every other rank.
     return not broken.isdisjoint([*hops, *((first, other) for other in others)])
+
+
+def _has_lost_device(state: State, instance: Instance) -> bool:
+    """Return whether an instance is about to load on a GPU that its node no longer offers to the engine.
+
+    A serving instance stays, because a driver may fail to list a GPU for a moment.
+    """
+    for shard in instance.shards:
+        if not shard.devices or shard.node_id not in state.nodes:
+            continue
+        devices = state.nodes[shard.node_id].facts.devices
+        if shard.offload is None:
+            offered: set[tuple[str, str | None]] = {(device.device_id, None) for device in devices if device.runs_mlx}
+        else:
+            offered = {(device.device_id, device.llamacpp_name) for device in devices}
+        if any((each.device_id, each.llamacpp_name) not in offered for each in shard.devices):
+            return not is_serving(state, instance)
+    return False
 
 
 def _is_out_of_disk(state: State, instance: Instance) -> bool:
@@ -291,7 +313,10 @@ class RescheduleTracker:
         commands = [
             ReconcilePlacement(placement_id=instance.placement_id)
             for instance in state.instances.values()
-            if instance.placement is None or _is_stuck_downloading(state, instance) or _is_out_of_disk(state, instance)
+            if instance.placement is None
+            or _is_stuck_downloading(state, instance)
+            or _is_out_of_disk(state, instance)
+            or _has_lost_device(state, instance)
         ]
         broken = {*find_broken_links(state, state.nodes)}
         previous, self._broken_since = self._broken_since, {}
