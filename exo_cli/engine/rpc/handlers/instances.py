@@ -32,7 +32,7 @@ from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.engines import engine_profile
+from exo_cli.engine.core.placement.engines import AUTO, ENGINES, engine_name, engine_profile
 from exo_cli.engine.core.placement.explain import (
     explain_speed,
     place_params,
@@ -87,6 +87,7 @@ from exo_cli.engine.rpc.names import (
     serves_model,
 )
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error, node_items
+from exo_cli.engine.store.ollama_files import check_gguf_format
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.random_ids import random_id
@@ -321,7 +322,7 @@ class InstanceHandlers:
         for other in desired_instances(self._node.state):
             if adapter and other.served_card.model_id == adapter.model_id:
                 await trio.to_thread.run_sync(check_same_files, adapter, other)
-        facts = await self._read_facts(card)
+        facts = await self._read_facts(card, engine)
         warning = await warning_field(self._node, card)
         state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
         last_deletion = state.latest_tombstone((adapter or card).model_id) if params.get("again") else None
@@ -335,7 +336,7 @@ class InstanceHandlers:
             state,
             command.model_copy(update={"draft": draft, "adapter": adapter}),
             facts,
-            await self._read_facts(draft) if isinstance(draft, ModelCard) else ModelFacts(),
+            await self._read_facts(draft, engine) if isinstance(draft, ModelCard) else ModelFacts(),
             has_secret=has_secret,
             capability=params.get("capability"),
         )
@@ -415,8 +416,11 @@ class InstanceHandlers:
         timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
         return await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds) if node_ids else []
 
-    async def _read_facts(self, card: ModelCard) -> ModelFacts:
-        return ModelFacts(await self._node.store.gguf_headers(card), supports_architecture(card.family))
+    async def _read_facts(self, card: ModelCard, engine: str) -> ModelFacts:
+        headers = await self._node.store.gguf_headers(card)
+        if engine == AUTO or engine_name(engine) in ENGINES:  # A plugin may run Ollama's own files.
+            check_gguf_format(card, headers)
+        return ModelFacts(headers, supports_architecture(card.family))
 
     async def _resolve_draft(self, name: str | None, engine: str) -> Draft | None:
         if name is None or name in DRAFT_KEYWORDS:

@@ -37,6 +37,7 @@ from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.store.inventory import not_stored_error, read_capabilities
 from exo_cli.engine.store.lookup import file_selection, is_hub_model
 from exo_cli.engine.store.models import ModelStore
+from exo_cli.engine.store.ollama_files import read_format_warning
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.concurrency import run_with_background
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins
@@ -74,6 +75,8 @@ class LocalModelHandlers:
         for item in items:
             if path := item.get("path"):
                 item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, Path(path)))
+                if warning := await trio.to_thread.run_sync(read_format_warning, item["model"], Path(path)):
+                    item |= {"state": "unsupported", "capabilities": [], "warning": warning}
         return {"revision": self._node.state.index, "items": items}
 
     async def pull_model(self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Model]:

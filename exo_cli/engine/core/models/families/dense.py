@@ -17,6 +17,7 @@ from exo_cli.engine.core.models.families.record import (
     ConfigRules,
     Family,
     MaskedWindow,
+    OllamaVariant,
     SettingLimits,
 )
 from exo_cli.engine.core.models.tool_syntax import (
@@ -134,6 +135,7 @@ FAMILIES = (
         {"olmo3": Architecture("olmo3", is_baseline=True)},
         is_verified=True,
         layout=CacheLayout(window_period=4),
+        ollama=OllamaVariant(("olmo3",), "bartowski/allenai_Olmo-3.1-32B-Think-GGUF", is_private=True),
     ),
     Family("phi", is_verified=True, limits=SettingLimits(hidden_act=TANH_GELU, fixed={"qk_layernorm": (False,)})),
     Family(

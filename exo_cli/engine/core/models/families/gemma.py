@@ -21,11 +21,13 @@ from exo_cli.engine.core.models.families.record import (
     Fields,
     HeadShape,
     MaskedWindow,
+    OllamaVariant,
     SettingLimits,
     VisionFamily,
 )
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Target, Tensors
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
+from exo_cli.engine.core.models.gguf_vocabulary import SENTENCEPIECE
 from exo_cli.engine.core.models.tool_syntax import create_mlx_lm_syntax
 
 _FIXED = {"hidden_activation": TANH_GELU, **NO_ATTENTION_BIAS}
@@ -139,6 +141,12 @@ FAMILIES = (
         overflows_float16=True,
         layout=CacheLayout(window_period=6, read_head_shape=_read_gemma3_heads),
         gguf=(_GEMMA3_GGUF,),
+        ollama=OllamaVariant(
+            ("gemma3",),
+            "ggml-org/gemma-3-4b-it-GGUF",
+            keys=("rope.global.freq_base",),
+            missing_keys=("attention.layer_norm_rms_epsilon",),
+        ),
         tool_formats={
             "function_gemma": create_mlx_lm_syntax(
                 "function_gemma", "<start_function_call>", "<end_function_call>", "<escape>}"
@@ -164,6 +172,9 @@ FAMILIES = (
             kv_shared_layers_key="num_kv_shared_layers",
             has_mlp_beside_experts=True,
             read_head_shape=_read_gemma4_heads,
+        ),
+        ollama=OllamaVariant(
+            ("gemma4",), "unsloth/gemma-4-E4B-it-GGUF", values={"tokenizer.ggml.model": SENTENCEPIECE}
         ),
         tool_formats={"gemma4": create_mlx_lm_syntax("gemma4", "<|tool_call>", "<tool_call|>", '<|"|>}')},
     ),

@@ -5,7 +5,14 @@ from collections.abc import Collection
 from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import DENSE_LAYERS_FIRST
-from exo_cli.engine.core.models.families.record import Architecture, CacheLayout, ConfigRules, Family, SettingLimits
+from exo_cli.engine.core.models.families.record import (
+    Architecture,
+    CacheLayout,
+    ConfigRules,
+    Family,
+    OllamaVariant,
+    SettingLimits,
+)
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Tensors
 from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, GgufMetadata
 from exo_cli.engine.core.models.tool_syntax import ToolSyntax
@@ -71,6 +78,7 @@ FAMILIES = (
         is_verified=True,
         limits=SettingLimits(rules=(DENSE_LAYERS_FIRST,)),
         layout=CacheLayout(mixer="latent"),
+        ollama=OllamaVariant(("glm4moelite",), "unsloth/GLM-4.7-Flash-GGUF", is_private=True),
     ),
     Family(
         "glm_moe_dsa",

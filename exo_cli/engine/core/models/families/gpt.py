@@ -9,6 +9,7 @@ from exo_cli.engine.core.models.families.record import (
     ConfigRules,
     Family,
     MaskedWindow,
+    OllamaVariant,
     Rule,
     SettingLimits,
 )
@@ -50,6 +51,7 @@ FAMILIES = (
         limits=SettingLimits(fixed={"attention_bias": (True,), "swiglu_alpha": (1.702,), "swiglu_limit": (7,)}),
         layout=CacheLayout(window_period=2, can_quantize=False),
         gguf=(_GPT_OSS_GGUF,),
+        ollama=OllamaVariant(("gptoss",), "ggml-org/gpt-oss-20b-GGUF", is_private=True),
         tool_formats={"harmony": _HARMONY},
     ),
     Family(

@@ -11,6 +11,7 @@ from exo_cli.engine.core.models.families.record import (
     ConfigRules,
     Family,
     MaskedWindow,
+    OllamaVariant,
     SettingLimits,
     VisionFamily,
 )
@@ -79,6 +80,11 @@ FAMILIES = (
         masked_window=MaskedWindow(is_native_with_layer_types=True),
         layout=CacheLayout(window_period=1),
         gguf=(GgufArchitecture("mistral3", "ministral3", _MINISTRAL3_TENSORS, read_settings=_read_ministral3_gguf),),
+        ollama=OllamaVariant(
+            ("mistral3",),
+            "unsloth/Ministral-3-8B-Instruct-2512-GGUF",
+            keys=("rope.scaling.beta_fast", "rope.scaling.mscale_all_dim", "rope.scaling_beta"),
+        ),
     ),
     Family(
         "mistral4",

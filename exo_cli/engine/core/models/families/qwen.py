@@ -17,6 +17,7 @@ from exo_cli.engine.core.models.families.record import (
     EmbeddingModel,
     Family,
     MaskedWindow,
+    OllamaVariant,
     SettingLimits,
     VisionFamily,
 )
@@ -164,6 +165,7 @@ FAMILIES = (
         is_verified=True,
         config=ConfigRules(layer_interval_key="full_attention_interval"),
         layout=CacheLayout(mixer="gated_delta"),
+        ollama=OllamaVariant(("qwen3next",), "unsloth/Qwen3-Next-80B-A3B-Instruct-GGUF", tensors=("ssm_dt",)),
     ),
     Family(
         "qwen3_5",
@@ -176,6 +178,7 @@ FAMILIES = (
         config=ConfigRules(layer_interval_key="full_attention_interval", needs_rope_parameters=True),
         layout=CacheLayout(mixer="gated_delta"),
         gguf=(_QWEN3_5_GGUF, _QWEN3_5_MOE_GGUF),
+        ollama=OllamaVariant(("qwen35", "qwen35moe"), "unsloth/Qwen3.5-9B-GGUF", tensors=("ssm_dt", "mtp.fc.weight")),
     ),
     Family("qwen4_exp", vlm_reference="transformers", limits=_QWEN4_LIMITS),
     Family("qwen4", aliases=("qwen4_moe",), vlm_reference="mlx-vlm", limits=_QWEN4_LIMITS),

@@ -184,6 +184,26 @@ class EmbeddingModel(NamedTuple):
     has_sliding_windows: bool = False
 
 
+class OllamaVariant(NamedTuple):
+    """How to recognize the family's files that only Ollama can run, besides by an embedded encoder. One sign suffices.
+
+    Attributes:
+        architectures: The values of `general.architecture` in those files.
+        example: A hub repository with a model of the family in llama.cpp's format.
+        is_private: Whether llama.cpp does not know these architectures.
+        tensors: Names, without `blk.N.`, that llama.cpp does not expect.
+        keys, missing_keys, values: Metadata, without the architecture, that llama.cpp ignores, needs or misreads.
+    """
+
+    architectures: tuple[str, ...]
+    example: str
+    is_private: bool = False
+    tensors: tuple[str, ...] = ()
+    keys: tuple[str, ...] = ()
+    missing_keys: tuple[str, ...] = ()
+    values: Mapping[str, object] = {}
+
+
 @dataclass(frozen=True, slots=True)
 class Family:
     """The model types whose language models have the same layers.
@@ -219,6 +239,7 @@ class Family:
     layout: CacheLayout = field(default_factory=CacheLayout)
     unshrunken_keys: tuple[str, ...] = ()
     gguf: tuple[GgufArchitecture, ...] = ()
+    ollama: OllamaVariant | None = None
     tool_formats: Mapping[str, ToolSyntax] = field(default_factory=dict)
     embeddings: Mapping[str, EmbeddingModel] = field(default_factory=dict)
     notes: Mapping[str, str] = field(default_factory=dict)

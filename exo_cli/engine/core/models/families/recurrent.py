@@ -10,6 +10,7 @@ from exo_cli.engine.core.models.families.record import (
     ConfigRules,
     Family,
     Fields,
+    OllamaVariant,
     Rule,
     SettingLimits,
 )
@@ -101,6 +102,7 @@ FAMILIES = (
         is_verified=True,
         config=ConfigRules(renamed={"block_dim": "hidden_size"}, derive=_derive_lfm2),
         limits=SettingLimits(fixed=TIED_HEAD),
+        ollama=OllamaVariant(("lfm2",), "LiquidAI/LFM2.5-1.2B-Instruct-GGUF", tensors=("output_norm.weight",)),
         tool_formats={
             "pythonic": ToolSyntax("<|tool_call_start|>", "<|tool_call_end|>", "python", closers=('")]', "')]"))
         },
