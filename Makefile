@@ -33,11 +33,12 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp ready chat test test-models test-long test-arm check release-check size lock bench accept oracle docs sim soak clean
+.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-arm check release-check size lock bench accept oracle docs sim soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
 	@echo "make llamacpp install the library for the llamacpp engine tests"
+	@echo "make llama-server  install llama.cpp's programs and lavapipe for the tests, with micromamba"
 	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
 	@echo "make test     run the quick tests"
 	@echo "make test-long  run the long and system tests"
@@ -61,6 +62,9 @@ env:
 llamacpp: ready
 	@sh tools/llamacpp.sh
 
+llama-server:
+	@sh tools/llama-server.sh
+
 ready:
 	@sh tools/env.sh quiet
 
@@ -76,10 +80,10 @@ test: ready
 	@$(PYTEST_PARALLEL) -n 3 -m "not system and not long and not accept"
 
 # These tests mostly wait for other processes, so they need more workers than cores.
-test-long: llamacpp
+test-long: llamacpp llama-server
 	@$(PYTEST_PARALLEL) -n 4 -m "(system or long) and not accept"
 
-test-models: llamacpp
+test-models: llamacpp llama-server
 	@.venv/bin/pytest tests/models -q --tb=short $(if $(MODELS),--models="$(MODELS)") \
 		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)") $(if $(SAMPLE),-m "not accept")
 
@@ -93,13 +97,13 @@ test-arm: ready
 check:
 	@.ci/run --without-packages
 
-release-check: llamacpp
+release-check: llamacpp llama-server
 	@.venv/bin/python -m tools.release_check $(STAGES)
 
 size: ready
 	@.venv/bin/python tools/size.py $(BASE)
 
-accept: llamacpp
+accept: llamacpp llama-server
 ifeq ($(SUITE),sweeps)
 	@$(PYTEST_PARALLEL) -n 2 -m accept
 else
@@ -116,7 +120,7 @@ sim: ready
 soak: ready
 	@.venv/bin/python -m tests.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-bench: llamacpp
+bench: llamacpp llama-server
 	@.venv/bin/python -m bench
 
 docs: ready

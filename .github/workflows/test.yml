@@ -35,7 +35,11 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
-      - run: make env llamacpp
+      - name: Install micromamba, which provides the llama.cpp programs
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make env llamacpp llama-server
 
       - name: Quick tests
         if: matrix.suite == 'tests'
@@ -44,11 +48,6 @@ jobs:
         if: matrix.suite == 'tests' && !cancelled()
         run: .venv/bin/pytest -q -n 4 --dist loadfile -m "long and not system and not accept"
 
-      - name: Install micromamba, which provides the llama.cpp programs
-        if: matrix.suite == 'models'
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
       - name: Real models
         if: matrix.suite == 'models'
         env:

@@ -12,15 +12,15 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams, TokenizerQuery
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.handlers.context_fit import fit_conversation
-from exo_cli.engine.runner.protocol import Assign, Cancel, Done, Generate, Load, Step, Stop
-from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from exo_cli.engine.runner.protocol import Cancel, Done, Generate, Step, Stop
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.inference.smollm import gguf_file
 from tests.engine.inference.tiny_models import GGUF_VOCAB, TOOL_RESPONSE_TOKENS, write_gguf_model
-from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
+from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params
 
 LAYERS, CONTEXT = 2, 512
 SCRIPT = 'seats 8\nrate 2000\nrepeat forever token "w{n} "'
-REAL_ENGINES = ("llamacpp", "mlx")
+REAL_ENGINES = (*BACKEND_ENVS, "mlx")
 
 
 @pytest.fixture(scope="module")
@@ -31,8 +31,8 @@ def start_runner(tmp_path_factory):
     model = write_gguf_model(directory / "m.gguf", layers=LAYERS, context=CONTEXT)
 
     def spawn(engine, model=model, **instance):
-        child = RunnerProcess(cache=directory / "cache", env=require_llamacpp_env() if engine == "llamacpp" else {})
-        name = f"scripted:{directory / 'script'}" if engine == "scripted" else engine
+        child = RunnerProcess(cache=directory / "cache", env=BACKEND_ENVS.get(engine, dict)())
+        name = {"scripted": f"scripted:{directory / 'script'}", "llama-server": "llamacpp"}.get(engine, engine)
         child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT, reports_prefill=True, **instance)
         return child
 
@@ -49,8 +49,9 @@ def shared_runners():
 
 
 def parametrize_engines(*engines):
-    """The MLX cases take longest, and the quick tier has other tests of that engine."""
-    params = [pytest.param(engine, marks=pytest.mark.long if engine == "mlx" else ()) for engine in engines]
+    """The quick tier has other tests of MLX, whose cases take longest, and does not install llama-server."""
+    marks = dict.fromkeys(("mlx", "llama-server"), pytest.mark.long)
+    params = [pytest.param(engine, marks=marks.get(engine, ())) for engine in engines]
     return pytest.mark.parametrize("child", params, indirect=True)
 
 
@@ -146,7 +147,8 @@ def test_engine_serves_next_request_after_cancellation(child):
 def test_runner_opens_no_network_sockets(child):
     child.submit("t", max_tokens=3)
     child.wait_for_done("t")
-    assert psutil.Process(child.pid).net_connections("inet") == []
+    runner = psutil.Process(child.pid)
+    assert not any(process.net_connections("inet") for process in (runner, *runner.children(recursive=True)))
 
 
 def run_request(child, task_id, text, **fields):
@@ -156,7 +158,7 @@ def run_request(child, task_id, text, **fields):
 
 
 @every_real_engine
-def test_tokenizer_queries_describe_the_billed_prompt(child, request):
+def test_tokenizer_queries_describe_the_billed_prompt(child):
     def query(form):
         return run_request(child, form, "one two", count_only=True, tokenizer_query=TokenizerQuery(form=form))
 
@@ -165,10 +167,13 @@ def test_tokenizer_queries_describe_the_billed_prompt(child, request):
     text = json.loads(child.generated_text("text"))["text"]
     assert "one two" in text
     assert run_request(child, "raw", text, raw=True).usage.prompt_tokens == billed
-    if request.node.callspec.params["child"] == "llamacpp":
-        assert tokens.code == "unsupported"
-    else:
-        assert len(json.loads(child.generated_text("tokens"))["tokens"]) == billed
+    assert (tokens.error, query("pieces").error) == (None, None)
+    ids = json.loads(child.generated_text("tokens"))["tokens"]
+    assert len(ids) == billed
+    assert "".join(json.loads(child.generated_text("pieces"))["pieces"]) == text
+    decode = {"raw": True, "count_only": True, "tokenizer_query": TokenizerQuery(form="text")}
+    run_request(child, "decoded", "", prompt_token_ids=tuple(ids), **decode)
+    assert json.loads(child.generated_text("decoded"))["text"] == text
 
 
 @every_real_engine
@@ -529,10 +534,11 @@ def test_response_resumes_from_any_point(child, case, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.model
-def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner):
+@pytest.mark.parametrize("engine", BACKEND_ENVS)
+def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner, engine):
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
     params = make_chat_params(prompt, temperature=0, max_tokens=14)
-    with start_runner("llamacpp", gguf_file(), draft="lookup") as child:
+    with start_runner(engine, gguf_file(), draft="lookup") as child:
         chunks, done = run_attempt(child, ResponseTracker(params, 0))
         assert done.usage.accepted_draft_tokens > 0
         assert [token.n_tokens for chunk in chunks for token in getattr(chunk, "generated", ())] == [
@@ -565,14 +571,3 @@ def test_constrained_response_resumes_if_sampling_differs(child):
     tracker.request = make_params("b")
     rest, done = run_attempt(child, tracker)
     assert summarize(delivered + deliver(tracker, rest), done)[0] == ["", '"abbbb']
-
-
-def test_llamacpp_load_failure_is_not_permanent(tmp_path):
-    """The bindings raise the same error for a missing tensor as for a GPU that is briefly out of memory."""
-    model = write_gguf_model(tmp_path / "m.gguf", layers=LAYERS, context=CONTEXT)
-    model.write_bytes(model.read_bytes().replace(b"blk.0.ffn_up", b"blk.0.ffn_xx"))
-    with RunnerProcess(env=require_llamacpp_env()) as runner:
-        runner.send(Assign(instance=make_instance("llamacpp", layers=LAYERS), runner_id="i-1-0", threads=1))
-        runner.send(Load(model_path=str(model)))
-        failed = runner.wait_for_status("RunnerFailed")
-    assert (failed.exit_code, "llama.cpp cannot load" in failed.error_message) == (1, True)

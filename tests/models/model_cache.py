@@ -1,6 +1,5 @@
 """Checkpoints, GGUF files and llama.cpp programs, downloaded or built on first use and kept between runs."""
 
-import shutil
 import subprocess
 import tempfile
 from contextlib import contextmanager
@@ -10,6 +9,7 @@ import pytest
 from gguf import GGUFReader
 from huggingface_hub import snapshot_download
 
+from tests.engine.inference.llamacpp_env import find_program
 from tests.models.gguf_writer import write_f16_gguf
 
 REPOS = {
@@ -66,19 +66,10 @@ class ModelCache:
             return {tensor.name: tensor for tensor in GGUFReader(Path(folder, "part-00002-of-00002.gguf")).tensors}
 
     def program(self, name):
-        """Return a llama.cpp program from PATH, or else install it from conda-forge."""
-        if on_path := shutil.which(name):
-            return Path(on_path)
-        prefix = self.root / "llama.cpp"
-        installed = prefix / "bin" / name
-        if not installed.exists():
-            if not shutil.which("micromamba"):
-                pytest.exit(f"{name} is not on PATH: install llama.cpp or micromamba", returncode=1)
-            _run(
-                "micromamba", "create", "--yes", "--root-prefix", self.root / "micromamba", "--prefix", prefix,
-                "--override-channels", "--channel", "conda-forge", "llama.cpp",
-            )  # fmt: skip
-        return installed
+        """Return a llama.cpp program that `make llama-server` installed, or else the one on PATH."""
+        if not (program := find_program(name)):
+            pytest.exit(f"{name} is not on PATH: install llama.cpp, or micromamba for make llama-server", returncode=1)
+        return program
 
     @contextmanager
     def _staging(self):

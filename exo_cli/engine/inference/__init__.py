@@ -43,7 +43,7 @@ class EngineError(Exception):
 
 
 class GroupLostError(EngineError):
-    """A rank was lost, which fails all running and queued tasks."""
+    """A rank or an engine's server process was lost, which fails all running and queued tasks."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, "group_lost")
@@ -97,6 +97,7 @@ class EngineResources:
         draft_path: For `load` on rank 0: the files of the draft model.
         adapter_path: For `load`: the files of the LoRA adapter.
         is_interrupted: Whether the runner was told to stop or to leave its group, which ends a wait for other ranks.
+        on_failure: Fails the runner, even while it is idle. Any thread may call it.
     """
 
     ring_key: Secret | None = None
@@ -104,6 +105,7 @@ class EngineResources:
     draft_path: Path | None = None
     adapter_path: Path | None = None
     is_interrupted: Cancelled = lambda: False
+    on_failure: Callable[[Exception], None] = lambda _: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,6 +220,15 @@ class ElasticCache(Protocol):
 
     def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
         """Set how much more each rank may use, and free any excess. Called on every rank, between other calls."""
+
+
+@runtime_checkable
+class ParentEngine(Protocol):
+    """An engine that may hold its model in a child process."""
+
+    @property
+    def child_pid(self) -> int | None:
+        """The process whose memory also counts as the runner's."""
 
 
 @runtime_checkable

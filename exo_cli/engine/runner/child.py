@@ -43,6 +43,7 @@ from exo_cli.engine.inference import (
     EngineConfig,
     GroupLostError,
     OperationCancelledError,
+    ParentEngine,
     ReconnectableEngine,
     RunnerOptions,
     create_engine,
@@ -62,6 +63,7 @@ from exo_cli.engine.runner.protocol import (
     Warmup,
 )
 from exo_cli.engine.runner.worker import (
+    EngineFailure,
     Inbox,
     InboxEntry,
     MalformedCommand,
@@ -153,6 +155,8 @@ class RunnerLoop:
                 raise RunnerCommandError(f"malformed command: {error}")
             case _ if self._inbox.is_stopping():
                 return
+            case EngineFailure(error):
+                raise error
             case Assign():
                 self._assign_shard(entry)
             case Connect(ring=ring, key=key):
@@ -193,6 +197,7 @@ class RunnerLoop:
         self._inbox.may_reject, self._reports_prefill = shard.rank == 0, command.reports_prefill
         self._setting = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
         self._setting.resources.is_interrupted = self._inbox.is_stopping
+        self._setting.resources.on_failure = self._inbox.fail
         self._assigned_engine = create_engine(self._setting)
 
     def _disconnect(self) -> None:
@@ -270,12 +275,13 @@ class RunnerLoop:
         self._writer.send(StatusReport(status=status))
 
     def _report_memory(self) -> None:
-        worker = self._worker
+        worker, engine = self._worker, self._engine
+        child_pid = engine.child_pid if isinstance(engine, ParentEngine) else None
         self._writer.send(
             Memory(
-                resident_bytes=oneshot.resident_bytes(),
+                resident_bytes=oneshot.resident_bytes() + (oneshot.resident_bytes(child_pid) if child_pid else 0),
                 model_bytes=self._model_bytes,
-                cache_bytes=self._engine.cache_bytes,
+                cache_bytes=engine.cache_bytes,
                 prompt_tokens=worker.prompt_tokens if worker else 0,
                 cached_tokens=worker.cached_tokens if worker else 0,
                 note=self._note,

@@ -179,11 +179,14 @@ def print_redacted_traceback(error: BaseException) -> None:
         cause = cause.__cause__
 
 
-def resident_bytes() -> int:
-    """Return the resident set size of this process."""
+def resident_bytes(pid: int | None = None) -> int:
+    """Return the resident set size of a process, by default this one, or 0 if it has exited."""
     try:
-        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        return int(Path(f"/proc/{pid or 'self'}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:
         import psutil  # Imported lazily to save 15 ms of startup where /proc exists.
 
-        return int(psutil.Process().memory_info().rss)
+        try:
+            return int(psutil.Process(pid).memory_info().rss)
+        except psutil.NoSuchProcess:
+            return 0

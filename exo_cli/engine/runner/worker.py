@@ -63,7 +63,14 @@ class MalformedCommand:
     error: str
 
 
-InboxEntry = RunnerCommand | SkippedTask | MalformedCommand
+@dataclass(frozen=True, slots=True)
+class EngineFailure:
+    """A fatal error that an engine noticed between calls."""
+
+    error: Exception
+
+
+InboxEntry = RunnerCommand | SkippedTask | MalformedCommand | EngineFailure
 
 
 class Inbox:
@@ -116,6 +123,10 @@ class Inbox:
     def is_cancelled(self, task_id: str) -> bool:
         """Return whether a task was cancelled or the runner is stopping."""
         return self.is_stopping() or self._cancel_flags.get(task_id, False)
+
+    def fail(self, error: Exception) -> None:
+        """Queue a fatal error, from any thread."""
+        self._entries.put(EngineFailure(error))
 
     def finish(self, task_id: str) -> None:
         with self._lock:

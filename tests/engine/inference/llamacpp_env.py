@@ -1,16 +1,50 @@
-"""Locate the llama.cpp bindings, which `make llamacpp` installs outside site-packages."""
+"""Locate the llama.cpp bindings and programs, which `make llamacpp llama-server` installs outside site-packages."""
 
 import os
+import shutil
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
+PROGRAMS_PREFIX = Path(os.environ.get("LLAMACPP_PREFIX") or Path(__file__).parents[3] / "build" / "llama.cpp")
+
+
+def _skip(target):
+    (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"not run: needs make {target}")
 
 
 def require_llamacpp_env():
-    """Return environment variables that make the bindings importable, or skip the test if they are missing."""
+    """Return environment variables that select the bindings, or skip the test if they are missing."""
     if not LLAMACPP_DIR.is_dir() and not find_spec("xllamacpp"):
-        (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)("not run: needs make llamacpp")
-    return {"PYTHONPATH": str(LLAMACPP_DIR)}
+        _skip("llamacpp")
+    return {"PYTHONPATH": str(LLAMACPP_DIR), "EXO_LLAMA_SERVER": "wheel"}
+
+
+def find_program(name):
+    """Return a llama.cpp program from conda-forge's build, or else from PATH, or None."""
+    found = shutil.which(PROGRAMS_PREFIX / "bin" / name) or shutil.which(name)
+    return found and Path(found)
+
+
+def require_llama_server_env():
+    """Return environment variables that select `llama-server` and hide its GPUs, or skip the test if it is missing."""
+    if not (program := find_program("llama-server")):
+        _skip("llama-server")
+    return {"EXO_LLAMA_SERVER": str(program), "GGML_VK_VISIBLE_DEVICES": "", "CUDA_VISIBLE_DEVICES": ""}
+
+
+def require_lavapipe_env():
+    """Like `require_llama_server_env`, with two software Vulkan devices."""
+    if sys.platform != "linux":
+        pytest.skip("not run: lavapipe needs Linux")
+    folders = (PROGRAMS_PREFIX / "share/vulkan/icd.d", Path("/usr/share/vulkan/icd.d"))
+    if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
+        _skip("llama-server")
+    return require_llama_server_env() | {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
+
+
+BACKEND_ENVS = {"llamacpp": require_llamacpp_env, "llama-server": require_llama_server_env}
+"""The environment of each backend of the llamacpp engine."""

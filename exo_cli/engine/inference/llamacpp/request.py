@@ -4,7 +4,6 @@ Chat templates, output parsing and stop strings are handled here, not by the ser
 to the reported usage, which excludes the EOS token.
 """
 
-import hashlib
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,8 +28,20 @@ from exo_cli.engine.inference import (
     TextDelta,
     check_tokens,
 )
+from exo_cli.engine.inference.llamacpp.backend import (
+    Chunk,
+    ChunkCallback,
+    CompletionHandler,
+    Payload,
+    as_single_prompt,
+    derive_seed,
+    max_prompt_tokens,
+    parse_token_id,
+)
+from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, ZERO_WIDTH_SPACE, extract_images
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
+from exo_cli.engine.inference.text.control_tokens import BREAK
 from exo_cli.engine.inference.text.json_schema import build_response_schema
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
@@ -39,10 +50,6 @@ from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import Grammar, create_byte_grammar, to_llamacpp_grammar
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
 
-Chunk = Mapping[str, Any]
-ChunkCallback = Callable[[Chunk], bool]
-"""Receives a chunk and returns True to stop the stream."""
-CompletionHandler = Callable[[dict[str, Any], ChunkCallback], object]
 PENALTIES = ("presence_penalty", "frequency_penalty")
 """A payload with these keys (always both or neither) must run through `StepwiseCompletion`."""
 
@@ -83,14 +90,13 @@ class StepwiseCompletion:
         biases = dict(self._request["logit_bias"])
         for token, count in self._token_counts.items():
             biases[token] = biases.get(token, 0.0) - presence - frequency * count
-        digest = hashlib.sha256(f"{self._request['seed']} {self._num_generated}".encode()).digest()
         return {
             **{name: value for name, value in self._request.items() if name not in PENALTIES},
-            "prompt": _as_single_prompt([*self._request["prompt"], *self._output]),
+            "prompt": as_single_prompt([*self._request["prompt"], *self._output]),
             "logit_bias": list(biases.items()),
             "n_probs": self._request.get("n_probs", 1),
             "n_predict": tokens,
-            "seed": int.from_bytes(digest[:4]) >> 1,
+            "seed": derive_seed(self._request["seed"], self._num_generated),
         }
 
     def _forward_chunk(self, chunk: Chunk) -> bool:
@@ -108,7 +114,7 @@ class StepwiseCompletion:
                 return False
             if choice["finish_reason"] is None:
                 n_tokens = num_generated - self._num_generated
-                self._record_token(GeneratedToken(_parse_token_id(chunk), None, choice["text"], n_tokens))
+                self._record_token(GeneratedToken(parse_token_id(chunk), None, choice["text"], n_tokens))
             chunk = {**chunk, "timings": {"predicted_n": num_generated}}
         return self._on_chunk(chunk)
 
@@ -140,19 +146,23 @@ class Request:
         cancelled: Cancelled,
         context_tokens: int,
         tokenizer_metadata: TokenizerMetadata,
+        *,
+        has_projector: bool = False,
     ) -> None:
         """Render the prompt. Raises EngineError if the request is invalid."""
         self._start_time = time.perf_counter()
         self._params, self._cancelled, self._context_tokens = params, cancelled, context_tokens
+        self.counts_only = bool(params.count_only)
         sampling = params.sampling.with_defaults(tokenizer_metadata.default_sampling).with_defaults(DEFAULT_SAMPLING)
         self._sampling = _clamp_sampling(sampling, context_tokens, tokenizer_metadata.vocab_size)
         self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
+        params, self._images = extract_images(params, has_projector=has_projector)
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
         self._prompt: list[int | str] = (
-            tokenizer_metadata.split_prompt(prompt.content, raw=bool(params.raw))
+            tokenizer_metadata.split_prompt(_prepare_text(prompt.content, len(self._images)), raw=bool(params.raw))
             if isinstance(prompt.content, str)
             else list(prompt.content)
         )
@@ -169,7 +179,7 @@ class Request:
         self._constraint, self._special_token_ids = self._parser.constraint, tokenizer_metadata.special_token_ids
         self._output_texts: list[str] = []
         self._resumed_tokens = 0
-        self._first_byte_token = tokenizer_metadata.first_byte_token
+        self._spell_continuation = tokenizer_metadata.spell_continuation
         self.segment: list[GeneratedToken] = []
         self._segment_prompt: list[int | str] = []
         self._unreported: list[GeneratedToken] = []
@@ -179,8 +189,8 @@ class Request:
         self._draft_counts: list[tuple[int, int]] = []  # Drafted and accepted tokens of each completion.
         self._finish_reason: FinishReason | None = None
         self.failure: Exception | None = None
-        # Upper bound until the server reports a count: one token per byte, plus BOS and a leading space.
-        self._reserve_tokens(2 + sum(len(part.encode()) if isinstance(part, str) else 1 for part in self._prompt))
+        # Upper bound until the server reports a count.
+        self._reserve_tokens(context_tokens if self._images else max_prompt_tokens(self._prompt))
 
     @property
     def is_finished(self) -> bool:
@@ -235,30 +245,27 @@ class Request:
         return [part for token in self.segment for part in self._to_prompt_parts(token)]
 
     def _to_prompt_parts(self, token: GeneratedToken) -> Sequence[int | str]:
-        if token.n_tokens == 1:
-            return [token.token_id]
-        if self._first_byte_token is None:
-            return [token.text]
-        # SentencePiece would put a space before the text.
-        return [self._first_byte_token + byte for byte in token.text.encode()]
+        return [token.token_id] if token.n_tokens == 1 else self._spell_continuation(token.text)
+
+    def count_prompt(self, count_tokens: Callable[[Payload], int]) -> None:
+        """Finish the request with only its prompt's length."""
+        self._usage = Usage(prompt_tokens=count_tokens({"prompt": self._prompt, "images": self._images}))
+        self._finish_reason = "stop"
 
     @convert_panics()
-    def build_payload(self) -> dict[str, object]:
+    def build_payload(self) -> Payload:
         """Build the next completion request for the server or `StepwiseCompletion`.
 
         Raises:
             EngineError: The schema is invalid. The server would silently ignore it.
         """
-        if self._params.count_only:
-            # The bindings expose no tokenizer, but the server rejects an oversized prompt with its exact length.
-            return {"prompt": [*self._prompt, *[0] * self._context_tokens], "n_predict": 1, "stream": True}
         self._update_segment()
         self._draft_counts.append((0, 0))
         sampling, self._pending_delta = self._sampling, None
         is_stepwise = self._constraint is None and _has_occurrence_penalty(sampling)
         prompt = self._segment_prompt + ([] if is_stepwise else self._continue_segment())
-        payload: dict[str, object] = {
-            "prompt": _as_single_prompt(prompt),
+        payload: Payload = {
+            "prompt": as_single_prompt(prompt),
             "logit_bias": self._params.logit_bias,
             "repeat_penalty": sampling.repetition_penalty,
             "repeat_last_n": sampling.repetition_context,
@@ -273,6 +280,8 @@ class Request:
             "return_progress": True,
             "timings_per_token": True,
         }
+        if self._images:
+            payload["images"] = self._images
         if self._params.benchmark:
             payload |= {"ignore_eos": True, "cache_prompt": False}
         if self._params.top_logprobs is not None:
@@ -293,11 +302,7 @@ class Request:
             if self._usage.tokens and "n_prompt_tokens" in error:  # The output so far fills the context.
                 self._finish_reason = "length"
                 return ()
-            if not (self._params.count_only and "n_prompt_tokens" in error):
-                raise self._convert_error(error)
-            self._usage = Usage(prompt_tokens=int(error["n_prompt_tokens"]) - self._context_tokens)
-            self._finish_reason = "stop"
-            return ()
+            raise self._convert_error(error)
         if self._cancelled():
             self._finish_reason = "cancelled"
             return ()
@@ -316,7 +321,7 @@ class Request:
         num_generated = self._resumed_tokens + int(timings.get("predicted_n", 0))
         if not chunk.get("choices"):
             return ()
-        [choice], token_id = chunk["choices"], _parse_token_id(chunk)
+        [choice], token_id = chunk["choices"], parse_token_id(chunk)
         if not self._expected:
             return list(self._process_choice(choice, num_generated, token_id))
         expected = self._expected.popleft()
@@ -417,10 +422,13 @@ class Request:
         return EngineError(f"llama.cpp: {error.get('message')}", code)
 
 
-def _as_single_prompt(parts: list[int | str]) -> list[int | str]:
-    """Join a list without token IDs, which the server would take for a batch of prompts."""
-    texts = [part for part in parts if isinstance(part, str)]
-    return ["".join(texts)] if len(texts) == len(parts) else parts
+def _prepare_text(text: str, n_images: int) -> str:
+    """A prompt with images can hold no token IDs, so an invisible character breaks up quoted control tokens."""
+    if not n_images:
+        return text
+    if len(set(IMAGE_MARKER.findall(text))) < n_images:
+        raise EngineError("the chat template dropped an image", "bad_request")
+    return text.replace(BREAK, ZERO_WIDTH_SPACE)
 
 
 def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) -> Sampling:
@@ -448,13 +456,6 @@ def _validate_params(params: ChatParams, vocab_size: int) -> None:
         # Penalties need stepwise requests, and a grammar cannot resume mid-output.
         reason = "the llamacpp engine cannot combine presence or frequency penalties with a JSON schema"
         raise EngineError(f"{reason}: remove one, or place the model with --engine mlx", "unsupported")
-
-
-def _parse_token_id(chunk: Chunk) -> int:
-    """Return the ID of a chunk's last token, or -1 if it has none or the payload did not ask for it."""
-    if entries := (chunk["choices"][0].get("logprobs") or {}).get("content"):
-        return int(entries[-1]["id"])
-    return int((chunk.get("__verbose", {}).get("tokens") or [-1])[-1])
 
 
 def _parse_logprobs(choice: Chunk, top: int | None) -> tuple[SampledTokenLogprob, ...]:

@@ -50,6 +50,7 @@ class TokenizerMetadata:
             tokens[ids_by_name[name]]: ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name
         }
         self.vocab_size = len(tokens)
+        self.eos_token_ids = {ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name}
         self.default_sampling = parse_gguf_sampling(metadata)
         self.max_token_characters = max(map(len, tokens), default=0)
         # Longest first, because one token may be a prefix of another.
@@ -103,6 +104,13 @@ class TokenizerMetadata:
                 head, rest = piece[:length], piece[length:]
             parts += [*self._spell(head), rest]
         return parts
+
+    def spell_continuation(self, text: str) -> list[int | str]:
+        """Return the prompt parts that append generated text whose tokens are unknown."""
+        if self.first_byte_token is None:
+            return [text]
+        # SentencePiece would put a space before the text.
+        return [self.first_byte_token + byte for byte in text.encode()]
 
     def _spell(self, text: str) -> Iterator[int]:
         """Yield a token for each character, or else for each of its bytes."""

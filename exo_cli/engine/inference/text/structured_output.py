@@ -7,7 +7,7 @@ Unsupported keywords and unsatisfiable schemas are rejected.
 import json
 import re
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, cached_property, lru_cache, partial
@@ -199,6 +199,7 @@ _NEG_INF = -float("inf")
 _GRAMMAR_CACHE_SIZE = 48
 """Three grammars (answer, tool name, arguments) for each request that the engine runs concurrently."""
 _VALIDATION_CACHE_SIZE = 512
+_LARK_HEADER = "%llguidance {}"
 # These override a schema's own "x-guidance" options.
 _COMPILE_OPTIONS: "JsonCompileOptions" = {
     "whitespace_flexible": True,
@@ -331,6 +332,71 @@ class GrammarCompiler:
         return matcher
 
 
+class TokenChecker:
+    """Checks tokens that were sampled elsewhere against a grammar. Methods raise EngineError if the matcher fails."""
+
+    def __init__(self, matcher: "LLMatcher", tokenizer: "LLTokenizer") -> None:
+        self._matcher, self._tokenizer = matcher, tokenizer
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether no token may follow."""
+        return self._matcher.is_stopped()
+
+    @property
+    def is_accepting(self) -> bool:
+        """Whether the output may end here."""
+        return self._matcher.is_accepting()
+
+    def accept_token(self, token: int) -> bool:
+        """Consume a token if it is allowed, and return whether it was."""
+        return self._accept([token])
+
+    def accept_text(self, text: str) -> bool:
+        """Consume text if all of it is allowed, and return whether it was."""
+        tokens = self._tokenizer.greedy_tokenize(text)
+        return self._tokenizer.decode_str(tokens) == text and self._accept(tokens)
+
+    def compute_mask(self) -> bytearray:
+        """Return one byte per token, which is 0 if it is disallowed. No token stands for the end of the output."""
+        if not (mask := _compute_token_mask(self._matcher)):
+            raise EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(self._matcher)}")
+        return bytearray(mask[: self._tokenizer.eos_token])
+
+    @convert_panics()
+    def _accept(self, tokens: list[int]) -> bool:
+        is_empty = not self._tokenizer.decode_bytes(tokens)
+        is_valid = not is_empty and self._matcher.validate_tokens(tokens) == len(tokens)
+        if (is_valid and not self._matcher.consume_tokens(tokens)) or self._matcher.is_error():
+            raise EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(self._matcher)}")
+        return is_valid
+
+
+class TokenCheckerFactory:
+    """Compiles the result of `to_llamacpp_grammar` for a vocabulary of which only the token bytes are known."""
+
+    def __init__(self, pieces: Sequence[bytes], special_ids: Collection[int]) -> None:
+        from llguidance import LLTokenizer, TokenizerWrapper
+
+        tokens = [*pieces, _SPECIAL_TOKEN_PREFIX + b"<end of output>"]
+        for token in special_ids:
+            tokens[token] = _SPECIAL_TOKEN_PREFIX + tokens[token]
+        vocabulary = ByteLevelVocabulary(tokens, [*sorted(special_ids), len(pieces)], len(pieces), lambda _: [])
+        self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary), slices=[])
+
+    @convert_panics()
+    def create(self, grammar: str) -> TokenChecker:
+        """Raise EngineError if the grammar is rejected."""
+        from llguidance import LLMatcher, LLParserLimits
+
+        # Forcing would allow only the canonical tokens of fixed text, which takes the model's tokenizer.
+        grammar = grammar.replace(_LARK_HEADER, '%llguidance {"no_forcing": true}', 1)
+        matcher = LLMatcher(self._tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False))
+        if matcher.is_error():
+            raise _schema_error(_format_matcher_error(matcher))
+        return TokenChecker(matcher, self._tokenizer)
+
+
 def create_byte_grammar(constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
     """Create a grammar over bytes, to track output sampled elsewhere. Raises EngineError if the schema is rejected."""
     return _get_byte_compiler().create_grammar(constraint, output_tokens)
@@ -396,7 +462,7 @@ def _to_lark(choice: Choice, special_token_ids: Mapping[str, int], options: Mapp
     if choice.before or choice.after:
         before, after = (f"/{pattern}/?" if pattern else "" for pattern in (choice.before, choice.after))
         rules = f"{before} choice {after}\nchoice: {rules}"
-    return f"%llguidance {{}}\nstart: {rules}"
+    return f"{_LARK_HEADER}\nstart: {rules}"
 
 
 def _to_lark_literal(literal: str, special_token_ids: Mapping[str, int]) -> str:

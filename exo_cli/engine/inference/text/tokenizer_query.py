@@ -1,26 +1,49 @@
 """Answer a request for a prompt's text or tokens, without running the model."""
 
 import json
+from collections.abc import Callable
+from typing import Protocol
 
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta, check_tokens
 from exo_cli.engine.inference.text.control_tokens import BREAK
 from exo_cli.engine.inference.text.prompt import ModelFormats, prepare_prompt
-from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
+from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, TextEncoder
 
 MAX_QUERY_CHARACTERS = 1 << 20
 """Tokenizing this much stalls other requests for about a second."""
 _DELTA_CHARACTERS = 1 << 15
 
 
+class QueryTokenizer(Protocol):
+    """The part of a tokenizer that answers queries."""
+
+    @property
+    def vocab_size(self) -> int | None:
+        """The bound of token IDs, if known."""
+
+    @property
+    def encode(self) -> TextEncoder:
+        """Tokenizes a prompt."""
+
+    @property
+    def decode(self) -> Callable[[list[int]], str]:
+        """Detokenizes a text."""
+
+    def decode_token(self, token: int) -> str:
+        """Decode a token as it appears mid-text."""
+
+
 def answer_tokenizer_query(
-    params: ChatParams, formats: ModelFormats, context_tokens: int
+    params: ChatParams, formats: ModelFormats, context_tokens: int, tokenizer: QueryTokenizer | None = None
 ) -> list[TextDelta | GenerationResult]:
     """Return the outputs that answer `params.tokenizer_query`: a JSON object as text, then the result.
 
+    Without a `tokenizer`, `formats` must be a `ModelTokenizer`.
+
     Raises:
-        EngineError: The request is invalid, or needs tokens and `formats` is not a `ModelTokenizer`.
+        EngineError: The request is invalid.
     """
     assert params.tokenizer_query is not None
     form, content = params.tokenizer_query.form, prepare_prompt("", params, formats)[0].content
@@ -31,16 +54,17 @@ def answer_tokenizer_query(
     answer: dict[str, object] = {"context_tokens": context_tokens}
     if isinstance(content, str) and form == "text":
         answer["text"] = content.replace(BREAK, "")
-    elif not isinstance(formats, ModelTokenizer):
-        raise EngineError("this engine does not expose its tokenizer", "unsupported")
     else:
+        if tokenizer is None:
+            assert isinstance(formats, ModelTokenizer)
+            tokenizer = formats
         if isinstance(content, str):
-            tokens = formats.encode(content, add_special_tokens=params.tokenizer_query.add_special_tokens)
+            tokens = tokenizer.encode(content, add_special_tokens=params.tokenizer_query.add_special_tokens)
         else:
-            check_tokens("the prompt", tokens := list(content), formats.vocab_size or 1 << 31)
-        answer |= {"text": formats.decode(tokens)} if form == "text" else {"tokens": tokens}
+            check_tokens("the prompt", tokens := list(content), tokenizer.vocab_size or 1 << 31)
+        answer |= {"text": tokenizer.decode(tokens)} if form == "text" else {"tokens": tokens}
         if form == "pieces":
-            pieces = {token: formats.decode_token(token) for token in set(tokens)}
+            pieces = {token: tokenizer.decode_token(token) for token in set(tokens)}
             answer["pieces"] = [pieces[token] for token in tokens]
     text = json.dumps(answer)
     deltas = [TextDelta(text[start : start + _DELTA_CHARACTERS], 0) for start in range(0, len(text), _DELTA_CHARACTERS)]

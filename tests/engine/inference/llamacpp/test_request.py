@@ -8,8 +8,9 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
-from exo_cli.engine.inference.llamacpp.engine import MAX_CONCURRENT_REQUESTS, LlamaCppEngine
+from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
 from exo_cli.engine.inference.llamacpp.request import Request, StepwiseCompletion
+from exo_cli.engine.inference.llamacpp.settings import MAX_CONCURRENT_REQUESTS
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from tests.engine.core.test_gguf import ARRAY, STRING, UINT32, make_gguf, make_metadata, pack_string_array
 from tests.engine.inference.tiny_models import TOOL_RESPONSE_TOKENS, write_gguf_model

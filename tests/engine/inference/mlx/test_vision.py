@@ -14,11 +14,11 @@ from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, PartialResponse
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta, mlx_vlm_imports
+from exo_cli.engine.inference.image_decoding import decode_image
 from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter
 from exo_cli.engine.inference.mlx.vision import encoder
-from exo_cli.engine.inference.mlx.vision.decoding import decode_image
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.image_markers import format_marker
 from exo_cli.engine.runner.protocol import Step

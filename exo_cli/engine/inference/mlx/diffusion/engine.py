@@ -29,10 +29,10 @@ from exo_cli.engine.inference import (
     Progress,
     TextDelta,
 )
+from exo_cli.engine.inference.image_decoding import decode_image
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.diffusion.inputs import as_file, resolve_size
 from exo_cli.engine.inference.mlx.diffusion.pipeline import DiffusionPipeline
-from exo_cli.engine.inference.mlx.vision.decoding import decode_image
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.system.random_ids import random_seed
 

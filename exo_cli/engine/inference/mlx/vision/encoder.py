@@ -117,7 +117,7 @@ class VisionEncoder:
         return features
 
     def _run_processor(self, data: str) -> dict[str, Any]:
-        from exo_cli.engine.inference.mlx.vision.decoding import decode_image
+        from exo_cli.engine.inference.image_decoding import decode_image
 
         model, processor = self._library
         max_pixels = MAX_PATCHES * model.config.vision_config.patch_size**2

@@ -1,0 +1,123 @@
+"""What the engine needs from a llama.cpp server, and the part that both kinds serve over their socket."""
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from exo_cli.engine.inference import Cancelled, EngineError
+from exo_cli.engine.inference.llamacpp.client import ServerClient
+from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text
+from exo_cli.engine.inference.llamacpp.settings import ServerSettings
+from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
+from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
+
+Chunk = Mapping[str, Any]
+"""An event of llama.cpp's `/v1/completions`."""
+ChunkCallback = Callable[[Chunk], bool]
+"""Receives a chunk and returns True to stop the stream."""
+Payload = dict[str, Any]
+"""A request to llama.cpp. Its `prompt` is a list of texts and token IDs, with markers for any `images`."""
+CompletionHandler = Callable[[Payload, ChunkCallback], object]
+_MAX_COUNTED_IMAGES = 4096
+
+
+class Backend(ABC):
+    """A llama.cpp server for one model. After `start`, any thread may call its methods."""
+
+    def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
+        self.settings, self.metadata = settings, metadata
+        self._folder = SocketFolder()
+        self.client = ServerClient(self._folder.socket_path)
+        self._image_tokens: dict[bytes, int] = {}
+
+    @property
+    def pid(self) -> int | None:
+        """The server's process, unless it is this one."""
+        return None
+
+    @abstractmethod
+    def start(self, cancelled: Cancelled) -> None:
+        """Load the model. Raises EngineError with the cause, or OperationCancelledError."""
+
+    @abstractmethod
+    def complete(self, payload: Payload, on_chunk: ChunkCallback) -> None:
+        """Stream a completion, which is limited to the context length. `grammar` is in llguidance's Lark syntax."""
+
+    def explain(self, error: ConnectionError) -> EngineError:
+        """Return the error to report for a broken connection."""
+        return EngineError(f"llama.cpp: {error}")
+
+    def close(self) -> None:
+        """Stop the server and delete its socket. Idempotent."""
+        self._folder.close()
+
+    def count_tokens(self, payload: Payload) -> int:
+        """Return the length of a payload's prompt. Raises EngineError if it has an image that llama.cpp rejects."""
+        if not (images := payload.get("images")):
+            return len(self.client.tokenize(payload["prompt"], add_special_tokens=True))
+        pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
+        n_text_tokens = len(self.client.tokenize(pieces[::2], add_special_tokens=True))
+        return n_text_tokens + sum(self._count_image_tokens(images[int(index)]) for index in pieces[1::2])
+
+    def to_request(self, payload: Payload) -> Payload:
+        """Put any images into the prompt, which can then hold only text."""
+        request = dict(payload)
+        if images := request.pop("images", None):
+            pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
+            request["prompt"] = self._multimodal_prompt(pieces[::2], [images[int(index)] for index in pieces[1::2]])
+        return request
+
+    def _multimodal_prompt(self, texts: Sequence[str], images: Sequence[str]) -> dict[str, object]:
+        marker = self.client.call("/props").get("media_marker", "<__media__>")
+        text = marker.join(defuse_text(text, marker) for text in texts)
+        return {"prompt_string": text, "multimodal_data": images}
+
+    def _join_prompt(self, parts: Sequence[int | str]) -> str:
+        """Spell out a prompt's tokens, except for a BOS that the server adds to every text."""
+        if self.client.tokenize("", add_special_tokens=True)[:1] == [parts[0]]:
+            parts = parts[1:]
+        pieces = iter(self.client.token_bytes([part for part in parts if isinstance(part, int)]))
+        return b"".join(part.encode() if isinstance(part, str) else next(pieces) for part in parts).decode(
+            errors="replace"
+        )
+
+    def _count_image_tokens(self, image: str) -> int:
+        """The tokenizer takes no images, but the server rejects an oversized prompt with its exact length."""
+        key = hashlib.sha256(image.encode()).digest()
+        if (count := self._image_tokens.get(key)) is not None:
+            return count
+        n_padding = self.client.call("/props")["default_generation_settings"]["n_ctx"]
+        padding = self.metadata.special_tokens[-1] * n_padding
+        prompt = self._multimodal_prompt(("", padding), [image])
+        error = self.client.call("/completion", {"prompt": prompt, "n_predict": 1}).get("error", {})
+        if "n_prompt_tokens" not in error:
+            raise EngineError(f"llama.cpp cannot read the image: {error.get('message')}", "bad_request")
+        count = int(error["n_prompt_tokens"]) - n_padding - len(self.client.tokenize("", add_special_tokens=True))
+        if len(self._image_tokens) >= _MAX_COUNTED_IMAGES:
+            self._image_tokens.clear()
+        self._image_tokens[key] = count
+        return count
+
+
+def derive_seed(seed: int, step: int) -> int:
+    """Return the seed for one of several requests that make up a completion."""
+    return int.from_bytes(hashlib.sha256(f"{seed} {step}".encode()).digest()[:4]) >> 1
+
+
+def as_single_prompt(parts: list[int | str]) -> list[int | str]:
+    """Join a list without token IDs, which the server would take for a batch of prompts."""
+    texts = [part for part in parts if isinstance(part, str)]
+    return ["".join(texts)] if len(texts) == len(parts) else parts
+
+
+def max_prompt_tokens(parts: Sequence[int | str]) -> int:
+    """Bound a prompt's length without a tokenizer: a token per byte, a space before each text, BOS and EOS."""
+    return 2 + sum(1 + len(part.encode()) if isinstance(part, str) else 1 for part in parts)
+
+
+def parse_token_id(chunk: Chunk) -> int:
+    """Return the ID of a chunk's last token, or -1 if it has none or the payload did not ask for it."""
+    if entries := (chunk["choices"][0].get("logprobs") or {}).get("content"):
+        return int(entries[-1]["id"])
+    return int((chunk.get("__verbose", {}).get("tokens") or [-1])[-1])

@@ -1,0 +1,86 @@
+"""An HTTP client for a llama.cpp server on a Unix socket."""
+
+import http.client
+import json
+import socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from exo_cli.engine.inference import EngineError
+
+_DRAIN_BYTES = 1 << 15
+_HEADERS = {"Content-Type": "application/json", "Connection": "close"}
+
+
+class ServerClient:
+    """Sends each request on its own connection, since only closing one cancels its request. Thread-safe.
+
+    Methods raise ConnectionError if the server is unreachable or its response is incomplete.
+    """
+
+    def __init__(self, socket_path: Path) -> None:
+        self._socket_path = socket_path
+
+    def call(self, route: str, body: Mapping[str, object] | None = None) -> dict[str, Any]:
+        """POST `body`, or else GET, and return the response, which may be an `error`."""
+        with self._request(route, body) as (response, _):
+            return _parse_object(response.read())
+
+    def stream(self, route: str, body: Mapping[str, object], on_event: Callable[[dict[str, Any]], bool]) -> None:
+        """Pass each event to `on_event` until that returns True, which it must do for the last.
+
+        On return the server has cancelled the request, so that the next one can have its slot and KV cache.
+        """
+        with self._request(route, body) as (response, connection):
+            if response.status != http.client.OK:
+                on_event(_parse_object(response.read()))
+                return
+            for line in response:
+                if line.startswith(b"data: ") and on_event(_parse_object(line[6:])):
+                    with suppress(OSError, http.client.HTTPException):
+                        connection.shutdown(socket.SHUT_WR)
+                        response.read(_DRAIN_BYTES)
+                    return
+            raise ConnectionError("the response is incomplete")
+
+    def tokenize(self, parts: str | Sequence[int | str], *, add_special_tokens: bool = False) -> list[int]:
+        """Tokenize texts and token IDs as the server does a prompt. It adds special tokens only to a leading text."""
+        tokens: list[int] = self._call_tokenizer({"content": parts, "add_special": add_special_tokens})
+        return tokens
+
+    def token_bytes(self, tokens: Sequence[int]) -> list[bytes]:
+        """Return what each token adds to a text, which may be part of a character."""
+        entries = self._call_tokenizer({"content": list(tokens), "with_pieces": True}) if tokens else []
+        return [piece.encode() if isinstance(piece := entry["piece"], str) else bytes(piece) for entry in entries]
+
+    def _call_tokenizer(self, body: Mapping[str, object]) -> Any:
+        if "error" in (response := self.call("/tokenize", body)):
+            raise EngineError(f"llama.cpp: {response['error'].get('message')}", "bad_request")
+        return response["tokens"]
+
+    @contextmanager
+    def _request(
+        self, route: str, body: Mapping[str, object] | None
+    ) -> Iterator[tuple[http.client.HTTPResponse, socket.socket]]:
+        data = None if body is None else json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
+        try:
+            with (
+                socket.socket(socket.AF_UNIX) as connection,
+                closing(http.client.HTTPConnection("localhost")) as client,
+            ):
+                connection.connect(str(self._socket_path))
+                client.sock = connection.dup()  # The client closes its socket when the response starts.
+                client.request("GET" if data is None else "POST", route, data, _HEADERS)
+                with client.getresponse() as response:
+                    yield response, connection
+        except (OSError, http.client.HTTPException) as error:
+            raise ConnectionError(f"{route}: {error}") from error
+
+
+def _parse_object(data: bytes) -> dict[str, Any]:
+    with suppress(ValueError):
+        if isinstance(value := json.loads(data.decode(errors="replace")), dict):
+            return value
+    raise ConnectionError("the response is not a JSON object")

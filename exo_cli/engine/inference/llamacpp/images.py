@@ -1,0 +1,53 @@
+"""Carry a request's images through the chat template as text markers, which llama.cpp expands."""
+
+import base64
+import io
+import re
+import secrets
+
+from exo_cli.engine.core.image_input import describe_omission, replace_images
+from exo_cli.engine.core.images import InputImage
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.inference import EngineError
+
+_PREFIX = f"exomedia{secrets.token_hex(8)}"
+IMAGE_MARKER = re.compile(rf"{_PREFIX}(\d+)x")
+"""Unlike those of `text.image_markers`, these never become the template's placeholders: llama.cpp adds its own."""
+ZERO_WIDTH_SPACE = "\u200b"
+_MAX_PIXELS = 1 << 24
+
+
+def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatParams, list[str]]:
+    """Return the request with markers in place of its images, and those as upright PNG files in base64.
+
+    llama.cpp's own decoders ignore orientation and transparency, lack WebP, and also accept audio and video.
+
+    Raises:
+        EngineError: A required image is invalid, or the model reads only text.
+    """
+    images = list[str]()
+
+    def add(image: InputImage) -> str:
+        try:
+            if not has_projector:
+                raise EngineError("this model reads only text: it has no image projector (mmproj file)", "unsupported")
+            images.append(_to_png(image.data))
+        except EngineError as error:
+            if not image.optional:
+                raise
+            return describe_omission(str(error)) if error.code == "bad_request" else describe_omission()
+        return f"{_PREFIX}{len(images) - 1}x"
+
+    return (replace_images(params, add) if params.images else params), images
+
+
+def defuse_text(text: str, marker: str) -> str:
+    """Keep text that quotes llama.cpp's own `marker` from standing for an image."""
+    return text.replace(marker, marker[0] + ZERO_WIDTH_SPACE + marker[1:])
+
+
+def _to_png(data: str) -> str:
+    from exo_cli.engine.inference.image_decoding import decode_image
+
+    decode_image(data, _MAX_PIXELS).save(file := io.BytesIO(), "PNG", compress_level=1)
+    return base64.b64encode(file.getvalue()).decode()

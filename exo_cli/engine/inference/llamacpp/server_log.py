@@ -1,0 +1,40 @@
+"""Find the cause of a failed load or a crash in llama.cpp's error log."""
+
+import re
+from collections.abc import Sequence
+
+from exo_cli.engine.inference import EngineError
+
+_LOAD_FAILURES = (
+    # The first pattern that any line matches decides. Only `load_failed` is retried.
+    ("load_failed", r"(unable|failed) to allocate|out of memory|OutOf\w+Memory|bad_alloc|invalid device"),
+    ("no_backend", r"invalid argument: -|error while handling argument|error while loading shared|not loaded: "),
+    ("unsupported_model", r"unknown (model architecture|pre-tokenizer|tokenizer|projector)|invalid ggml type"),
+    ("unsupported_model", r"cache type .* does not divide|cache (quantization )?requires|was requested, but this"),
+    ("bad_model", r"missing tensor|tensor '.*' not found|wrong (shape|number of tensors|type|array length)"),
+    ("bad_model", r"key not found|not within the file bounds|mismatch between text model|unable to find tensor"),
+    ("bad_model", r"error loading model (hyperparameters|vocabulary)|invalid magic"),
+    ("load_failed", r"error loading model|GGML_ASSERT|what\(\)"),
+)
+_CRASH = re.compile(r"GGML_ASSERT|\.(c|cc|cpp|cu|cuh|h|m):\d+: |what\(\)|(CUDA|ROCm|HIP) error|Error(DeviceLost|OutOf)")
+_LINE_PREFIX = re.compile(r"^(?:[\d.]+ )?(?:[EWID] )?(?:srv +)?(?:\w+: )*(?:error loading model: )?(?:/\S+/)?")
+_MAX_CAUSE_CHARACTERS = 300
+_REMEDIES = {"unsupported_model": "; a newer llama.cpp may support it"}
+
+
+def load_error(subject: str, lines: Sequence[str], fallback: str) -> EngineError:
+    """Return the error for a failed load. Its code is permanent if the log shows that a retry cannot help."""
+    for code, pattern in (*_LOAD_FAILURES, ("load_failed", r"(?i)error|fail")):
+        if line := next((line for line in lines if re.search(pattern, line)), None):
+            remedy = _REMEDIES.get(code, "") if "unknown" in line else ""
+            return EngineError(f"llama.cpp cannot load {subject}: {_shorten(line)}{remedy}", code)
+    return EngineError(f"llama.cpp cannot load {subject}: {fallback}", "load_failed")
+
+
+def find_crash_cause(lines: Sequence[str]) -> str | None:
+    """Return the failed assertion, exception or GPU error. Other lines may quote a request."""
+    return next((_shorten(line) for line in lines if _CRASH.search(line) and not line.startswith("#")), None)
+
+
+def _shorten(line: str) -> str:
+    return _LINE_PREFIX.sub("", line.strip())[:_MAX_CAUSE_CHARACTERS]

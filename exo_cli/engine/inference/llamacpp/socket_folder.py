@@ -1,0 +1,40 @@
+"""A private folder for a server's Unix socket, and a process group, that both end with this process."""
+
+import os
+import secrets
+import shutil
+import subprocess
+from pathlib import Path
+
+_REAPER_SCRIPT = 'trap "" HUP INT TERM; read -r _; rm -rf -- "$1" || rm -rf -- "$1"; kill -s KILL 0'
+"""The second attempt removes a socket that was bound during the first."""
+
+
+class SocketFolder:
+    """The folder, and a reaper process that deletes it and kills `process_group` once its stdin closes.
+
+    That also happens after SIGKILL, and needs no `PR_SET_PDEATHSIG`, which macOS lacks. The reaper leads the group, so
+    it survives a signal to the runner's group and cannot hit a reused process ID.
+    """
+
+    def __init__(self) -> None:
+        # A socket's path must be short, so ignore TMPDIR. Its suffix tells llama.cpp that it is one.
+        self.path = Path(f"/tmp/exo-llama-{secrets.token_hex(8)}")  # mkdir fails if it exists
+        self.socket_path = self.path / "s.sock"
+        self._reaper = subprocess.Popen(
+            ["/bin/sh", "-c", _REAPER_SCRIPT, "exo-reaper", self.path],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env={"PATH": os.environ.get("PATH", "") + os.pathsep + os.defpath},
+            process_group=0,
+        )
+        self.process_group = self._reaper.pid
+        self.path.mkdir(mode=0o700)
+
+    def close(self) -> None:
+        """Delete the folder and kill the process group. Idempotent."""
+        assert self._reaper.stdin is not None, "started with a pipe"
+        self._reaper.stdin.close()
+        self._reaper.wait()
+        shutil.rmtree(self.path, ignore_errors=True)  # In case the reaper was killed.

@@ -1,0 +1,30 @@
+"""A llama.cpp server's tokenizer, for requests that ask for a prompt's tokens."""
+
+from exo_cli.engine.inference.llamacpp.backend import Backend
+
+
+class ServerTokenizer:
+    """Implements `QueryTokenizer`. A rendered chat prompt gets the same tokens as in a completion."""
+
+    def __init__(self, backend: Backend, *, raw: bool) -> None:
+        self._client, self._metadata, self._raw = backend.client, backend.metadata, raw
+        self.vocab_size: int | None = backend.metadata.vocab_size
+        self._encoded: list[int] = []
+        self._pieces: dict[int, bytes] = {}
+
+    def encode(self, text: str, *, add_special_tokens: bool = False) -> list[int]:
+        parts = self._metadata.split_prompt(text, raw=self._raw)
+        self._encoded = self._client.tokenize(parts, add_special_tokens=add_special_tokens or not self._raw)
+        return self._encoded
+
+    def decode(self, tokens: list[int]) -> str:
+        text = b"".join(self._client.token_bytes(tokens)).decode(errors="replace")
+        return text.removeprefix(" ") if self._metadata.adds_space_prefix else text
+
+    def decode_token(self, token: int) -> str:
+        """Fetch the pieces of all encoded tokens at once, since a round trip for each would stall other requests."""
+        if token not in self._pieces:
+            tokens = list({token, *self._encoded})
+            self._pieces |= zip(tokens, self._client.token_bytes(tokens), strict=True)
+            self._encoded = []
+        return self._pieces[token].decode(errors="replace")

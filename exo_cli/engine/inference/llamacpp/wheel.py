@@ -1,0 +1,139 @@
+"""The backend that needs no set-up: the xllamacpp wheel's server, in this process."""
+
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from exo_cli.engine.inference import Cancelled, EngineError
+from exo_cli.engine.inference.llamacpp import settings as constants
+from exo_cli.engine.inference.llamacpp.backend import Backend, ChunkCallback, Payload
+from exo_cli.engine.inference.llamacpp.server_log import load_error
+from exo_cli.engine.inference.llamacpp.settings import ServerSettings
+from exo_cli.engine.inference.llamacpp.wheel_devices import list_wheel_devices
+from exo_cli.engine.system.installation import install_command
+
+if TYPE_CHECKING:
+    import xllamacpp
+
+_LOG_DELAY_SECONDS = 0.2
+
+
+class WheelBackend(Backend):
+    """Completions go through the bindings, and the tokenizer, which they lack, through the socket."""
+
+    _server: "xllamacpp.Server | None" = None
+
+    def start(self, cancelled: Cancelled) -> None:
+        try:
+            import xllamacpp
+        except ImportError as error:
+            raise EngineError(f"llama.cpp is missing ({error}): {install_command('llamacpp')}", "no_backend") from error
+        params = build_params(self.settings)
+        params.hostnames = [str(self._folder.socket_path)]
+        log = self._folder.path / "load.log"
+        try:
+            with _copy_stderr(log):
+                self._server = xllamacpp.Server(params)
+        except RuntimeError as error:
+            lines = log.read_text(errors="replace").splitlines()
+            raise load_error(self.settings.model_path.name, lines, str(error)) from error
+
+    def complete(self, payload: Payload, on_chunk: ChunkCallback) -> None:
+        assert self._server is not None, "started"
+        try:
+            self._server.handle_completions(self.to_request(payload), on_chunk)
+        except (RuntimeError, ValueError) as error:
+            raise EngineError(f"llama.cpp: {error}") from error
+
+    def close(self) -> None:
+        self._server = None
+        super().close()
+
+
+def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
+    """Return the equivalent of `server_arguments`. Raises EngineError if the wheel cannot follow the plan."""
+    import xllamacpp
+
+    params, plan = xllamacpp.CommonParams(), settings.plan
+    params.model.path = str(settings.model_path)
+    params.cpuparams.n_threads = params.cpuparams_batch.n_threads = settings.threads
+    params.n_parallel, params.kv_unified = plan.n_slots, True
+    params.n_ctx, params.kv_unified_per_slot = plan.cache_tokens, settings.context_tokens
+    params.n_batch, params.n_ubatch = settings.logical_batch_tokens, plan.batch_tokens
+    params.cache_type_k = params.cache_type_v = getattr(xllamacpp.ggml_type, f"GGML_TYPE_{settings.cache_type.upper()}")
+    params.cache_ram_mib, params.n_ctx_checkpoints = settings.prompt_cache_mib, plan.n_checkpoints
+    params.fit_params, params.warmup, params.ui, params.endpoint_slots = False, False, False, False
+    params.verbosity, params.n_threads_http = constants.LOG_LEVEL_ERROR, 1
+    params.special, params.chat_template, params.use_jinja = True, "chatml", False
+    params.no_extra_bufts = bool(plan.mapped_bytes)
+    modes = xllamacpp.llama_load_mode
+    params.load_mode = modes.LLAMA_LOAD_MODE_MMAP if plan.mapped_bytes else modes.LLAMA_LOAD_MODE_AUTO
+    if not settings.maps_file:
+        params.load_mode = modes.LLAMA_LOAD_MODE_NONE
+    if settings.tensor_override:
+        params.tensor_buft_overrides = settings.tensor_override
+    if settings.projector_path:
+        params.mmproj.path, params.mmproj_use_gpu = str(settings.projector_path), settings.gpu_layers != {}
+        if settings.first_device:
+            params.mmproj_device = settings.first_device
+    if settings.gpu_layers is not None:
+        _select_devices(params, settings.gpu_layers)
+    if settings.speculates:
+        _configure_speculation(params, settings)
+    return params
+
+
+def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]) -> None:
+    """The bindings have no device list, so select none or one as the main GPU, and several by their shares."""
+    from xllamacpp import llama_split_mode
+
+    devices = list_wheel_devices() if gpu_layers else []
+    # llama.cpp ignores integrated GPUs if there are others.
+    names = [str(each["name"]) for each in [each for each in devices if not each["is_integrated"]] or devices]
+    if [name for name in names if name in gpu_layers] != list(gpu_layers):
+        reason = f"the xllamacpp wheel cannot use {', '.join(gpu_layers)}: its devices are {', '.join(names) or 'none'}"
+        raise EngineError(f"{reason}; put a llama-server for these GPUs on PATH", "no_backend")
+    params.n_gpu_layers = sum(gpu_layers.values())
+    if len(gpu_layers) > 1:
+        params.tensor_split = [float(gpu_layers.get(name, 0)) for name in names]
+    else:
+        params.split_mode = llama_split_mode.LLAMA_SPLIT_MODE_NONE
+        params.main_gpu = next(map(names.index, gpu_layers), -1)
+
+
+def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSettings) -> None:
+    from xllamacpp import common_speculative_type
+
+    lookup, draft = params.speculative.ngram_simple, params.speculative.draft
+    lookup.size_n, lookup.size_m = constants.LOOKUP_NGRAM_TOKENS, constants.LOOKUP_DRAFT_TOKENS
+    types = [common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
+    if settings.draft_path is not None:
+        draft.mparams.path = str(settings.draft_path)
+        draft.n_max, draft.p_min = constants.MAX_DRAFT_TOKENS, constants.MIN_DRAFT_PROBABILITY
+        draft.cpuparams.n_threads = draft.cpuparams_batch.n_threads = settings.threads
+        draft.n_gpu_layers = 0 if settings.gpu_layers == {} else constants.ALL_LAYERS
+        if len(settings.gpu_layers or ()) > 1:  # Otherwise the main GPU applies to the draft model too.
+            draft.devices = settings.first_device
+        types.append(common_speculative_type.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE)
+    params.speculative.types = types
+
+
+@contextmanager
+def _copy_stderr(file: Path) -> Iterator[None]:
+    """Also write stderr to a file. Unlike a thread, `tee` passes on the last words of a library that aborts."""
+    original = os.dup(2)
+    with subprocess.Popen(["tee", file], stdin=subprocess.PIPE, stdout=original) as tee:
+        assert tee.stdin is not None, "started with a pipe"
+        os.dup2(tee.stdin.fileno(), 2)
+        try:
+            yield
+        except RuntimeError:
+            time.sleep(_LOG_DELAY_SECONDS)  # llama.cpp logs from another thread.
+            raise
+        finally:
+            os.dup2(original, 2)
+            os.close(original)
