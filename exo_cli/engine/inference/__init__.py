@@ -97,6 +97,7 @@ class EngineResources:
         draft_path: For `load` on rank 0: the files of the draft model.
         adapter_path: For `load`: the files of the LoRA adapter.
         is_interrupted: Whether the runner was told to stop or to leave its group, which ends a wait for other ranks.
+        projector_path: For `load`: the image projector of a GGUF model.
         on_failure: Fails the runner, even while it is idle. Any thread may call it.
     """
 
@@ -105,6 +106,7 @@ class EngineResources:
     draft_path: Path | None = None
     adapter_path: Path | None = None
     is_interrupted: Cancelled = lambda: False
+    projector_path: Path | None = None
     on_failure: Callable[[Exception], None] = lambda _: None
 
 

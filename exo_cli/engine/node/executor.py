@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Literal
 
 import trio
@@ -50,6 +51,7 @@ from exo_cli.engine.runner.protocol import (
     Step,
     Warmup,
 )
+from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.system.power import prevent_idle_sleep
 
 DISCONNECT_SECONDS = 15.0
@@ -338,6 +340,9 @@ class ActionExecutor:
                 await self._fail_load(process, component)
                 return
             paths[key] = str(path)
+        has_projector = instance.engine == "llamacpp" and instance.model_card.projector_bytes
+        if has_projector and (projector := await trio.to_thread.run_sync(find_projector, Path(paths["model_path"]))):
+            paths["projector_path"] = str(projector)
         process.enqueue(Load.model_validate(paths))
 
     async def _fail_load(self, process: _RunnerProcess, instance: Instance) -> None:

@@ -171,8 +171,10 @@ class RunnerLoop:
                 self._require_status(
                     entry, *(["RunnerIdle"] if self._assigned_setting.shard.world_size == 1 else []), "RunnerConnected"
                 )
-                self._assigned_setting.resources.draft_path = Path(draft_path) if draft_path else None
-                self._assigned_setting.resources.adapter_path = Path(adapter_path) if adapter_path else None
+                resources = self._assigned_setting.resources
+                resources.draft_path = Path(draft_path) if draft_path else None
+                resources.adapter_path = Path(adapter_path) if adapter_path else None
+                resources.projector_path = Path(entry.projector_path) if entry.projector_path else None
                 self._load_model(Path(model_path))
             case Warmup():
                 self._require_status(entry, "RunnerLoaded")

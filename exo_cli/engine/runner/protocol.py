@@ -63,12 +63,13 @@ class Connect(FrozenModel):
 
 
 class Load(FrozenModel):
-    """Load the shard's weights from `model_path`, a local directory or GGUF file, and any draft or adapter."""
+    """Load the shard's weights from `model_path`, a local directory or GGUF file, and any files that go with them."""
 
     type: Literal["Load"] = "Load"
     model_path: str
     draft_path: str | None = Field(default=None, exclude_if=lambda value: value is None)
     adapter_path: str | None = Field(default=None, exclude_if=lambda value: value is None)
+    projector_path: str | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class Warmup(FrozenModel):

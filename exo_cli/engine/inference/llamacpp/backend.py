@@ -87,7 +87,7 @@ class Backend(ABC):
         key = hashlib.sha256(image.encode()).digest()
         if (count := self._image_tokens.get(key)) is not None:
             return count
-        n_padding = self.client.call("/props")["default_generation_settings"]["n_ctx"]
+        n_padding = int(self.client.call("/props")["default_generation_settings"]["n_ctx"])
         padding = self.metadata.special_tokens[-1] * n_padding
         prompt = self._multimodal_prompt(("", padding), [image])
         error = self.client.call("/completion", {"prompt": prompt, "n_predict": 1}).get("error", {})

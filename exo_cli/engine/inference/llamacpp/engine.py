@@ -32,10 +32,9 @@ from exo_cli.engine.inference.llamacpp.settings import default_plan, plan_settin
 from exo_cli.engine.inference.llamacpp.tokenizer import ServerTokenizer
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata, has_same_vocabulary
 from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
-from exo_cli.engine.inference.llamacpp.wheel_devices import list_wheel_devices
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
-from exo_cli.engine.system.llama_server import choose_build, find_llama_server
+from exo_cli.engine.system.llama_server import WHEEL, choose_build, find_llama_server
 from exo_cli.engine.system.resources import memory_bytes
 
 _READ_BYTES = 16 << 20
@@ -99,8 +98,10 @@ class LlamaCppEngine:
                     f"--draft: {draft_path.name} and {model_path.name} have different vocabularies", "bad_model"
                 )
             parts += read_gguf_headers(draft_path)
-        if projector_path := self._find_projector(model_path):
+        if projector_path := config.resources.projector_path:
             parts.append(projector_path)
+        elif config.instance.model_card.projector_bytes:
+            raise EngineError(f"the image projector (mmproj file) of {model_path.name} is missing", "bad_model")
         model_bytes, available_bytes = sum(part.stat().st_size for part in parts), memory_bytes()[1]
         if model_bytes < available_bytes and not self._plan.mapped_bytes:
             _prefetch_weights(parts, len(shard.layers), on_progress, cancelled)
@@ -128,9 +129,6 @@ class LlamaCppEngine:
             self.close()
             raise
         return LoadResult(model_bytes, f"{'llama-server' if program else 'llama.cpp'}, weights as stored")
-
-    def _find_projector(self, model_path: Path) -> Path | None:
-        return None
 
     def _report_loss(self, error: GroupLostError) -> None:
         self._outputs.put(("", error))
@@ -243,17 +241,8 @@ class LlamaCppEngine:
             self._outputs.put((task_id, error))
 
 
-def has_gpu_device() -> bool:
-    """Whether the xllamacpp wheel is installed and finds a GPU. The default Linux wheel is CPU-only."""
-    with suppress(ImportError):
-        return bool(list_wheel_devices())
-    return False
-
-
 def _has_gpu(program: Path | None) -> bool:
-    if program is None:
-        return has_gpu_device()
-    return (build := choose_build(str(program))) is not None and bool(build.devices)
+    return (build := choose_build(str(program or WHEEL))) is not None and bool(build.devices)
 
 
 def _prefetch_weights(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:

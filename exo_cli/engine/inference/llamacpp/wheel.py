@@ -95,8 +95,10 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
     # llama.cpp ignores integrated GPUs if there are others.
     names = [str(each["name"]) for each in [each for each in devices if not each["is_integrated"]] or devices]
     if [name for name in names if name in gpu_layers] != list(gpu_layers):
-        reason = f"the xllamacpp wheel cannot use {', '.join(gpu_layers)}: its devices are {', '.join(names) or 'none'}"
-        raise EngineError(f"{reason}; put a llama-server for these GPUs on PATH", "no_backend")
+        reason = (
+            f"the xllamacpp wheel cannot use {', then '.join(gpu_layers)}: its devices are {', '.join(names) or 'none'}"
+        )
+        raise EngineError(f"{reason}; start the node with --llama-server llama-server", "no_backend")
     params.n_gpu_layers = sum(gpu_layers.values())
     if len(gpu_layers) > 1:
         params.tensor_split = [float(gpu_layers.get(name, 0)) for name in names]
