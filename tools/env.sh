@@ -78,3 +78,8 @@ sh tools/uv.sh pip sync --quiet --python .venv/bin/python --require-hashes "$loc
 sh tools/uv.sh pip install --quiet --python .venv/bin/python --no-deps --no-build-isolation --editable .
 printf '%s\n' "$PWD" "$lock" "$sum" >.venv/key
 echo "ok  .venv is ready: $(.venv/bin/python --version)"
+# WSL2 has none of NVIDIA's device files, and gets nvidia-smi from Windows.
+if [ -z "${BACKEND:-}$suffix" ] && { [ -e /dev/nvidiactl ] || { [ -e /dev/dxg ] && [ -e /usr/lib/wsl/lib/nvidia-smi ]; }; }; then
+    echo "warning: this installs MLX for the CPU, but there is an NVIDIA GPU" >&2
+    echo "hint: make chat BACKEND=cuda" >&2
+fi

@@ -19,6 +19,7 @@ from exo_cli.cmdutil.placement_file import (
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -98,7 +99,10 @@ class ChangeApplier:
 
     def _place(self, change: InstanceChange) -> rpc.Instance:
         request = rpc.place(**change.to_node_request, **self._host.command_metadata())
-        return call_place(self._client, request, self._host.console.info)["item"]
+        item = call_place(self._client, request, self._host.console.info)["item"]
+        for line in views.format_gpu_warnings(item):
+            self._host.console.info(line)
+        return item
 
     def _delete_pending(self) -> None:
         deletes, self._pending_deletes = self._pending_deletes, []

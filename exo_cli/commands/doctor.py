@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from shlex import quote
@@ -19,30 +19,19 @@ import typer
 
 from exo_cli import __version__
 from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, OutputOption, UsageError
+from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
 from exo_cli.config.settings import get_settings
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, add_aliases
 from exo_cli.engine.net.local_network import PRIVACY_NOTE
-from exo_cli.engine.system.installation import backend_install_command, upgrade_command
+from exo_cli.engine.system.installation import upgrade_command
 from exo_cli.ui import views
 from exo_cli.ui.table import Role
 
 if TYPE_CHECKING:
     from exo_cli.engine.client.port_probe import PortProbe
-
-OK, WARNING, FAILED = "ok", "warning", "failed"
-
-
-@dataclass(frozen=True, slots=True)
-class CheckResult:
-    """The result of a diagnostic check, as in `documents.Finding`. `remedy` is a suggested shell command."""
-
-    check: str
-    status: str
-    detail: str
-    remedy: str | None = None
 
 
 def _column(header: str, key: str, role: Role | None = None) -> views.Column:
@@ -290,27 +279,6 @@ def _is_exo_cli(file: Path) -> bool:
             return b"exo_cli" in stream.read(_HEAD_BYTES)
     except OSError:
         return False
-
-
-def check_engines(host: Host) -> Iterator[CheckResult]:
-    """Report the available inference engines and backends."""
-    from exo_cli.engine.core.placement.engines import ENGINES
-    from exo_cli.engine.system.hardware import probe_backends
-
-    available = probe_backends(host.paths.cache)
-    if available.fault:
-        yield CheckResult("engine", FAILED, available.fault, backend_install_command())
-    else:
-        # Omit the scripted test engine, which has no backend.
-        names = [
-            name
-            for name in available.engines
-            if name not in ENGINES or ENGINES[name].backends or ENGINES[name].is_optional
-        ]
-        yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(available.names)}")
-        if "mlx" not in available.engines:
-            detail = "mlx is unavailable, so only GGUF models run, each on one node"
-            yield CheckResult("engine", WARNING, detail, backend_install_command())
 
 
 def check_memory() -> Iterator[CheckResult]:
@@ -568,8 +536,8 @@ def doctor(
 ) -> None:
     """Diagnose problems with this machine and the cluster.
 
-    Checks the exo executables on PATH, engines, memory, disk, ports, locks, the local node and its peers, and suggests
-    fixes. Exits with 1 if any check fails.
+    Checks the exo executables on PATH, engines, GPUs, memory, disk, ports, locks, the local node and its peers, and
+    suggests fixes. Exits with 1 if any check fails.
 
     A report contains versions, check results, the cluster state with names redacted, and recent node logs. It contains
     no prompts, responses, secrets or keys.
@@ -629,8 +597,10 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
 
 
 def _run_all_checks(host: Host) -> Iterator[CheckResult]:
+    from exo_cli.cmdutil.hardware_checks import check_hardware, check_wsl_network
+
     yield from run_check("program", partial(check_executables, os.environ))
-    yield from run_check("engine", partial(check_engines, host))
+    yield from run_check("engine", partial(check_hardware, host))
     yield from run_check("memory", check_memory)
     yield from run_check("disk", partial(check_disk, host))
     yield from run_check("models", partial(check_models, host))
@@ -649,4 +619,5 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
             yield from run_check("faults", partial(check_cluster_health, client))
         yield from run_check("socket", partial(check_locks, host, node_responds=True))
         yield from run_check("ports", partial(check_ports, node_running=True))
+    yield from run_check("network", check_wsl_network)
     yield from run_check("network", partial(check_peers, host))

@@ -95,7 +95,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 @app.command()
 def top(ctx: typer.Context, endpoint: EndpointOption = None) -> None:
-    """Monitor nodes, memory, runners and running requests.
+    """Monitor nodes, GPUs, memory, runners and running requests.
 
     On a terminal, shows a live dashboard. Keys: up and down select a row, l shows its logs, w explains what blocks it,
     d deletes its instance or cancels the request, r steps back through the event log, q quits. In a pipe, prints one
@@ -108,7 +108,7 @@ def top(ctx: typer.Context, endpoint: EndpointOption = None) -> None:
             return
         snapshot = fetch_snapshot(client)
     host.console.data(format_top_header(snapshot))
-    for kind, items in snapshot.sections:
+    for kind, items in snapshot.tables:
         if items:
             host.console.data("")
             host.console.table(views.build_table(kind, items), plain=True)

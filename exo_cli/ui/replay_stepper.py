@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterator
 
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.protocol.device_json import device_items
+from exo_cli.engine.core.protocol.device_text import describe_device, describe_reservations
 from exo_cli.engine.core.protocol.instance_json import runner_items
 from exo_cli.engine.core.replay.cursor import CursorView
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
@@ -58,6 +60,8 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
     for node_id, node in state.nodes.items():
         master = ", master" if node_id == state.master else ""
         yield format_line(node_id, f"node {node.facts.name} ({node_id}){master}")
+        for device in device_items(state, node_id, node.facts):
+            yield format_line(node_id, f"  device {device['device_id']}: {describe_device(device)}")
     listed_instances: set[str] = set()
     for entry in runner_items(state):
         instance_id = str(entry["instance_id"])
@@ -71,6 +75,8 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
         yield format_line(
             runner_id, f"  runner {runner_id}{location}: {entry['status'] or 'not started'}{since}{error}"
         )
+        if reservations := entry.get("reservations"):
+            yield format_line(runner_id, f"    {describe_reservations(reservations)}")
     for progress in [entry for models in state.downloads.values() for entry in models.values()]:
         if progress.kind is not DownloadKind.COMPLETED:
             name = progress.name

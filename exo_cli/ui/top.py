@@ -6,9 +6,11 @@ from typing import NamedTuple, cast
 
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.device_text import describe_capacity
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role
 from exo_cli.ui.views import (
+    RESERVATIONS,
     RUNNER_STATUS_LABELS,
     TASK,
     Column,
@@ -17,6 +19,7 @@ from exo_cli.ui.views import (
     field_formatter,
     format_cell,
     format_runner_status,
+    size_formatter,
 )
 
 
@@ -66,7 +69,21 @@ RUNNER = Kind(
         Column("MEMORY", _format_resident_memory),
         Column("CACHE", _format_cache_size),
         Column("HITS", _format_hit_rate),
+        RESERVATIONS,
         Column("ERROR", field_formatter("error"), role=Role.MESSAGE),
+    ),
+)
+DEVICE = Kind(
+    "Device",
+    "device",
+    "device_id",
+    (
+        Column("DEVICE", field_formatter("device_id")),
+        Column("NODE", field_formatter("node_id"), elastic=True, role=Role.NODE),
+        Column("NAME", field_formatter("name"), elastic=True, role=Role.OPTIONAL),
+        Column("ENGINES", lambda item: format_cell(item["engines"] or "(idle)")),
+        Column("RESERVED", size_formatter("reserved_bytes")),
+        Column("MEMORY", describe_capacity, elastic=True),
     ),
 )
 KINDS = (NODE, RUNNER, TASK)
@@ -101,6 +118,13 @@ class TopSnapshot:
         return tuple(
             zip(KINDS, ([self._add_node_activity(node) for node in self.nodes], self.runners, self.tasks), strict=True)
         )
+
+    @property
+    def tables(self) -> tuple[tuple[Kind, Sequence[Item]], ...]:
+        """The sections, and after the nodes their GPUs, which cannot be selected."""
+        devices = [{**device, "node_id": node["node_id"]} for node in self.nodes for device in node.get("devices", ())]
+        nodes, *others = self.sections
+        return (nodes, (DEVICE, devices), *others)
 
     def _add_node_activity(self, node: rpc.Node) -> Item:
         node_tasks = [item for item in self.tasks if item.get("node_id") == node.get("node_id")]

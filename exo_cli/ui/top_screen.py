@@ -52,7 +52,7 @@ def _render_tables(
 ) -> Iterator[tuple[Text, bool]]:
     """Yield each table line and whether it belongs to the selected row."""
     names = DisplayNames(lambda: snapshot.nodes)
-    for kind, items in snapshot.sections:
+    for kind, items in snapshot.tables:
         if not items:
             continue
         header, *rows = render_table(console, sanitize_table(names.apply(build_table(kind, items).with_labels())))

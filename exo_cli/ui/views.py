@@ -4,13 +4,14 @@ All functions are pure. Items come from nodes, so any field may be missing; `con
 """
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.device_text import describe_device, describe_reservations
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases, kind_fields
 from exo_cli.ui.table import Role, Table
 
@@ -44,6 +45,7 @@ class Column:
 
     On a terminal, `label` replaces `header` and `value_labels` replaces cell values. Piped output keeps the originals,
     which scripts depend on, and omits `terminal_only` columns. `role` selects further formatting for terminals.
+    `hides_if_empty` omits a column in which no row has a value.
     """
 
     header: str
@@ -54,6 +56,7 @@ class Column:
     value_labels: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
     role: Role | None = None
     terminal_only: bool = False
+    hides_if_empty: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +94,19 @@ class RenamedKind(Kind):
         return {**kind_fields(self.document, suffix), "schema": 1, "revision": revision}
 
 
+class HardwareKind(RenamedKind):
+    """A kind whose table of fields describes devices and reservations in words."""
+
+    def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
+        fields: JsonObject = {}
+        for key, value in super().hide_aliases(item, keep_values=keep_values).items():
+            if key == "devices" and value:
+                fields |= {f"devices.{device['device_id']}": describe_device(device) for device in value}
+            else:
+                fields[key] = describe_reservations(value) if key == "reservations" else value
+        return fields
+
+
 def format_cell(value: object) -> str:
     """Format a value as a table cell: `-` if empty, yes or no for booleans, comma-separated for collections."""
     if value is None or value == "" or value == []:
@@ -120,6 +136,26 @@ def size_formatter(key: str) -> Callable[[Item], str]:
 
 def _format_node_state(item: rpc.Node) -> str:
     return format_cell([state for state in (item.get("state"), item.get("cordon")) if state])
+
+
+def _format_devices(item: rpc.Node) -> str:
+    return (
+        ", ".join(
+            f"{device['device_id']} {format_bytes(device['max_memory_bytes'] or device['memory_bytes'] or None)}"
+            + ("" if device["engines"] else " (idle)")
+            for device in item.get("devices") or ()
+        )
+        or "-"
+    )
+
+
+def _format_reservations(item: rpc.Runner | rpc.Instance) -> str:
+    return describe_reservations(item.get("reservations") or ()) or "-"
+
+
+RESERVATIONS = Column(
+    "DEVICES", _format_reservations, elastic=True, role=Role.MESSAGE, terminal_only=True, hides_if_empty=True
+)
 
 
 def _format_prediction(item: rpc.PlanOption) -> str:
@@ -176,7 +212,7 @@ def format_runner_status(item: rpc.Runner) -> str:
     return format_cell(item["status"])
 
 
-NODE = RenamedKind(
+NODE = HardwareKind(
     "Node",
     "node",
     "node_id",
@@ -187,6 +223,7 @@ NODE = RenamedKind(
         Column("MASTER", field_formatter("master")),
         Column("VOTER", field_formatter("voter"), wide=True),
         Column("FREE", _format_free_memory),
+        Column("DEVICES", _format_devices, elastic=True, terminal_only=True, hides_if_empty=True),
         Column("BACKENDS", field_formatter("backends"), role=Role.OPTIONAL),
         Column("VERSION", field_formatter("version"), wide=True),
         Column("ADDRESSES", field_formatter("addresses"), wide=True, elastic=True),
@@ -207,11 +244,12 @@ RUNNER = Kind(
         Column("STRATEGY", field_formatter("strategy"), wide=True),
         Column("INSTANCE", field_formatter("instance_id"), wide=True),
         Column("SINCE", field_formatter("since"), wide=True),
+        RESERVATIONS,
         Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
         Column("LAST ERROR", field_formatter("last_error"), wide=True, elastic=True),
     ),
 )
-INSTANCE = RenamedKind(
+INSTANCE = HardwareKind(
     "Instance",
     "instance",
     "instance_id",
@@ -221,6 +259,7 @@ INSTANCE = RenamedKind(
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("STRATEGY", field_formatter("strategy"), wide=True),
         Column("NODES", field_formatter("nodes"), elastic=True, role=Role.NODE),
+        RESERVATIONS,
         Column("PROGRESS", field_formatter("progress"), elastic=True, role=Role.MESSAGE),
         Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
     ),
@@ -285,12 +324,17 @@ PLACEMENT_OPTION = RenamedKind(
 
 def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_piped: bool = False) -> Table:
     """Build a table with the kind's columns and one row per item."""
+    items = [kind.add_aliases(item) for item in items]
     columns = [
-        column for column in kind.columns if (wide or not column.wide) and not (is_piped and column.terminal_only)
+        column
+        for column in kind.columns
+        if (wide or not column.wide)
+        and not (is_piped and column.terminal_only)
+        and not (column.hides_if_empty and all(column.cell(item) == "-" for item in items))
     ]
     return Table(
         tuple(column.header for column in columns),
-        tuple(tuple(column.cell(item) for column in columns) for item in map(kind.add_aliases, items)),
+        tuple(tuple(column.cell(item) for column in columns) for item in items),
         frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
         labels=tuple(column.label or column.header for column in columns),
         value_labels={index: column.value_labels for index, column in enumerate(columns) if column.value_labels},
@@ -394,6 +438,13 @@ def format_dry_run(item: rpc.Instance, revision: object) -> str:
 def format_model_warning(item: rpc.Instance | rpc.Model | rpc.GenerationEvent) -> str:
     """Format the warning about a model that may be corrupt."""
     return f"warning: {item.get('model')} {item.get('warning')}"
+
+
+def format_gpu_warnings(item: rpc.Instance) -> Iterator[str]:
+    """Format the warnings about GPUs that a placement leaves idle, each with its hints."""
+    for warning in item.get("gpu_warnings") or ():
+        yield f"warning: {warning['message']}"
+        yield from (f"hint: {hint}" for hint in warning["hints"])
 
 
 def format_force_warning(item: rpc.Instance) -> str:

@@ -11,6 +11,7 @@ from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.device_json import device_items
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
@@ -101,6 +102,8 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
         "platform": facts.platform,
         "version": facts.version,
     }
+    if facts.host is not None:
+        item |= {"host_id": facts.host.host_id, "devices": device_items(state, node_id, facts)}
     return {**item, "rdma_devices": [port.device for port in facts.rdma.ports]} if facts.rdma else item
 
 

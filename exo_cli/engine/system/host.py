@@ -1,4 +1,4 @@
-"""The identity of this machine's RAM, and detection of WSL2."""
+"""The identity of this machine's RAM."""
 
 import hashlib
 import platform
@@ -18,11 +18,6 @@ def read_host_id(root: Path = ROOT) -> str:
     kernel = read_text(root / "proc/sys/kernel/random/boot_id") or boot_session_id()
     identity = f"exo host {kernel or (platform.node(), uuid.getnode())} {memory_cgroup_id(root)}"
     return hashlib.sha256(identity.encode()).hexdigest()[:16]
-
-
-def is_wsl2(root: Path = ROOT) -> bool:
-    """Whether this is the kernel of WSL2, which also runs Docker Desktop's containers."""
-    return "microsoft-standard" in read_text(root / "proc/sys/kernel/osrelease").lower() or (root / "dev/dxg").exists()
 
 
 def read_text(file: Path) -> str:

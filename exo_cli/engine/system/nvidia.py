@@ -14,6 +14,7 @@ from pathlib import Path
 from uuid import UUID
 
 from exo_cli.engine.system.resources import ROOT
+from exo_cli.engine.system.wsl import has_wsl_gpu
 
 VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 CUDA_ORDER_COMMAND = (sys.executable, "-P", "-m", __name__)
@@ -34,7 +35,7 @@ class NvidiaCard:
 
 def has_nvidia_driver(root: Path = ROOT) -> bool:
     """Whether NVIDIA's driver is loaded. WSL2 has /dev/dxg for every vendor, and gets nvidia-smi from Windows."""
-    is_wsl = (root / "dev/dxg").exists() and (root / _WSL_LIBRARY_DIR / "nvidia-smi").exists()
+    is_wsl = has_wsl_gpu(root) and (root / _WSL_LIBRARY_DIR / "nvidia-smi").exists()
     return is_wsl or (root / "dev/nvidiactl").exists()
 
 

@@ -10,6 +10,7 @@ from exo_cli.engine.core.instance import Instance, display_value
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.device_json import reservation_items
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
 from exo_cli.engine.core.state import State
 
@@ -64,7 +65,7 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
         error = next(filter(None, errors), None)
     previous_error = failures.last_error if failures is not None and failures.runner_id == runner_id else None
     is_serving = runner is not None and runner.status.type in SERVING
-    return {
+    item: rpc.Runner = {
         "runner_id": runner_id,
         "instance_id": instance.instance_id if instance else instance_id_from_runner_id(runner_id),
         "node_id": shard.node_id if shard else None,
@@ -81,6 +82,9 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
         "failures": failures.count if failures else 0,
         "given_up": failures is not None and failures.terminal,
     }
+    if instance and shard and shard.devices:
+        item["reservations"] = reservation_items(instance, shard)
+    return item
 
 
 def instance_items(state: State) -> list[rpc.Instance]:
@@ -115,6 +119,8 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         item["shortened_from_tokens"] = original_tokens
     if instance.shares and not pending:
         item["shares"] = list(instance.shares)
+    if not pending and (parts := [part for shard in instance.shards for part in reservation_items(instance, shard)]):
+        item["reservations"] = parts
     if instance.adapter:
         item["base_model"] = instance.model_card.model_id
     return cast("rpc.Instance", {**item, **options})

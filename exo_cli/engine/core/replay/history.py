@@ -40,6 +40,8 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
+from exo_cli.engine.core.protocol.device_json import reservation_items
+from exo_cli.engine.core.protocol.device_text import describe_reservations
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus
@@ -167,6 +169,7 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
         case InstanceCreated(instance=instance):
             placements = ", ".join(
                 f"{shard.runner_id} on {shard.node_id} (layers {shard.start_layer}-{shard.end_layer})"
+                + (f" [{describe_reservations(reservation_items(instance, shard))}]" if shard.devices else "")
                 for shard in instance.shards
             )
             return f"instance {instance.instance_id} of {instance.model_card.model_id} placed: {placements}"
@@ -188,7 +191,8 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
         case NodeDownloadProgress():
             return _describe_download_progress(event)
         case NodeJoined():
-            return f"node {event.facts.name} joined (incarnation {event.incarnation})"
+            devices = ", ".join(device.device_id for device in event.facts.devices)
+            return f"node {event.facts.name} joined (incarnation {event.incarnation}){devices and ' with '}{devices}"
         case NodeGatheredInfo():
             unknown_note = "" if event.node_id in state.nodes else " (unknown node)"
             return f"node {event.facts.name} reported facts{unknown_note}"

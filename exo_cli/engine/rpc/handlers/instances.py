@@ -72,6 +72,7 @@ from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_c
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
+from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
 from exo_cli.engine.rpc.names import (
@@ -161,6 +162,8 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
     item = instance_item(state, instance)
     if reason := _explain_unsaved_prefixes(state, instance):
         item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
+    if warnings := list(list_gpu_warnings(state, instance)):
+        item["gpu_warnings"] = warnings
     if mapped_bytes := sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload):
         size = format_bytes(mapped_bytes)
         item["mmap_warning"] = f"{size} of experts do not fit in memory; reading them from disk is much slower"

@@ -62,6 +62,25 @@ class Discovery(TypedDict, total=False):
     beacon: Beacon
 
 
+class Device(TypedDict):
+    """A GPU. `engines` is empty if it is idle, and `memory_bytes` is 0 if it is unknown.
+
+    Without the node's runners, `free_bytes` plus `runner_bytes` would be free. `reserved_bytes` is what they reserve.
+    """
+
+    device_id: str
+    name: str
+    backend: str
+    engines: list[str]
+    llamacpp_name: str | None
+    memory_bytes: int
+    free_bytes: int
+    runner_bytes: int
+    reserved_bytes: int
+    max_memory_bytes: int | None
+    shares_ram: bool
+
+
 class Node(MasterLink, Discovery, Outcome, total=False):
     """A cluster node. Process, log and connection details are reported only for the connected node."""
 
@@ -75,6 +94,8 @@ class Node(MasterLink, Discovery, Outcome, total=False):
     memory_bytes: int
     memory_available_bytes: int
     backends: list[str]
+    host_id: str
+    devices: list[Device]
     rdma_devices: list[str]
     cores: int
     platform: str
@@ -218,6 +239,27 @@ class Memory(TypedDict):
     note: str | None
 
 
+class Reservation(TypedDict):
+    """The part of a shard that one GPU, or the `cpu`, holds. The experts of `cpu_expert_layers` are in RAM instead.
+
+    `mapped_bytes` of experts are paged in from the model's file.
+    """
+
+    node_id: str
+    device_id: str
+    memory_bytes: int
+    layers: list[int]
+    cpu_expert_layers: list[int]
+    mapped_bytes: int
+
+
+class GpuWarning(TypedDict):
+    """Why a placement leaves a GPU idle, and the commands that change that."""
+
+    message: str
+    hints: list[str]
+
+
 class Runner(Outcome):
     """A runner process. `log_path`, and by default `memory`, are reported only for the connected node's runners."""
 
@@ -237,6 +279,7 @@ class Runner(Outcome):
     failures: int
     given_up: bool
     pending_reason: NotRequired[str]
+    reservations: NotRequired[list[Reservation]]
     log_path: NotRequired[str | None]
     memory: NotRequired[Memory | None]
 
@@ -353,6 +396,8 @@ class Instance(Outcome, Warned, total=False):
     unmeasured_nodes: list[str]
     prefix_warning: str
     conversion_warning: str
+    gpu_warnings: list[GpuWarning]
+    reservations: list[Reservation]
     mmap_warning: str
 
 

@@ -1,0 +1,121 @@
+"""The checks of `exo doctor` for engines, GPUs and WSL2."""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import cast
+
+from exo_cli.api import ExoError, Host
+from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
+from exo_cli.config.settings import Settings
+from exo_cli.engine.core.placement.engines import ENGINES
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.device_json import device_item
+from exo_cli.engine.core.protocol.device_text import describe_device
+from exo_cli.engine.core.topology import NodeFacts
+from exo_cli.engine.system import wsl
+from exo_cli.engine.system.device_inventory import discover_devices
+from exo_cli.engine.system.hardware import probe_backends, probe_node
+from exo_cli.engine.system.idle_gpus import advise, llamacpp_install_command
+from exo_cli.engine.system.installation import backend_install_command
+from exo_cli.engine.system.llama_server import LLAMA_SERVER_ENV, LlamaBuild
+from exo_cli.engine.system.memory_monitor import MemoryMonitor
+from exo_cli.engine.system.node_options import NodeOptions
+
+_RESTART_COMMAND = "exo node stop && exo node start --detach"
+
+
+def check_hardware(host: Host) -> Iterator[CheckResult]:
+    """Report the engines and GPUs of this machine, and the idle GPUs of the others. Raises UsageError."""
+    options = _load_configured_options()
+    inventory = discover_devices(NodeOptions(llama_server=options.llama_server))
+    selected = discover_devices(options) if options.devices else inventory
+    os.environ.update(inventory.environment)  # The backend probe must see the same llama.cpp.
+    facts = probe_node("", cache=host.paths.cache, monitor=MemoryMonitor(inventory))
+    yield from check_engines(facts, probe_backends(host.paths.cache).fault, inventory.build)
+    nodes = _fetch_node_facts(host)
+    local = [node for node in nodes if node.host and facts.host and node.host.host_id == facts.host.host_id]
+    yield from check_gpus(facts, local, [gpu.device_id for gpu in selected.gpus])
+    for node in nodes:
+        if node not in local:
+            for advice in advise(node.devices).values():
+                yield CheckResult("gpu", WARNING, f"on {node.name}, {advice.message}", f"exo doctor  # on {node.name}")
+    if not facts.devices and wsl.has_wsl_gpu():
+        detail = "no engine uses a GPU of Windows. In WSL2, AMD's need a ROCm build of llama.cpp, and Intel's SYCL"
+        yield CheckResult("gpu", WARNING, detail, llamacpp_install_command("rocm"))
+
+
+def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None) -> Iterator[CheckResult]:
+    """Report the available inference engines and backends. `fault` is the error of the backend probe."""
+    if fault:
+        yield CheckResult("engine", FAILED, fault, backend_install_command())
+    else:
+        # Omit the scripted test engine, which has no backend.
+        names = [
+            name for name in facts.engines if name not in ENGINES or ENGINES[name].backends or ENGINES[name].is_optional
+        ]
+        yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(facts.backends)}")
+        if "mlx" not in facts.engines:
+            detail = "mlx is unavailable, so only GGUF models run, each on one node"
+            yield CheckResult("engine", WARNING, detail, backend_install_command())
+    if build and build.fault:
+        yield CheckResult("engine", WARNING, build.fault)
+    elif build and build.program:
+        yield CheckResult("engine", OK, f"llamacpp runs {build.program}")
+
+
+def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Sequence[str]) -> Iterator[CheckResult]:
+    """Report each GPU in `facts` as the running `nodes` of this machine use it, or as a new node would."""
+    running = {device.device_id: device for node in nodes for device in node.devices}
+    selected = [device for device in facts.devices if device.device_id in (running if nodes else selected_ids)]
+    advice = advise(selected, "llamacpp" if "llamacpp" in facts.engines else None) | advise(selected)
+    for device in facts.devices:
+        used = running.get(device.device_id, device)
+        summary = f"{device.device_id}: {describe_device(device_item(used))}"
+        if device not in selected:
+            yield CheckResult("gpu", OK, f"{device.device_id}: {device.name}, not selected by the node (--device)")
+        elif used.is_idle and not device.is_idle:
+            yield CheckResult("gpu", WARNING, f"{summary}, but a node started here would use it", _RESTART_COMMAND)
+        elif device.device_id in advice and not (used.runs_mlx and device.is_idle):
+            message, commands = advice[device.device_id]
+            yield CheckResult("gpu", WARNING, message, commands[0])
+        else:
+            yield CheckResult("gpu", OK, summary + ("" if used.runs_mlx or used.is_idle else " (GGUF files only)"))
+
+
+def check_wsl_network() -> Iterator[CheckResult]:
+    """Warn if WSL2's NAT hides this machine, and give the firewall rule that mirrored networking needs."""
+    if not wsl.is_wsl2():
+        return
+    from exo_cli.engine.net.multicast import BEACON_PORT
+    from exo_cli.engine.net.pairing import PAIRING_PORTS
+
+    command = wsl.firewall_command(range(PAIRING_PORTS[0], max(PAIRING_PORTS) + 1), BEACON_PORT)
+    command += "  # in PowerShell, as administrator"
+    if (mode := wsl.read_networking_mode()) == "nat":
+        detail = (
+            "WSL2's NAT hides this node from other machines. To join a cluster, set networkingMode=mirrored under "
+            r"[wsl2] in %UserProfile%\.wslconfig, run wsl --shutdown, and open the Hyper-V firewall"
+        )
+        yield CheckResult("network", WARNING, detail, command)
+    else:
+        detail = f"WSL2 uses {mode} networking; if peers cannot connect, open the Hyper-V firewall"
+        yield CheckResult("network", OK, detail, command)
+
+
+def _load_configured_options() -> NodeOptions:
+    """Return the hardware options that `exo node start` would take from the settings."""
+    settings = Settings()
+    server, device = settings.find("node.start.llama-server"), settings.find("node.start.device")
+    value = device.value if device else []
+    names = map(str, cast("list[object]", value)) if isinstance(value, list) else str(value).split()
+    if server is None or (os.environ.get(LLAMA_SERVER_ENV) and not server.source.startswith("EXO_")):
+        return NodeOptions(devices=tuple(names))  # The variable overrides a file.
+    return NodeOptions(devices=tuple(names), llama_server=str(server.value))
+
+
+def _fetch_node_facts(host: Host) -> list[NodeFacts]:
+    """Return the facts of the cluster's nodes, or none if no node answers. Other checks report that."""
+    with suppress(ExoError, ValueError), host.connect() as client:
+        return [NodeFacts.model_validate(node["facts"]) for node in client.call(rpc.state())["item"]["nodes"].values()]
+    return []

@@ -1,0 +1,61 @@
+"""Stable JSON views of a node's GPUs and of the reservations on them."""
+
+from collections import Counter
+
+from exo_cli.engine.core.devices import Device
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+
+
+def device_items(state: State, node_id: str, facts: NodeFacts) -> list[rpc.Device]:
+    """Return the JSON view of a node's GPUs, with the memory that its own shards reserve on each."""
+    reserved = Counter[str]()
+    for instance in state.instances.values():
+        if (shard := instance.shard_on_node(node_id)) is not None:
+            reserved.update({part.device_id: part.memory_bytes for part in shard.devices})
+    return [device_item(device, reserved[device.device_id]) for device in facts.devices]
+
+
+def device_item(device: Device, reserved_bytes: int = 0) -> rpc.Device:
+    """Return the JSON view of a GPU."""
+    return {
+        "device_id": device.device_id,
+        "name": device.name,
+        "backend": device.backend,
+        "engines": [name for name, runs in (("mlx", device.runs_mlx), ("llamacpp", device.llamacpp_name)) if runs],
+        "llamacpp_name": device.llamacpp_name,
+        "memory_bytes": device.memory_bytes,
+        "free_bytes": device.free_bytes,
+        "runner_bytes": device.runner_bytes,
+        "reserved_bytes": reserved_bytes,
+        "max_memory_bytes": device.max_memory_bytes,
+        "shares_ram": device.shares_ram,
+    }
+
+
+def reservation_items(instance: Instance, shard: Shard) -> list[rpc.Reservation]:
+    """Split a shard's reservation by device, the CPU first. A shard that uses no GPU has no items."""
+    if not shard.devices:
+        return []
+    ram_bytes = max(0, (shard.memory_bytes or 0) - sum(part.memory_bytes for part in shard.devices))
+    cpu_experts = shard.offload.cpu_expert_layers if shard.offload else ()
+    # llama.cpp counts the output head as one more layer.
+    end = shard.end_layer + (instance.engine == "llamacpp")
+    start = max(shard.start_layer, end - sum(part.n_layers for part in shard.devices))
+    parts = [("cpu", ram_bytes, shard.start_layer, start)]
+    for part in shard.devices:
+        parts.append((part.device_id, part.memory_bytes, start, start + part.n_layers))
+        start += part.n_layers
+    return [
+        {
+            "node_id": shard.node_id,
+            "device_id": device_id,
+            "memory_bytes": memory_bytes,
+            "layers": [min(first, shard.end_layer), min(last, shard.end_layer)],
+            "cpu_expert_layers": [layer for layer in cpu_experts if first <= layer < last],
+            "mapped_bytes": shard.offload.mapped_bytes if shard.offload and device_id == "cpu" else 0,
+        }
+        for device_id, memory_bytes, first, last in parts
+    ]

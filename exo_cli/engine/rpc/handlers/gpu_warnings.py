@@ -1,0 +1,32 @@
+"""Warnings that a placement leaves a GPU idle."""
+
+from collections.abc import Iterator
+
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.placement.engines import engine_profile
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.state import State
+from exo_cli.engine.system.host import read_host_id
+from exo_cli.engine.system.idle_gpus import advise
+
+
+def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarning]:
+    """Yield a warning for each GPU that an instance could gain from. Install commands fit only this machine."""
+    engine = "mlx" if engine_profile(instance.engine).backends else instance.engine
+    if engine not in ("mlx", "llamacpp"):
+        return
+    for shard in instance.shards:
+        if (node := state.nodes.get(shard.node_id)) is None or not node.facts.devices:
+            continue
+        facts = node.facts
+        is_local = facts.host is not None and facts.host.host_id == read_host_id()
+        prefix = f"on {facts.name}, " if len(state.nodes) > 1 else ""
+        for message, commands in advise(facts.devices, engine).values():
+            yield {
+                "message": prefix + message,
+                "hints": [*commands] if is_local else [f"exo doctor  # on {facts.name}"],
+            }
+        usable = [device.device_id for device in facts.devices if device.llamacpp_name]
+        if usable and shard.offload and not shard.devices:
+            message = f"{instance.served_card.model_id} runs on the CPU: there is no room on {', '.join(usable)}"
+            yield {"message": prefix + message, "hints": ["exo top  # shows what is reserved there"]}
