@@ -46,6 +46,7 @@ _TRIAL = views.Kind(
     (
         views.Column("NODES", lambda trial: "+".join(trial["nodes"])),
         views.Column("SPLIT", _format_split),
+        views.Column("DEVICE", views.field_formatter("device"), hides_if_empty=True),
         views.Column("MODEL", views.field_formatter("model")),
         _STATUS,
         *(views.Column(mode.upper(), _number(f"errors.{mode}", 3)) for mode in get_args(rpc.SelfTestMode)),

@@ -542,8 +542,8 @@ def doctor(
     A report contains versions, check results, the cluster state with names redacted, and recent node logs. It contains
     no prompts, responses, secrets or keys.
 
-    The self-test compares each node's results with a CPU reference and its speed with mlx-lm. It takes a few minutes
-    and downloads nothing. Its output has no host names, addresses, paths or secrets.
+    The self-test compares the results of each node and GPU with a CPU's, and its speed with mlx-lm. It takes a few
+    minutes and downloads nothing. Its output has no host names, addresses, paths or secrets.
     """
     host = Host.of(ctx)
     if ctx.invoked_subcommand is not None:

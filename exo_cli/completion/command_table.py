@@ -390,7 +390,7 @@ TABLE: "dict[str, Any]" = {
    'arguments': [],
   },
   'top': {
-   'help': 'Monitor nodes, memory, runners and running requests',
+   'help': 'Monitor nodes, GPUs, memory, runners and running requests',
    'commands': {},
    'options': {
     '--endpoint': ('Node to connect to: HOST:PORT or unix:/PATH', ''),

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.protocol.device_json import device_items
+from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol.device_text import describe_device, describe_reservations
 from exo_cli.engine.core.protocol.instance_json import runner_items
 from exo_cli.engine.core.replay.cursor import CursorView
@@ -60,7 +60,7 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
     for node_id, node in state.nodes.items():
         master = ", master" if node_id == state.master else ""
         yield format_line(node_id, f"node {node.facts.name} ({node_id}){master}")
-        for device in device_items(state, node_id, node.facts):
+        for device in device_items(state, node_id):
             yield format_line(node_id, f"  device {device['device_id']}: {describe_device(device)}")
     listed_instances: set[str] = set()
     for entry in runner_items(state):

@@ -83,6 +83,7 @@ DEVICE = Kind(
         Column("NAME", field_formatter("name"), elastic=True, role=Role.OPTIONAL),
         Column("ENGINES", lambda item: format_cell(item["engines"] or "(idle)")),
         Column("RESERVED", size_formatter("reserved_bytes")),
+        Column("USABLE", size_formatter("usable_bytes")),
         Column("MEMORY", describe_capacity, elastic=True),
     ),
 )

@@ -1,7 +1,7 @@
 """Probing and reporting of this node's facts: its hardware, free memory and disk, endpoints and speed."""
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -9,6 +9,7 @@ import trio
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Endpoint, NodeFacts
 from exo_cli.engine.net.interfaces import list_endpoints
 from exo_cli.engine.node.bootstrap import has_dynamic_address
@@ -68,6 +69,19 @@ class FactsProbe:
         return await trio.to_thread.run_sync(partial(list_endpoints, address, preferred, listens_on_all=listens_on_all))
 
 
+def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerProcess]:
+    """Yield the runners of other nodes on this host whose VRAM those nodes cannot measure.
+
+    This node must not report it as foreign use either, or it would count twice in the pool that they share.
+    """
+    host = state.nodes[node_id].facts.host if node_id in state.nodes else None
+    for shard in (shard for instance in state.instances.values() for shard in instance.shards if shard.devices):
+        other = state.nodes.get(shard.node_id) if shard.node_id != node_id else None
+        if host and other and other.facts.host and other.facts.host.host_id == host.host_id:
+            unknown = {each.device_id for each in other.facts.devices if not each.runner_bytes and not each.shares_ram}
+            yield RunnerProcess(None, {part.device_id: 0 for part in shard.devices if part.device_id in unknown})
+
+
 class FactsReporter:
     """Sends the replica new facts periodically, and as soon as a network interface changes."""
 
@@ -95,7 +109,8 @@ class FactsReporter:
                 self._runners[pid] = RunnerProcess(pid, {part.device_id: part.memory_bytes for part in shard.devices})
             else:
                 self._runners[pid] = previous.get(pid) or RunnerProcess(pid)
-        return list(self._runners.values())
+        replica = self._event_loop.replica
+        return [*self._runners.values(), *list_unattributed_neighbors(replica.state, replica.node_id)]
 
     async def _wait_for_endpoint_change(self) -> None:
         if not self._probe.has_dynamic_address:

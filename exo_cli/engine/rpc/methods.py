@@ -64,6 +64,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.measure_speed, SpeedHandlers(node).measure_speed),
         **bind(rpc.self_test, self_test.self_test),
         **bind(rpc.self_test_baseline, self_test.self_test_baseline),
+        **bind(rpc.self_test_llamacpp, self_test.self_test_llamacpp),
         **bind(rpc.drain, drains.drain),
         **bind(rpc.uncordon, drains.uncordon),
         **bind(rpc.promote, LeadershipHandlers(node, instances).promote),

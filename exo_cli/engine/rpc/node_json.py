@@ -10,8 +10,9 @@ from exo_cli import __version__
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.links import find_blocked_hop
+from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.device_json import device_items
+from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
@@ -103,7 +104,8 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
         "version": facts.version,
     }
     if facts.host is not None:
-        item |= {"host_id": facts.host.host_id, "devices": device_items(state, node_id, facts)}
+        devices = device_items(state, node_id) if node_id in state.nodes else list(map(device_item, facts.devices))
+        item |= {"host_id": facts.host.host_id, "devices": devices}
     return {**item, "rdma_devices": [port.device for port in facts.rdma.ports]} if facts.rdma else item
 
 

@@ -57,6 +57,14 @@ def run_self_test_baseline() -> int:
     return _run_model_job(lambda: sys.stdout.write(json.dumps(measure_baseline()) + "\n"))
 
 
+def run_self_test_llamacpp(folder: str, *devices: str) -> int:
+    """Print llama.cpp's trials on the CPU and on `devices` (ID=NAME) as one JSON line and return the exit code."""
+    from exo_cli.engine.inference.llamacpp.self_test import run_trials
+
+    names = {device_id: name for device_id, _, name in (device.partition("=") for device in devices)}
+    return _run_model_job(lambda: sys.stdout.write(f"\n{json.dumps(list(run_trials(Path(folder), names)))}\n"))
+
+
 def run_inspect(model: str) -> int:
     """Print a model's capabilities, separated by spaces, and return the exit code. Errors go to stderr."""
     from exo_cli.engine.inference.model_capabilities import detect_capabilities
@@ -161,6 +169,7 @@ JOBS: Mapping[str, Callable[..., int]] = {
     "--measure-speed": run_measure_speed,
     "--self-test-models": run_self_test_models,
     "--self-test-baseline": run_self_test_baseline,
+    "--self-test-llamacpp": run_self_test_llamacpp,
     "--inspect": run_inspect,
     "--check-tokenizer": run_check_tokenizer,
     "--check-model": run_check_model,

@@ -21,9 +21,12 @@ IDLE_QUERY_SECONDS = 60.0
 
 @dataclass(frozen=True, slots=True)
 class RunnerProcess:
-    """A live runner. `device_bytes` has its reservations by device ID, or is None if it may use any device."""
+    """A live runner. `device_bytes` has its reservations by device ID, or is None if it may use any device.
 
-    pid: int
+    `pid` is None for a runner of another node on this host.
+    """
+
+    pid: int | None
     device_bytes: Mapping[str, int] | None = None
 
     def uses(self, gpu: Gpu) -> bool:
@@ -129,8 +132,10 @@ class MemoryMonitor:
         return free_bytes, sum(sizes)
 
 
-def _process_tree(pid: int) -> list[psutil.Process]:
+def _process_tree(pid: int | None) -> list[psutil.Process]:
     """Return a runner and its descendants, such as llama-server."""
+    if pid is None:
+        return []
     try:
         process = psutil.Process(pid)
         return [process, *process.children(recursive=True)]

@@ -1,25 +1,12 @@
 """Stable JSON views of a node's GPUs and of the reservations on them."""
 
-from collections import Counter
-
 from exo_cli.engine.core.devices import Device
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import NodeFacts
 
 
-def device_items(state: State, node_id: str, facts: NodeFacts) -> list[rpc.Device]:
-    """Return the JSON view of a node's GPUs, with the memory that its own shards reserve on each."""
-    reserved = Counter[str]()
-    for instance in state.instances.values():
-        if (shard := instance.shard_on_node(node_id)) is not None:
-            reserved.update({part.device_id: part.memory_bytes for part in shard.devices})
-    return [device_item(device, reserved[device.device_id]) for device in facts.devices]
-
-
-def device_item(device: Device, reserved_bytes: int = 0) -> rpc.Device:
-    """Return the JSON view of a GPU."""
+def device_item(device: Device) -> rpc.Device:
+    """Return the JSON view of a GPU, without the budget that `placement.device_budgets` adds."""
     return {
         "device_id": device.device_id,
         "name": device.name,
@@ -29,7 +16,6 @@ def device_item(device: Device, reserved_bytes: int = 0) -> rpc.Device:
         "memory_bytes": device.memory_bytes,
         "free_bytes": device.free_bytes,
         "runner_bytes": device.runner_bytes,
-        "reserved_bytes": reserved_bytes,
         "max_memory_bytes": device.max_memory_bytes,
         "shares_ram": device.shares_ram,
     }

@@ -9,8 +9,10 @@ from exo_cli.engine.core.protocol import rpc
 def describe_device(device: rpc.Device) -> str:
     """Describe a GPU: `NVIDIA GeForce RTX 3060, cuda, 12.0 GiB, 8.0 GiB reserved, used by mlx and llamacpp`."""
     parts = [device["name"], device["backend"], describe_capacity(device)]
-    if device["reserved_bytes"]:
+    if device.get("reserved_bytes"):
         parts.append(f"{format_bytes(device['reserved_bytes'])} reserved")
+    if device["engines"] and "usable_bytes" in device:
+        parts.append(f"{format_bytes(device['usable_bytes'])} usable")
     return ", ".join([*parts, f"used by {' and '.join(device['engines'])}" if device["engines"] else "idle"])
 
 

@@ -15,6 +15,8 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 
 MODEL_PREFIX = "exo-self-test-"
+PLAIN_ARCHITECTURE = "llama"
+"""The architecture with full attention, in both engines."""
 VOCAB_SIZE, CONTEXT_TOKENS, WINDOW_TOKENS = 512, 2048, 128
 SPEED_TOKENS = 64
 _CYCLE = tuple(range(300, 307))

@@ -65,7 +65,8 @@ class Discovery(TypedDict, total=False):
 class Device(TypedDict):
     """A GPU. `engines` is empty if it is idle, and `memory_bytes` is 0 if it is unknown.
 
-    Without the node's runners, `free_bytes` plus `runner_bytes` would be free. `reserved_bytes` is what they reserve.
+    Without the node's runners, `free_bytes` plus `runner_bytes` would be free. They have `reserved_bytes`, and a
+    new placement may reserve `usable_bytes`.
     """
 
     device_id: str
@@ -76,7 +77,8 @@ class Device(TypedDict):
     memory_bytes: int
     free_bytes: int
     runner_bytes: int
-    reserved_bytes: int
+    reserved_bytes: NotRequired[int]
+    usable_bytes: NotRequired[int]
     max_memory_bytes: int | None
     shares_ram: bool
 
@@ -664,7 +666,8 @@ class SelfTestTrial(TypedDict):
     """One model on one node, or split across two. It passes if none of its `errors` exceeds `limit`.
 
     An error is the RMS difference from the reference logprobs at the worst position. If `draft_tokens` is 0, the
-    speculative request decoded without drafts.
+    speculative request decoded without drafts. A trial with a `device` ran on llama.cpp, whose `cpu` trial is the
+    reference of the others.
     """
 
     nodes: list[str]
@@ -677,8 +680,15 @@ class SelfTestTrial(TypedDict):
     mlx_lm_tokens_per_second: float | None
     tokens_per_second: NotRequired[float]
     transport: NotRequired[str | None]
+    device: NotRequired[str]
     draft_tokens: NotRequired[int]
     accepted_draft_tokens: NotRequired[int]
+
+
+class SelfTestTrials(TypedDict):
+    """The trials that a node ran on its own."""
+
+    trials: list[SelfTestTrial]
 
 
 class SelfTest(TypedDict):

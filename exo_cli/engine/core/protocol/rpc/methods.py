@@ -173,6 +173,7 @@ measure_links = Method("measure_links", Empty, Revision, Never)
 measure_speed = Method("measure_speed", Empty, SpeedProbe, Never)
 self_test = Method("self_test", Empty, ItemResult[items.SelfTest], ProgressEvent)
 self_test_baseline = Method("self_test_baseline", Empty, items.SelfTestBaseline, Never)
+self_test_llamacpp = Method("self_test_llamacpp", Empty, items.SelfTestTrials, Never)
 
 # Instances and runners
 

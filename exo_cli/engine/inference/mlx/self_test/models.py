@@ -15,7 +15,7 @@ import numpy as np
 from mlx.utils import tree_flatten
 from numpy.typing import NDArray
 
-from exo_cli.engine.core.protocol.self_test import CONTEXT_TOKENS, VOCAB_SIZE, WINDOW_TOKENS
+from exo_cli.engine.core.protocol.self_test import CONTEXT_TOKENS, PLAIN_ARCHITECTURE, VOCAB_SIZE, WINDOW_TOKENS
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.store.checksums import record_download
 
@@ -36,7 +36,7 @@ _COMMON = {
     "quantization": {"group_size": 64, "bits": 4},
 }
 CONFIGS: dict[str, dict[str, Any]] = {
-    "full": {**_COMMON, "model_type": "llama", "head_dim": 128},
+    "full": {**_COMMON, "model_type": PLAIN_ARCHITECTURE, "head_dim": 128},
     "window": {
         **_COMMON,
         "model_type": "gpt_oss",

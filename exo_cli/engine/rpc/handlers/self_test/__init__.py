@@ -1,7 +1,8 @@
 """The RPC handlers of `exo doctor --self-test`.
 
 The connected node generates tiny models and their reference logprobs. It then runs them through the ordinary placement,
-model sharing and request paths: on each node, and split across each pair of the nodes that passed.
+model sharing and request paths: on each node, and split across each pair of the nodes that passed. Each node
+with llama.cpp also compares its GPUs with its CPU.
 """
 
 import json
@@ -33,6 +34,8 @@ from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.installation import backend_install_command
 
 _JOB_SECONDS = 300.0
+_LLAMACPP_SECONDS = 900.0
+"""A driver may compile shaders for minutes."""
 
 
 class SelfTestHandlers:
@@ -45,22 +48,71 @@ class SelfTestHandlers:
         """Test all nodes and links, and return the report. Emits `progress`. Cleans up even if it is cancelled."""
         self._check_ready()
         async with self._lock:
-            with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:
-                await emit({"type": "progress", "text": "generating the models and their reference"})
-                environment = await trio.to_thread.run_sync(blas_environment, self._node.paths.blas, 1)
-                references = await _run_job("--self-test-models", folder, environment=environment)
-                trials = TrialRunner(self._node, Path(folder), references, emit)
-                try:
-                    nodes = await self._run_trials(trials, emit)
-                finally:
-                    with trio.CancelScope(shield=True):
-                        leftovers = await trials.remove_replicas()
+            nodes, trials = describe_nodes(self._node), list[rpc.SelfTestTrial]()
+            members = {*self._node.state.nodes}
+            if runs_on("mlx", self._node.replica.facts):
+                trials += await self._test_mlx(nodes, emit)
+            for node_id, item in nodes.items():
+                trials += await self._test_llamacpp(node_id, item, emit)
+        for node_id in members - self._node.state.nodes.keys():
+            _blame_lost_node(nodes[node_id], trials)
+        status = combine_statuses({item["status"] for item in (*nodes.values(), *trials)})
+        return {"item": {"status": status, "nodes": list(nodes.values()), "trials": trials}}
+
+    async def _test_mlx(
+        self, nodes: Mapping[str, rpc.SelfTestNode], emit: rpc.Emit[rpc.ProgressEvent]
+    ) -> list[rpc.SelfTestTrial]:
+        with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:
+            await emit({"type": "progress", "text": "generating the models and their reference"})
+            environment = await trio.to_thread.run_sync(blas_environment, self._node.paths.blas, 1)
+            references = await _run_job("--self-test-models", folder, environment=environment)
+            trials = TrialRunner(self._node, Path(folder), references, emit)
+            try:
+                await self._run_trials(nodes, trials, emit)
+            finally:
+                with trio.CancelScope(shield=True):
+                    leftovers = await trials.remove_replicas()
         for node_id in leftovers:
             nodes[node_id]["detail"] = f"cannot delete its copies of the models {MODEL_PREFIX}*"
-        for node_id in trials.facts.keys() - self._node.state.nodes.keys():
-            _blame_lost_node(nodes[node_id], trials.results)
-        status = combine_statuses({item["status"] for item in (*nodes.values(), *trials.results)})
-        return {"item": {"status": status, "nodes": list(nodes.values()), "trials": trials.results}}
+        return trials.results
+
+    async def _test_llamacpp(
+        self, node_id: str, item: rpc.SelfTestNode, emit: rpc.Emit[rpc.ProgressEvent]
+    ) -> list[rpc.SelfTestTrial]:
+        """Have a node run its llama.cpp trials, and add their outcome to its `item`."""
+        state = self._node.state.copy()
+        facts = state.nodes[node_id].facts if node_id in state.nodes else None
+        if facts is None or facts.version != __version__ or node_id in state.cordons or not runs_on("llamacpp", facts):
+            return []
+        await emit({"type": "progress", "text": f"{item['node']}: comparing llama.cpp's devices"})
+        try:
+            trials = await self._request_llamacpp_trials(node_id)
+        except ExoError as error:
+            item["status"], item["detail"] = "failed", f"cannot test llama.cpp: {redact_message(error.message, state)}"
+            return []
+        for trial in trials:
+            trial["nodes"], trial["detail"] = [item["node"]], trial["detail"] and redact_message(trial["detail"], state)
+        item["status"] = combine_statuses({item["status"], *(trial["status"] for trial in trials)})
+        gpus = [f"{device.device_id} {device.name}" for device in facts.devices if device.llamacpp_name]
+        item["device"] = ", ".join(filter(None, (item.get("device"), *gpus)))
+        return trials
+
+    async def _request_llamacpp_trials(self, node_id: str) -> list[rpc.SelfTestTrial]:
+        node = self._node
+        if node_id == node.node_id:
+            return (await self.self_test_llamacpp({}, None))["trials"]
+        reply = await call_peer(node, peer_address(node, node_id), rpc.self_test_llamacpp(), _LLAMACPP_SECONDS)
+        if (valid := sanitize_item(rpc.SelfTestTrials, reply)) is None:
+            raise FailedError("invalid response")
+        return cast("rpc.SelfTestTrials", valid)["trials"]
+
+    async def self_test_llamacpp(self, _params: rpc.Empty, _emit: object) -> rpc.SelfTestTrials:
+        """Run tiny GGUF models on this node's CPU and on each GPU that its llama.cpp drives."""
+        devices = self._node.replica.facts.devices
+        names = [f"{device.device_id}={device.llamacpp_name}" for device in devices if device.llamacpp_name]
+        with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:  # A cancelled job cannot clean up.
+            job = _run_job("--self-test-llamacpp", folder, *names, environment={}, seconds=_LLAMACPP_SECONDS)
+            return {"trials": await job}
 
     async def self_test_baseline(self, _params: rpc.Empty, _emit: object) -> rpc.SelfTestBaseline:
         """Describe this node's device and time stock mlx-lm on it."""
@@ -77,15 +129,16 @@ class SelfTestHandlers:
             if instance.model_card.model_id.startswith(MODEL_PREFIX):
                 hint = f"exo delete {instance.instance_id}  # if its node was stopped"
                 raise ConflictError("a self-test is already running, or was cut off", hint)
-        if not runs_on("mlx", node.replica.facts):
+        if not any(runs_on(engine, node.replica.facts) for engine in ("mlx", "llamacpp")):
             peers = [peer.facts for peer in node.state.nodes.values() if runs_on("mlx", peer.facts)]
             hints = [f"exo doctor --self-test --endpoint {address}" for peer in peers for address in peer.addresses]
-            message = "the self-test needs MLX on the node that runs it"
+            message = "the self-test needs MLX or llama.cpp on the node that runs it"
             raise InfeasibleError(message, *hints[:1], backend_install_command())
 
-    async def _run_trials(self, trials: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]) -> dict[str, rpc.SelfTestNode]:
+    async def _run_trials(
+        self, items: Mapping[str, rpc.SelfTestNode], trials: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]
+    ) -> None:
         node, passed = self._node, list[str]()
-        items = describe_nodes(node)
         for node_id, item in items.items():
             if item["detail"]:
                 continue
@@ -109,7 +162,6 @@ class SelfTestHandlers:
             await trials.run(pair, model, "tensor")
             if all(trials.facts[node_id].rdma for node_id in pair):
                 await trials.run(pair, model, "tensor", "rdma")
-        return items
 
     async def _measure_baseline(self, node_id: str) -> rpc.SelfTestBaseline:
         if node_id == self._node.node_id:
@@ -147,6 +199,8 @@ def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
         return "it has no MLX backend; run exo doctor there"
     if node_id in node.state.cordons:
         return "it is cordoned"
+    if not runs_on("mlx", node.replica.facts):
+        return f"{label_node(node.node_id)} has no MLX to compute the reference; run the self-test there"
     if node_id != node.node_id and not node.options.share:
         return f"{label_node(node.node_id)} cannot send it the models (--no-share); run the self-test there"
     return None
@@ -160,10 +214,10 @@ def _blame_lost_node(node: rpc.SelfTestNode, trials: Sequence[rpc.SelfTestTrial]
             trial["status"], trial["detail"] = "skipped", f"{node['node']} left the cluster"
 
 
-async def _run_job(*arguments: str, environment: Mapping[str, str]) -> Any:
+async def _run_job(*arguments: str, environment: Mapping[str, str], seconds: float = _JOB_SECONDS) -> Any:
     """Run a one-shot job of the runner program and return the JSON that it prints. Raises FailedError."""
-    reason = f"no result within {_JOB_SECONDS:g} s"
-    with trio.move_on_after(_JOB_SECONDS):
+    reason = f"no result within {seconds:g} s"
+    with trio.move_on_after(seconds):
         process = await trio.run_process(
             [*RUNNER_ARGV, *arguments],
             stdin=subprocess.DEVNULL,
@@ -175,4 +229,4 @@ async def _run_job(*arguments: str, environment: Mapping[str, str]) -> Any:
         if not process.returncode:
             return json.loads(process.stdout.splitlines()[-1])
         reason = process.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit {process.returncode}"
-    raise FailedError(f"the self-test's mlx-lm process failed: {reason[:500]}", "exo doctor")
+    raise FailedError(f"the self-test's process failed: {reason[:500]}", "exo doctor")

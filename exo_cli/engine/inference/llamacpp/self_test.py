@@ -1,0 +1,211 @@
+"""The llama.cpp part of `exo doctor --self-test`: the engine runs tiny GGUF models on the CPU and on each GPU.
+
+The CPU's logprobs are the reference. llama.cpp's GPU backends share no kernels with it.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from exo_cli.engine.core.chunks import SampledTokenLogprob, Usage
+from exo_cli.engine.core.devices import DeviceReservation, OffloadPlan
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.numerics import RMS, Tolerance, compare
+from exo_cli.engine.core.models.gguf_header import card_from_headers
+from exo_cli.engine.core.models.gguf_vocabulary import SENTENCEPIECE
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.self_test import (
+    CONTEXT_TOKENS,
+    MODEL_PREFIX,
+    OUTPUT,
+    PLAIN_ARCHITECTURE,
+    PROMPTS,
+    VOCAB_SIZE,
+    build_forced_request,
+    build_speed_request,
+)
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.inference import Engine, EngineConfig, EngineError, GenerationResult, TextDelta, create_engine
+from exo_cli.engine.inference.model_files import read_gguf_headers
+
+LIMIT = 0.15
+"""The largest RMS logprob error that passes."""
+MODES: tuple[rpc.SelfTestMode, ...] = ("alone", "batched")
+_N_LAYERS, _HIDDEN_SIZE, _N_HEADS, _N_KV_HEADS, _HEAD_DIM = 2, 256, 4, 2, 64
+_N_EXPERTS, _N_ACTIVE_EXPERTS = 4, 2
+MODELS = {"gguf-dense": 0, "gguf-experts": _N_EXPERTS}
+"""The number of experts of each model."""
+
+Logprobs = Sequence[SampledTokenLogprob]
+
+
+def run_trials(folder: Path, devices: Mapping[str, str]) -> Iterator[rpc.SelfTestTrial]:
+    """Yield a trial of each model on the CPU and on each device, given as its llama.cpp name by its ID."""
+    for model, n_experts in MODELS.items():
+        file = folder / f"{MODEL_PREFIX}{model}.gguf"
+        write_model(file, n_experts)
+        references: dict[rpc.SelfTestMode, Logprobs] = {}
+        for device_id, name in {"cpu": None, **devices}.items():
+            trial: rpc.SelfTestTrial = {
+                "nodes": [],
+                "device": device_id,
+                "model": model,
+                "strategy": None,
+                "status": "ok",
+                "detail": None,
+                "errors": {},
+                "limit": LIMIT,
+                "mlx_lm_tokens_per_second": None,
+            }
+            if name and len(references) < len(MODES):
+                trial["status"], trial["detail"] = "skipped", "the CPU gave no reference"
+            else:
+                try:
+                    with _load_engine(file, device_id, name) as engine:
+                        _measure(engine, trial, references)
+                except EngineError as error:
+                    trial["status"], trial["detail"] = "failed", str(error)
+            yield trial
+
+
+def _measure(engine: Engine, trial: rpc.SelfTestTrial, references: dict[rpc.SelfTestMode, Logprobs]) -> None:
+    """Fill in a trial. The first one of a model supplies the `references`."""
+    for mode in MODES:
+        responses = _generate(engine, [build_forced_request(prompt, mode) for prompt in PROMPTS[mode]])
+        if any(tuple(entry.token for entry in logprobs) != OUTPUT for logprobs, _ in responses):
+            raise EngineError("wrong logits: the model did not generate the forced tokens")
+        logprobs = [entry for response, _ in responses for entry in response]
+        if mode in references:
+            rows = map(_align_top_logprobs, logprobs, references[mode])
+            trial["errors"][mode] = min(compare(rows, Tolerance(RMS, LIMIT)).error, 1e9)  # JSON has no infinity.
+        else:
+            references[mode] = logprobs
+    [(_, usage)] = _generate(engine, [build_speed_request()])
+    trial["tokens_per_second"] = (usage.tokens - 1) / max(1e-6, usage.seconds - (usage.first_token_seconds or 0))
+    if wrong := [mode for mode, error in trial["errors"].items() if error > LIMIT]:
+        trial["status"], trial["detail"] = "failed", f"wrong logits: {', '.join(wrong)}"
+
+
+def _align_top_logprobs(actual: SampledTokenLogprob, expected: SampledTokenLogprob) -> tuple[list[float], list[float]]:
+    """Pair the logprobs of the tokens in either list. One that a list lacks has at most that list's lowest value."""
+    tops = [{entry.token: entry.logprob for entry in each.top} for each in (actual, expected)]
+    tokens = sorted(tops[0].keys() | tops[1].keys())
+    left, right = ([top.get(token, min(top.values(), default=np.nan)) for token in tokens] for top in tops)
+    return left, right
+
+
+@contextmanager
+def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Iterator[Engine]:
+    """Load a model with all its layers on one device, or on the CPU if that has no name."""
+    card = card_from_headers(file.stem, list(read_gguf_headers(file).values()), path=str(file))
+    part = DeviceReservation(device_id=device_id, memory_bytes=0, n_layers=_N_LAYERS + 1, llamacpp_name=llamacpp_name)
+    n_slots = len(PROMPTS["batched"])
+    shard = Shard(
+        runner_id="self-test-0",
+        node_id="self-test",
+        rank=0,
+        world_size=1,
+        start_layer=0,
+        end_layer=_N_LAYERS,
+        n_layers=_N_LAYERS,
+        devices=(part,) if llamacpp_name else (),
+        offload=OffloadPlan(cache_tokens=2 * CONTEXT_TOKENS, n_slots=n_slots, batch_tokens=512),
+    )
+    instance = Instance(
+        instance_id="self-test", model_card=card, engine="llamacpp", context_tokens=CONTEXT_TOKENS, shards=(shard,)
+    )
+    engine = create_engine(EngineConfig(instance, shard, threads=1, precision="stored", cache_folder=file.parent))
+    try:
+        engine.load(file, lambda _loaded, _total: None, lambda: False)
+        yield engine
+    finally:
+        engine.close()
+
+
+def _generate(engine: Engine, requests: Sequence[ChatParams]) -> list[tuple[Logprobs, Usage]]:
+    """Run requests concurrently, and return their logprobs and usage in order. Raises EngineError."""
+    logprobs, usages = {str(index): list[SampledTokenLogprob]() for index in range(len(requests))}, dict[str, Usage]()
+    for task_id, request in zip(logprobs, requests, strict=True):
+        engine.add_request(task_id, request, lambda: False)
+    while len(usages) < len(requests):
+        for task_id, output in engine.step():
+            match output:
+                case TextDelta():
+                    logprobs[task_id] += output.logprobs
+                case GenerationResult(error=None):
+                    usages[task_id] = output.usage
+                case GenerationResult(error=cause) | (Exception() as cause):
+                    raise EngineError(str(cause))
+                case _:
+                    pass
+    return [(logprobs[task_id], usages[task_id]) for task_id in logprobs]
+
+
+def write_model(file: Path, n_experts: int) -> None:
+    """Write a seeded model with 4-bit and 8-bit matrices, whose logits have a standard deviation of about 1."""
+    import gguf
+
+    writer, rng = gguf.GGUFWriter(file, PLAIN_ARCHITECTURE), np.random.default_rng(0)
+    writer.add_block_count(_N_LAYERS)
+    writer.add_context_length(CONTEXT_TOKENS)
+    writer.add_embedding_length(_HIDDEN_SIZE)
+    writer.add_feed_forward_length(_HIDDEN_SIZE)
+    writer.add_head_count(_N_HEADS)
+    writer.add_head_count_kv(_N_KV_HEADS)
+    writer.add_layer_norm_rms_eps(1e-5)
+    if n_experts:
+        writer.add_expert_count(n_experts)
+        writer.add_expert_used_count(_N_ACTIVE_EXPERTS)
+    _add_vocabulary(writer)
+    for name, shape in _list_shapes(n_experts):
+        weight = rng.standard_normal(shape, np.float32)
+        if len(shape) == 1:
+            writer.add_tensor(f"{name}.weight", 1 + 0.1 * weight)
+        elif name.endswith("ffn_gate_inp"):
+            writer.add_tensor(f"{name}.weight", 0.5 * np.eye(*shape, dtype=np.float32))
+        else:
+            if name == "token_embd":
+                # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
+                weight[:, :_N_EXPERTS] = 8 * (weight[:, :_N_EXPERTS].argsort() < _N_ACTIVE_EXPERTS)
+            else:  # Even attention would average a wrong key or value away.
+                weight *= (2 if name.endswith("attn_q") else 1) / np.sqrt(shape[-1])
+            kind = gguf.GGMLQuantizationType.Q4_0 if ".ffn_" in name else gguf.GGMLQuantizationType.Q8_0
+            writer.add_tensor(f"{name}.weight", gguf.quantize(weight, kind), raw_dtype=kind)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+
+
+def _list_shapes(n_experts: int) -> Iterator[tuple[str, tuple[int, ...]]]:
+    square, kv_shape = (_HIDDEN_SIZE, _HIDDEN_SIZE), (_N_KV_HEADS * _HEAD_DIM, _HIDDEN_SIZE)
+    yield from ((name, (VOCAB_SIZE, _HIDDEN_SIZE)) for name in ("token_embd", "output"))
+    yield "output_norm", (_HIDDEN_SIZE,)
+    shapes: dict[str, tuple[int, ...]] = {
+        "attn_q": square,
+        "attn_k": kv_shape,
+        "attn_v": kv_shape,
+        "attn_output": square,
+    }
+    shapes |= dict.fromkeys(("attn_norm", "ffn_norm"), (_HIDDEN_SIZE,))
+    for name in ("ffn_gate", "ffn_up", "ffn_down"):
+        shapes |= {f"{name}_exps": (n_experts, *square)} if n_experts else {name: square}
+    if n_experts:
+        shapes["ffn_gate_inp"] = (n_experts, _HIDDEN_SIZE)
+    yield from ((f"blk.{layer}.{name}", shape) for layer in range(_N_LAYERS) for name, shape in shapes.items())
+
+
+def _add_vocabulary(writer: Any) -> None:
+    """Add a SentencePiece vocabulary: three special tokens, the bytes, and plain words."""
+    from gguf import TokenType
+
+    tokens = {"<unk>": TokenType.UNKNOWN, "<s>": TokenType.CONTROL, "</s>": TokenType.CONTROL}
+    tokens |= {f"<0x{byte:02X}>": TokenType.BYTE for byte in range(256)}
+    tokens |= {f"t{index}": TokenType.NORMAL for index in range(len(tokens), VOCAB_SIZE)}
+    writer.add_tokenizer_model(SENTENCEPIECE)
+    writer.add_token_list(list(tokens))
+    writer.add_token_types(list(tokens.values()))
+    writer.add_token_scores([0.0] * VOCAB_SIZE)

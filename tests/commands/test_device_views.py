@@ -1,0 +1,162 @@
+"""Devices, reservations and idle GPUs in tables, JSON, replay, `exo place` and `exo doctor`."""
+
+import json
+import sys
+
+import pytest
+
+from exo_cli.cmdutil import hardware_checks
+from exo_cli.engine.core.devices import Device, DeviceReservation, Host, OffloadPlan
+from exo_cli.engine.core.events import InstanceCreated
+from exo_cli.engine.core.placement.device_budgets import device_items
+from exo_cli.engine.core.protocol.instance_json import instance_item, runner_items
+from exo_cli.engine.core.replay.history import describe_event
+from exo_cli.engine.core.replay.redaction import Redactor
+from exo_cli.engine.node.facts import list_unattributed_neighbors
+from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
+from exo_cli.engine.system import wsl
+from exo_cli.engine.system.host import read_host_id
+from exo_cli.engine.system.idle_gpus import advise
+from exo_cli.ui import views
+from tests.support.builders import make_card, make_instance, make_node_facts, make_state
+from tests.support.fake_gpus import GIB, FakePc, write_program
+from tests.support.fake_rpc_server import reply_with
+
+RESERVATIONS = (
+    "cpu 9.0 GiB (layers 0-3), nvidia0 10.0 GiB (layers 3-8, experts of 2 layers in RAM), amd0 5.0 GiB (layers 8-12)"
+)
+
+
+def make_device(device_id, **fields):
+    backend = "cuda" if device_id.startswith("nvidia") else "vulkan"
+    sizes = {"memory_bytes": 12 * GIB, "free_bytes": 12 * GIB}
+    return Device(**{"device_id": device_id, "name": "Card", "backend": backend, **sizes, **fields})
+
+
+def make_pc(*devices, name="a", host_id=None):
+    host = Host(host_id=host_id or read_host_id(), free_bytes=60 * GIB)
+    return make_node_facts(name, memory_bytes=64 * GIB, host=host, devices=devices, engines=("mlx", "llamacpp"))
+
+
+def make_offloaded_instance(*devices):
+    instance = make_instance(card=make_card(n_layers=12), engine="llamacpp")
+    plan = OffloadPlan(cache_tokens=512, n_slots=1, batch_tokens=512, cpu_expert_layers=(3, 4))
+    shard = instance.shards[0].model_copy(update={"memory_bytes": 24 * GIB, "devices": devices, "offload": plan})
+    return instance.model_copy(update={"shards": (shard,)})
+
+
+@pytest.fixture
+def state():
+    devices = [make_device("nvidia0", llamacpp_name="Vulkan0"), make_device("amd0", llamacpp_name="Vulkan1")]
+    instance = make_offloaded_instance(
+        DeviceReservation(device_id="nvidia0", memory_bytes=10 * GIB, n_layers=5, llamacpp_name="Vulkan0"),
+        DeviceReservation(device_id="amd0", memory_bytes=5 * GIB, n_layers=5, llamacpp_name="Vulkan1"),
+    )
+    return make_state(nodes={"a": make_pc(*devices, make_device("intel0", shares_ram=True))}, instances=[instance])
+
+
+def test_reservations_give_the_gpus_the_last_layers(state):
+    [runner], instance = runner_items(state), state.instances["i"]
+    assert [(part["device_id"], part["layers"], part["cpu_expert_layers"]) for part in runner["reservations"]] == [
+        ("cpu", [0, 3], []), ("nvidia0", [3, 8], [3, 4]), ("amd0", [8, 12], []),
+    ]  # fmt: skip
+    assert RESERVATIONS in views.build_table(views.RUNNER, [runner]).rows[0]
+    assert RESERVATIONS in views.build_table(views.INSTANCE, [instance_item(state, instance)]).rows[0]
+    assert RESERVATIONS in describe_event(state, InstanceCreated(instance=instance))
+    assert "DEVICES" not in views.build_table(views.RUNNER, [runner], is_piped=True).headers
+
+
+def test_node_show_and_top_list_the_devices(state, exo, node):
+    item = {"node_id": "a", "name": "a", "devices": device_items(state, "a")}
+    node(
+        node=reply_with({"item": item}),
+        nodes=reply_with({"items": [item]}),
+        runners=reply_with({"items": [], "revision": 1}),
+        status=reply_with({"item": {}}),
+        tasks=reply_with({"items": []}),
+    )
+    assert "Card, cuda, 12.0 GiB, 10.0 GiB reserved, 1.4 GiB usable, used by llamacpp" in exo("node", "show").out
+    assert json.loads(exo("node", "show", "-o", "json").out)["item"]["devices"][1]["reserved_bytes"] == 5 * GIB
+    rows = [" ".join(line.split()) for line in exo("top").out.splitlines()]
+    assert "amd0 a Card llamacpp 5.0 GiB 6.4 GiB 12.0 GiB" in rows
+    assert "nvidia0 12.0 GiB, amd0 12.0 GiB, intel0 12.0 GiB (idle)" in views.build_table(views.NODE, [item]).rows[0]
+
+
+def test_redacted_state_keeps_its_budgets(state):
+    redacted = Redactor().redact_state(state)
+    [node_id] = redacted.nodes
+    assert read_host_id() not in json.dumps(redacted.dump())
+    assert [item["reserved_bytes"] // GIB for item in device_items(redacted, node_id)] == [10, 5, 0]
+
+
+def test_node_holds_its_figure_for_a_neighbor_that_cannot_measure_vram(state):
+    others = {"b": make_pc(name="b"), "c": make_pc(name="c", host_id="other")}
+    state.nodes |= make_state(nodes=others).nodes
+    held = {key: [{*runner.device_bytes} for runner in list_unattributed_neighbors(state, key)] for key in "abc"}
+    assert held == {"a": [], "b": [{"nvidia0", "amd0"}], "c": []}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the commands are those of Linux")
+@pytest.mark.parametrize(
+    ("devices", "engine", "expected"),
+    [
+        ([make_device("nvidia0")], "mlx", {"nvidia0": ("no GPU backend", "cuda")}),
+        ([make_device("nvidia0", memory_bytes=0)], None, {"nvidia0": ("nvidia-smi", "driver")}),
+        ([make_device("nvidia0", runs_mlx=True)], "llamacpp", {"nvidia0": ("for GGUF", "/whl/cu128")}),
+        ([make_device("nvidia0", runs_mlx=True)], "mlx", {}),
+        ([make_device("nvidia0", runs_mlx=True), make_device("nvidia1")], "mlx", {"nvidia1": ("one card", "cu128")}),
+        ([make_device("amd0")], "mlx", {"amd0": ("GGUF file on a GPU build", "/whl/vulkan")}),
+        ([make_device("amd0", llamacpp_name="ROCm0")], "mlx", {"amd0": ("a GGUF file can", "--engine llamacpp")}),
+        ([make_device("amd0", llamacpp_name="ROCm0"), make_device("intel0", shares_ram=True)], "llamacpp", {}),
+        ([make_device("intel0", shares_ram=True)], None, {"intel0": ("is idle", "/whl/vulkan")}),
+    ],
+)
+def test_idle_gpu_gets_the_command_of_its_vendor(monkeypatch, devices, engine, expected):
+    monkeypatch.setattr("platform.machine", lambda: "x86_64")
+    advice = advise(devices, engine)
+    assert advice.keys() == expected.keys()
+    for device_id, (message, command) in expected.items():
+        assert message in advice[device_id].message
+        assert command in advice[device_id].commands[0]
+
+
+def test_place_warns_about_idle_gpus_and_sends_remote_users_to_doctor(exo, node):
+    nodes = {"a": make_pc(make_device("amd0")), "b": make_pc(make_device("amd0"), name="b", host_id="other")}
+    instance = make_instance(node_ids="ab")
+    state = make_state(nodes=nodes, instances=[instance])
+    item = {**instance_item(state, instance), "gpu_warnings": list(list_gpu_warnings(state, instance))}
+    node(place=reply_with({"item": item}), nodes=reply_with({"items": []}))
+    lines = exo("place", "model", "--no-wait").err.splitlines()
+    assert [line[:28] for line in lines if "idle" in line] == [f"warning: on {name}, amd0 (Card) i" for name in "ab"]
+    assert ["llama" in line or "doctor  # on b" in line for line in lines if line.startswith("hint")] == [True, True]
+
+
+def test_place_warns_if_no_gpu_has_room(state):
+    [warning] = list_gpu_warnings(state, make_offloaded_instance())
+    assert warning["message"].endswith("runs on the CPU: there is no room on nvidia0, amd0")
+
+
+def test_doctor_warns_only_about_accidents():
+    def check(facts, nodes=(), selected=("amd0",)):
+        return [(result.status, result.remedy) for result in hardware_checks.check_gpus(facts, nodes, selected)]
+
+    idle, usable = make_pc(make_device("amd0")), make_pc(make_device("amd0", llamacpp_name="Vulkan0"))
+    [(status, remedy)] = check(idle)
+    assert (status, "llama" in remedy) == ("warning", True)
+    assert check(usable) == check(idle, selected=()) == check(idle, [make_pc()]) == [("ok", None)]
+    assert check(usable, [idle]) == [("warning", "exo node stop && exo node start --detach")]
+
+
+@pytest.mark.parametrize(("mode", "status"), [("nat", "warning"), (None, "warning"), ("mirrored", "ok")])
+def test_doctor_explains_wsl_networking(tmp_path, monkeypatch, mode, status):
+    pc, is_wsl2 = FakePc(tmp_path), wsl.is_wsl2
+    monkeypatch.setenv("PATH", str(pc.bin))
+    monkeypatch.setattr(wsl, "is_wsl2", lambda: is_wsl2(pc.root))
+    assert list(hardware_checks.check_wsl_network()) == []
+    pc.write({"proc/sys/kernel/osrelease": "6.6.87.2-microsoft-standard-WSL2"})
+    if mode:
+        write_program(pc.bin / "wslinfo", f"#!/bin/sh\necho {mode}\n")
+    [result] = hardware_checks.check_wsl_network()
+    assert (result.status, "networkingMode=mirrored" in result.detail) == (status, status == "warning")
+    assert "New-NetFirewallHyperVRule" in result.remedy
+    assert "-Protocol TCP -LocalPorts 7100-7199" in result.remedy
