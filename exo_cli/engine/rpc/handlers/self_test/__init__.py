@@ -199,7 +199,7 @@ def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
         return "it has no MLX backend; run exo doctor there"
     if node_id in node.state.cordons:
         return "it is cordoned"
-    if not runs_on("mlx", node.replica.facts):
+    if (own := node.state.nodes.get(node.node_id)) and not runs_on("mlx", own.facts):
         return f"{label_node(node.node_id)} has no MLX to compute the reference; run the self-test there"
     if node_id != node.node_id and not node.options.share:
         return f"{label_node(node.node_id)} cannot send it the models (--no-share); run the self-test there"
