@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from exo_cli.engine.system.paths import find_paths
+from tests.support.fake_gpus import write_llama_server
 from tests.support.fake_rpc_server import FakeNode
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not run: requires systemd")
@@ -27,7 +28,7 @@ def test_install_print_shows_unit_without_writing(exo, unit_dir):
         "node", "service", "install", "--print", "--listen", "10.0.0.1:7101", "--no-vote", "--peer", "b:7101"
     )
     assert completed.code == 0, completed
-    assert "exo_cli node start --no-vote --listen=10.0.0.1:7101 --peer=b:7101\n" in completed.out
+    assert "exo_cli node start --no-vote --listen=10.0.0.1:7101 --llama-server=wheel --peer=b:7101\n" in completed.out
     assert not unit_dir.exists()
 
 
@@ -57,3 +58,14 @@ def test_install_does_not_replace_manually_started_node(exo, unit_dir, monkeypat
     assert completed.code == 11
     assert "exo node stop" in completed.err
     assert not unit_dir.exists()
+
+
+def test_service_keeps_the_llama_server_and_the_devices_of_this_shell(exo, unit_dir, tmp_path, monkeypatch):
+    program = write_llama_server(tmp_path / "llama", ("Vulkan0", "llvmpipe", 8000))
+    monkeypatch.setenv("PATH", str(program.parent))
+    monkeypatch.delenv("EXO_LLAMA_SERVER")
+    monkeypatch.setattr("exo_cli.engine.system.llama_server._inspect_wheel", lambda: None)
+    unit = exo("node", "service", "install", "--print", "--device", "vulkan0=1GB").out
+    assert f"--llama-server={program} --device=vulkan0=1GB\n" in unit
+    refusal = exo("node", "service", "install", "--print", "--device", "gpu")
+    assert (refusal.code, "vulkan0 (llvmpipe)" in refusal.err) == (2, True)
