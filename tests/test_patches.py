@@ -167,6 +167,16 @@ def test_cpu_recurrence():
     assert "mx.conv1d(" in inspect.getsource(nn.Conv1d)
 
 
+@pytest.mark.parametrize("library", ["mlx_lm", pytest.param("mlx_vlm", marks=needs_mlx_vlm)])
+def test_chunked_gated_delta(library):
+    """The library still loops over tokens, in a function with the arguments that the replacement takes."""
+    module = import_model_module("gated_delta") if library == "mlx_lm" else import_mlx_vlm("models.gated_delta")
+    sequential = patches.get_original(module, "gated_delta_ops")
+    assert " ".join(inspect.signature(sequential).parameters).removesuffix(" state_steps") == "q k v g beta state mask"
+    assert "for t in range(T)" in inspect.getsource(sequential)
+    assert "gated_delta_ops(q, k, v, g, beta, state, mask" in inspect.getsource(module.gated_delta_update)
+
+
 def test_attention_modules():
     """The modules that are matched by their members are those whose code the replacements were compared with."""
     sources = {path.stem: path.read_text() for path in Path(import_model_module("base").__file__).parent.glob("*.py")}

@@ -39,6 +39,11 @@ PATCHES = {
         ".inference.mlx.cpu.recurrence",
         "Replaces the gated delta rule, the Mamba-2 scan and depthwise convolution, which have kernels only for Metal.",
     ),
+    "chunked_gated_delta": Patch(
+        "mlx-lm mlx-vlm",
+        ".inference.mlx.gated_delta",
+        "Replaces the gated delta rule where no kernel applies, as on CUDA, because it runs one token at a time.",
+    ),
     "attention_modules": Patch(
         "mlx-lm",
         ".inference.mlx.loading.latent_attention .inference.mlx.cpu.attention_layers",

@@ -29,6 +29,8 @@ _LATENT_MIXERS = ("latent", "expanded_latent", "sparse_latent")
 _MLP_MATRIX = re.compile(r"\.(?:mlp|switch_mlp|experts|switch_glu)\.(?:gate_proj|up_proj|down_proj|fc1|fc2)$")
 _MIXER_MATRIX = re.compile(r"\.(?:self_attn|linear_attn)\.")
 _SSM_BLOCK_TOKENS = 256
+_SCALAR_GATE_COPIES, _CHANNEL_GATE_COPIES = 14, 28
+"""The peak memory of the chunked gated delta rule, in multiples of its values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +89,8 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
                 attention=mixer.attention,
                 conv_size=mixer.conv_size,
                 state_size=mixer.state_size,
+                # Unless the architecture is listed, any layer may be recurrent.
+                scan_size=config.count_scan_values() if mixer.state_size or not config.is_known else 0,
             )
         )
     return ModelLayout.from_layers(layers)
@@ -151,6 +155,18 @@ class _Config:
         else:
             mixer = self._attention(index)
         return mixer, self._mlp(index, is_moe=self._is_moe(index))
+
+    def count_scan_values(self) -> int:
+        """Return the `scan_size` of the model's gated delta layers, or 0 if it has none."""
+        if n_heads := self._size("linear_num_value_heads"):
+            head_dim = max(self._size("linear_key_head_dim"), self._size("linear_value_head_dim"))
+            return _SCALAR_GATE_COPIES * n_heads * head_dim
+        nested = as_mapping(self._fields.get("linear_attn_config"))
+        n_heads = read_size(nested, "num_heads") or self._size("linear_num_heads")
+        if not n_heads and any(key.startswith("kda_") for key in self._fields):
+            n_heads = self._card.n_heads
+        head_dim = read_size(nested, "head_dim") or self._size("linear_head_dim", default=self._card.head_dim)
+        return _CHANNEL_GATE_COPIES * n_heads * head_dim
 
     def _is_sliding(self, index: int) -> bool:
         if self._layout.window_period is None:

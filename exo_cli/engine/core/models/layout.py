@@ -5,7 +5,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import TensorSlice
 
 Size = Annotated[int, Field(ge=0, lt=1 << 60)]
@@ -39,6 +39,7 @@ class LayerSpec(FrozenModel):
         activation_size: Intermediate values per token of a forward pass.
         conv_size: The convolution state of a recurrent layer.
         state_size: Its recurrent state, which is always float32.
+        scan_size: The float32 values per token that the chunked gated delta rule adds to `activation_size`.
     """
 
     weight_bytes: Size
@@ -49,6 +50,7 @@ class LayerSpec(FrozenModel):
     attention: AttentionSpec | None = None
     conv_size: Size = 0
     state_size: Size = 0
+    scan_size: Size = omitted_if_unset(0)
 
     @property
     def active_bytes(self) -> int:

@@ -101,6 +101,7 @@ class RuntimeMemory:
         layer_bytes = max(
             2 * self._element_bytes * spec.activation_size * chunk_tokens
             + self._attention_bytes(spec, chunk_tokens, kv_len)
+            + self._scan_bytes(spec) * chunk_tokens
             + 2 * self.cache_bytes(spec, kv_len)  # Growing a cache copies it.
             for spec in self.layout.specs
         )
@@ -128,6 +129,10 @@ class RuntimeMemory:
         if spec.attention and spec.attention.window:
             return self._position_bytes(spec)
         return int(self._element_bytes * spec.conv_size // 3 * self.tensor_slice.recurrent)  # It has three positions.
+
+    def _scan_bytes(self, spec: LayerSpec) -> int:
+        # A CPU has a kernel for this, or else uses the smallest chunks.
+        return 0 if self._on_cpu else math.ceil(4 * spec.scan_size * self.tensor_slice.recurrent)
 
     def _attention_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
         if (attention := spec.attention) is None:

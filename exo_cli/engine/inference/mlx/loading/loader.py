@@ -19,6 +19,7 @@ from exo_cli.engine.core.models.weight_files import has_native_weights, is_known
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference import Cancelled, EngineError, OperationCancelledError, Progress, model_files
 from exo_cli.engine.inference.mlx.device import has_cpu_kernels, on_gpu
+from exo_cli.engine.inference.mlx.gated_delta import install_chunked_gated_delta
 from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf_cached
 from exo_cli.engine.inference.mlx.loading.checkpoint import open_checkpoint
 from exo_cli.engine.inference.mlx.loading.foreign_weights import (
@@ -225,6 +226,8 @@ def load_model(
         OperationCancelledError: Loading was cancelled.
     """
     model, unread = open_model(folder, stage_spec)
+    if not has_cpu_kernels():
+        install_chunked_gated_delta()
     shard_weights(model)
     total = len(stage_spec.layers)
     for loaded, (index, layer) in enumerate(_local_layers(model).items(), 1):

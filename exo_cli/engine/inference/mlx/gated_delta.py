@@ -1,0 +1,146 @@
+"""Chunked prefill for the gated delta rule, which mlx-lm runs one token at a time where it has no Metal kernel.
+
+Each token decays a state S [Dv, Dk] by its gate g, then adds `u k^T`, where `u = beta * (v - S k)`. Within a chunk, the
+updates u solve a unit lower triangular system, so only the state between chunks is sequential (Yang et al., "Gated
+Delta Networks", 2024; for per-channel gates, "Kimi Linear", 2025).
+
+Gates are only ever multiplied, because strong decay underflows to zero, which has no logarithm or reciprocal. MLX has
+no triangular solver on a GPU, so the inverse is built from matrix products.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import mlx.core as mx
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.device import on_gpu
+
+_CHUNK_TOKENS = 64
+_MIN_TOKENS = 16
+"""Fewer tokens take fewer operations one at a time."""
+_MODULES = ("mlx_lm.models.gated_delta", "mlx_vlm.models.gated_delta")
+
+
+def install_chunked_gated_delta() -> None:
+    """Replace `gated_delta_ops` for this process, in the libraries whose models have imported it."""
+    for module in filter(None, map(sys.modules.get, _MODULES)):
+        sequential = patches.get_original(module, "gated_delta_ops")
+        patches.replace_function(module, "gated_delta_ops", partial(_gated_delta_ops, sequential))
+
+
+def _gated_delta_ops(
+    sequential: Callable[..., tuple[mx.array, ...]],
+    q: mx.array,
+    k: mx.array,
+    v: mx.array,
+    g: mx.array,
+    beta: mx.array,
+    state: mx.array | None = None,
+    mask: mx.array | None = None,
+    state_steps: int | None = None,
+) -> tuple[mx.array, ...]:
+    if state_steps is not None:  # mlx-vlm asks for the states after single tokens.
+        return sequential(q, k, v, g, beta, state, mask, state_steps)
+    if q.shape[1] < _MIN_TOKENS:
+        return sequential(q, k, v, g, beta, state, mask)
+    out, state = chunked_gated_delta(q, k, v, g, beta, state, mask)
+    if on_gpu():
+        # End the CUDA graph here. mlx-vlm reports that its own chunked form fails in `cudaGraphAddDependencies` if not.
+        mx.async_eval(out, state)
+    return out, state
+
+
+def chunked_gated_delta(
+    q: mx.array,
+    k: mx.array,
+    v: mx.array,
+    g: mx.array,
+    beta: mx.array,
+    state: mx.array | None = None,
+    mask: mx.array | None = None,
+) -> tuple[mx.array, mx.array]:
+    """Compute mlx-lm's `gated_delta_ops` in float32. Return the output [B, L, H, Dv] and the state [B, H, Dv, Dk].
+
+    q and k are [B, L, Hk, Dk], v is [B, L, H, Dv], g is [B, L, H] or [B, L, H, Dk], and beta is [B, L, H]. Consecutive
+    heads share a query and key. Positions outside `mask` [B, L] leave the state unchanged.
+    """
+    (batch_size, length, n_heads, value_dim), key_dim, dtype = v.shape, k.shape[-1], q.dtype
+    chunk_size = min(_CHUNK_TOKENS, 1 << (length - 1).bit_length())
+
+    def to_chunks(x: mx.array, neutral: int = 0) -> mx.array:
+        """Convert [B, L, heads, D] to [chunks, B, H, C, D]. Masked and added positions get the `neutral` value."""
+        if mask is not None:
+            x = mx.where(mask[..., None, None], x, neutral)
+        if length % chunk_size:
+            x = mx.pad(x, [(0, 0), (0, -length % chunk_size), (0, 0), (0, 0)], constant_values=neutral)
+        x = x.reshape(batch_size, -1, chunk_size, *x.shape[2:]).transpose(1, 0, 3, 2, 4)
+        return mx.contiguous(mx.repeat(x, n_heads // x.shape[2], axis=2)).astype(mx.float32)
+
+    q, k, v, beta = map(to_chunks, (q, k, v, beta[..., None]))
+    g = to_chunks(g if g.ndim == 4 else g[..., None], neutral=1)
+    qk, kk = _decayed_scores(q, k, g)
+    solver = _invert_unit_lower(beta * kk) * _transpose(beta)
+    since_start, until_end = _block_decays(g, chunk_size)
+    operands = q * since_start, k * since_start, k * until_end, v, qk, solver, since_start[..., -1:, :]
+
+    state = mx.zeros((batch_size, n_heads, value_dim, key_dim)) if state is None else state.astype(mx.float32)
+    outputs = []
+    for queries, read_keys, write_keys, values, scores, inverse, decay in zip(*operands, strict=True):
+        updates = inverse @ (values - read_keys @ _transpose(state))
+        outputs.append((queries @ _transpose(state) + scores @ updates).astype(dtype))
+        state = state * decay + _transpose(updates) @ write_keys
+    return mx.concatenate([out.swapaxes(1, 2) for out in outputs], axis=1)[:, :length], state
+
+
+def _decayed_scores(q: mx.array, k: mx.array, g: mx.array) -> tuple[mx.array, mx.array]:
+    """Return the causal products [..., C, C] of queries and keys with keys, decayed by the gates between the two.
+
+    The diagonal of the second result is unspecified.
+    """
+    chunk_size = g.shape[-2]
+    if g.shape[-1] == 1:
+        decay = mx.tril(mx.cumprod(mx.where(mx.tri(chunk_size, chunk_size, -1, dtype=mx.bool_), g, 1), axis=-2))
+        return q @ _transpose(k) * decay, k @ _transpose(k) * decay
+    # Per-channel gates must be applied before the product. Splitting each decay at a position between its two tokens
+    # keeps both factors at most 1.
+    qk, kk = q @ _transpose(k) * mx.eye(chunk_size), mx.zeros((chunk_size, chunk_size))
+    for size, quadrants in _lower_quadrants(chunk_size):
+        since_start, until_end = _block_decays(g, size)
+        keys = _transpose(k * until_end)
+        qk, kk = mx.where(quadrants, q * since_start @ keys, qk), mx.where(quadrants, k * since_start @ keys, kk)
+    return qk, kk
+
+
+def _block_decays(g: mx.array, size: int) -> tuple[mx.array, mx.array]:
+    """Multiply the gates [..., C, D] in blocks of `size` positions: those up to each position, and those after it."""
+    if size == 1:
+        return g, mx.array(1.0)
+    blocks = g.reshape(-1, size, g.shape[-1])
+    since_start, until_end = mx.cumprod(blocks, axis=1), mx.cumprod(blocks, axis=1, reverse=True, inclusive=False)
+    return since_start.reshape(g.shape), until_end.reshape(g.shape)
+
+
+def _invert_unit_lower(matrix: mx.array) -> mx.array:
+    """Invert matrices [..., C, C] whose diagonal counts as 1 and whose upper triangle counts as 0.
+
+    Each step merges the inverses of neighboring diagonal blocks. A Neumann series would take as many steps, but its
+    terms grow exponentially when keys repeat.
+    """
+    inverse = mx.eye(matrix.shape[-1])
+    for size, quadrants in _lower_quadrants(matrix.shape[-1]):
+        coupling = mx.where(quadrants, matrix, 0)
+        inverse = inverse - (coupling if size == 1 else inverse @ coupling @ inverse)
+    return inverse
+
+
+def _lower_quadrants(n: int) -> Iterator[tuple[int, mx.array]]:
+    """Tile the strict lower triangle of an n x n matrix with squares. Yield each size 1, 2, 4, ... and its mask."""
+    for size in (1 << level for level in range(n.bit_length() - 1)):
+        block = mx.arange(n) // size
+        yield size, (block[:, None] == block + 1) & (block % 2 == 0)
+
+
+def _transpose(matrices: mx.array) -> mx.array:
+    return matrices.swapaxes(-1, -2)
