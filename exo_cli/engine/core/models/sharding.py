@@ -35,6 +35,11 @@ def count_tensor_units(config: Mapping[str, object]) -> TensorUnits | None:
         attention=math.gcd(*(dimension.n_units for dimension in attention)),
         recurrent=math.gcd(*(dimension.n_units for dimension in recurrent)),
         mlp=mlps[0].align_to_kernels().n_units if mlps else 0,
+        widths=(
+            math.gcd(*(dimension.width for dimension in attention)),
+            math.gcd(*(dimension.width for dimension in recurrent)),
+            mlps[0].width if mlps else 0,
+        ),
     )
 
 

@@ -9,16 +9,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from itertools import pairwise
-from typing import NamedTuple, Self
+from typing import Annotated, NamedTuple, Self
 
 from pydantic import Field
 
 from exo_cli.engine.core.lib.apportionment import apportion
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
 MAX_SHARE = 10_000
 _KERNEL_ALIGNMENT = 32
 """The fastest CPU kernels need matrix dimensions that are multiples of this."""
+_Width = Annotated[int, Field(ge=0, lt=1 << 60)]
 
 
 class HeadRange(NamedTuple):
@@ -39,6 +40,10 @@ class SplitDimension:
     heads_per_group: int = 1
     head_size: int = 1
     alignment: int = 1
+
+    @property
+    def width(self) -> int:
+        return self.n_groups * self.heads_per_group * self.head_size
 
     @property
     def n_units(self) -> int:
@@ -97,11 +102,15 @@ WHOLE = TensorSlice()
 
 
 class TensorUnits(FrozenModel):
-    """The `n_units` of each kind of block in a model, or 0 if it has none. With experts, `mlp` is theirs."""
+    """The `n_units` of each kind of block in a model, or 0 if it has none. With experts, `mlp` is theirs.
+
+    `widths` has the `width` of each kind, in the same order. It is absent before format 5.
+    """
 
     attention: int = Field(ge=0, le=1_000_000)
     recurrent: int = Field(ge=0, le=1_000_000)
     mlp: int = Field(ge=0, le=1_000_000)
+    widths: tuple[_Width, _Width, _Width] | None = omitted_if_unset(None)
 
     @property
     def total_share(self) -> int:

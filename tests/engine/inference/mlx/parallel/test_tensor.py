@@ -1,5 +1,6 @@
 """Tensor parallelism. Summation order differs from a single rank, so results match only up to rounding."""
 
+import json
 import queue
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -7,20 +8,24 @@ from types import SimpleNamespace
 import mlx.core as mx
 import pytest
 
+from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.inference import EngineError, GroupLostError
+from exo_cli.engine.inference import EngineError, GroupLostError, patches
 from exo_cli.engine.inference.mlx.parallel import tensor
 from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op
 from exo_cli.engine.inference.mlx.parallel.tensor_slicing import slice_layer
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from exo_cli.engine.runner.protocol import Assign, Connect, Memory
+from tests.engine.core.placement.test_tensor_shares import make_cluster, make_node, plan
+from tests.engine.inference import engine_worker
 from tests.engine.inference.fake_ring import FakeRing, FakeStage
 from tests.engine.inference.rank_groups import (
     RunnerGroup,
+    compute_sharded_logits,
     find_free_addresses,
     generate_single_rank,
 )
-from tests.engine.inference.reference_logits import find_mismatches
+from tests.engine.inference.reference_logits import TOLERANCE, compare_logits, compute_reference_logits, find_mismatches
 from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
@@ -71,6 +76,26 @@ def test_ranks_negotiate_common_precision(tmp_path):
 def test_uneven_split_matches_single_rank(tmp_path, split, names):
     """tests/accept/tensor.py runs every architecture."""
     assert find_mismatches(measure_split_errors(tmp_path, names, SPLITS[split], quantized=True)) == {}
+
+
+@pytest.mark.long
+@pytest.mark.gpu_path
+def test_aligned_shares_give_aligned_slices_that_match_a_single_rank(tmp_path):
+    """The gated delta layers are sliced too, and prefill in chunks."""
+    heads = {"num_attention_heads": 8, "num_key_value_heads": 4, "linear_num_key_heads": 4, "linear_num_value_heads": 8}
+    folder = write_tiny_model(tmp_path / "m", "qwen3_5", quantized=True, intermediate_size=640, **heads)
+    config = json.loads((folder / "config.json").read_text())
+    state = make_cluster(*(make_node(speed=speed, backends=("mlx_cuda",)) for speed in (13, 10)))
+    shares = plan(state, card_from_config("m", config, 1 << 20), context_tokens=256).shares
+    for rank, width in enumerate((384, 256)):
+        layer = build_model(config).layers[0]
+        slice_layer(layer, rank, shares, None)
+        assert layer.mlp.down_proj.weight.shape[1] == width
+    with patches.using_originals():
+        expected = compute_reference_logits({"m": folder})
+    environment = {"SHARES": json.dumps(shares), "MLX_DISABLE_COMPILE": "1"}  # On a CPU, it runs a C++ compiler.
+    actual = compute_sharded_logits(2, [folder], "tensor", engine_worker.__name__, env=environment)
+    assert compare_logits(expected, actual)["m"] < TOLERANCE
 
 
 @pytest.mark.long

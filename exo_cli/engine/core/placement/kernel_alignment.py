@@ -1,0 +1,98 @@
+"""Round tensor shares so that the slices keep MLX's fast quantized GPU kernels.
+
+Only the shares change. Runners divide layers by them as always, so a logged instance keeps its slices.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.lib.apportionment import apportion
+from exo_cli.engine.core.models.layout import ModelLayout
+from exo_cli.engine.core.models.tensor_split import MAX_SHARE
+from exo_cli.engine.core.placement.feasibility import water_fill
+
+Penalties = Mapping[int, float]
+"""By alignment, the relative time that a block loses if its width is not a multiple of that."""
+
+
+def list_penalties(card: ModelCard, backends: Sequence[str]) -> Penalties:
+    """Return a node's penalties for a model.
+
+    The alignments are those of MLX 0.32's `backend/metal/quantized.cpp` and `backend/cuda/quantized/qmm/qmm.cu`. The
+    penalties are unmeasured estimates.
+    """
+    if card.bits is None or card.bits > 8:
+        return {}
+    if "mlx_metal" in backends:
+        # Decode's `qmv_fast`, and the tiles of prefill.
+        return {256 if card.bits in (6, 8) else 512: 0.1, 64: 0.1}
+    if "mlx_cuda" in backends:
+        # The fastest prefill kernel exists for two bit widths. Without any tiled kernel, prefill uses that of decode.
+        return {128: 0.2, 64: 1.0} if card.bits in (4, 8) else {64: 1.0}
+    return {}
+
+
+def align_shares(
+    card: ModelCard,
+    shares: Sequence[int],
+    speeds: Sequence[float],
+    limits: Sequence[Fraction | int],
+    penalties: Sequence[Penalties],
+) -> Sequence[int]:
+    """Return coarser shares that miss fewer kernels, if they fit and gain more than their imbalance costs.
+
+    Otherwise return `shares`. `limits` has the fraction of a layer that each rank can hold.
+    """
+    units, layout = card.tensor_units, card.layout
+    if units is None or units.widths is None or layout is None or not any(penalties):
+        return shares
+    widths, block_bytes = units.widths, _count_block_bytes(layout)
+
+    def estimate(candidate: Sequence[int]) -> tuple[float, float]:
+        """Return the relative time of a layer, in which each block waits for its slowest rank, and the penalties."""
+        time = total_penalty = 0.0
+        for width, size_bytes, *fractions in zip(widths, block_bytes, *units.split(candidate), strict=True):
+            losses = [
+                sum(penalty for alignment, penalty in own.items() if width * fraction % alignment)
+                for fraction, own in zip(fractions, penalties, strict=True)
+            ]
+            ranks = zip(fractions, losses, speeds, strict=True)
+            time += size_bytes * max(fraction * (1 + loss) / speed for fraction, loss, speed in ranks)
+            total_penalty += size_bytes * sum(losses)
+        return time, total_penalty
+
+    best, (best_time, unaligned_penalty) = shares, estimate(shares)
+    alignments = {alignment for own in penalties for alignment in own}
+    for total in _list_totals(widths, (units.attention, units.recurrent, units.mlp), alignments, len(shares)):
+        capacities = [int(total * limit) for limit in limits]
+        if parts := apportion(total, water_fill(total, speeds, capacities), capacities):
+            time, penalty = estimate(candidate := [len(part) for part in parts])
+            if penalty < unaligned_penalty and time < best_time:
+                best, best_time = candidate, time
+    return best
+
+
+def _list_totals(widths: Sequence[int], n_units: Sequence[int], alignments: set[int], n_ranks: int) -> list[int]:
+    """Return the sums of shares that align the slices of one kind of block, or of all that are wide enough."""
+    totals = set[int]()
+    for alignment in alignments:
+        counts = [
+            math.gcd(n, width // alignment) for n, width in zip(n_units, widths, strict=True) if not width % alignment
+        ]
+        counts = [count for count in counts if count >= n_ranks]
+        totals.update(counts, [math.gcd(*counts)])
+    return sorted(total for total in totals if n_ranks <= total <= MAX_SHARE)
+
+
+def _count_block_bytes(layout: ModelLayout) -> tuple[int, int, int]:
+    """Return the divided weights that a token reads in each kind of block, in the order of a `TensorSlice`."""
+    specs = layout.layers
+    attention = sum(spec.mixer_bytes for spec in specs if spec.attention)
+    recurrent = sum(spec.mixer_bytes for spec in specs if not spec.attention)
+    return (
+        attention,
+        recurrent,
+        sum(spec.active_bytes - spec.replicated_bytes for spec in specs) - attention - recurrent,
+    )
