@@ -48,7 +48,7 @@ def _gated_delta_ops(
     out, state = chunked_gated_delta(q, k, v, g, beta, state, mask)
     if on_gpu():
         # End the CUDA graph here. mlx-vlm reports that its own chunked form fails in `cudaGraphAddDependencies` if not.
-        mx.async_eval(out, state)
+        mx.async_eval(out, state)  # type: ignore[no-untyped-call]  # its stub has no types
     return out, state
 
 
