@@ -17,6 +17,7 @@ from exo_cli.engine.client.placement import call_place, require_option_support
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.schemas import documents
 from exo_cli.ui import views
 
@@ -139,6 +140,7 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
     placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
     all_instances = {item["instance_id"]: item for item in placements.values()}
     names, changes = dict[str, str](), list[InstanceChange]()
+    plans = list[tuple[ModelSpec, str, list[str]]]()
     for spec in specs:
         require_option_support(client, spec.params)  # An old node is no fault of the file.
         # Force the dry run, since deletions may free the memory it needs.
@@ -149,10 +151,13 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
         model = plan["model"]
         if (other := names.setdefault(model, spec.name)) != spec.name:
             raise _file_error(f"{other} and {spec.name} are the same model")
-        instances = {key: item for key, item in all_instances.items() if item["model"] == model}
-        changes += _plan_model_changes(
-            spec, model, instances, [key for key in plan["matching_instances"] if key in instances]
-        )
+        plans.append((spec, model, plan["matching_instances"]))
+    for spec, model, matching_ids in plans:
+        # A catalog name also covers its other format, unless the file lists that.
+        model_ids = list_model_ids(spec.params["model"])
+        names |= {other: spec.name for other in model_ids if model in model_ids and other not in names}
+        instances = {key: item for key, item in all_instances.items() if names.get(item["model"]) == spec.name}
+        changes += _plan_model_changes(spec, model, instances, [key for key in matching_ids if key in instances])
     if prune:
         unlisted = {key: item for key, item in all_instances.items() if item["model"] not in names}
         changes += [InstanceChange("deleted", item["model"], key, "not in the file") for key, item in unlisted.items()]
@@ -182,4 +187,4 @@ def _plan_model_changes(
     for instance_id in instances:
         if instance_id not in retained_ids:
             reason = f"exceeds replicas = {spec.replicas}" if instance_id in matching_ids else "does not match the file"
-            yield InstanceChange("deleted", model, instance_id, reason)
+            yield InstanceChange("deleted", instances[instance_id]["model"], instance_id, reason)

@@ -276,7 +276,10 @@ def pull(
             raise UsageError(f"{name!a} already specifies a revision", f"exo models pull {name}")
         name = f"{name}@{revision}"
     host.interrupt_message = f"interrupted; resume the download with: exo models pull {name}"
-    host.show_field(views.MODEL, call_model_rpc(host, rpc.pull_model(model=name)), "path")
+    reply = call_model_rpc(host, rpc.pull_model(model=name))
+    if note := reply["item"].get("format_note"):
+        host.console.info(note)
+    host.show_field(views.MODEL, reply, "path")
 
 
 @app.command()
@@ -313,7 +316,10 @@ def fit(
     bandwidth divided by the size of the weights read per token.
     """
     host = Host.of(ctx)
-    host.show_list(views.MODEL_FIT, call_model_rpc(host, rpc.fit_models(words=" ".join(words or ()))), "no models fit")
+    reply = call_model_rpc(host, rpc.fit_models(words=" ".join(words or ())))
+    host.show_list(views.MODEL_FIT, reply, "no models fit")
+    if reply.get("note"):
+        host.console.info(str(reply["note"]))
 
 
 @app.command("import")

@@ -12,16 +12,23 @@ from exo_cli.engine.core.protocol import rpc
 def call_place(
     client: Client, request: rpc.Request[rpc.Placement, Never], on_progress: Callable[[str], None] | None = None
 ) -> rpc.Placement:
-    """Call `place`, repeating the call while a node hashes a large local model."""
+    """Call `place`, repeating the call while a node hashes a large local model.
+
+    `on_progress` also learns which GGUF file a catalog name stands for.
+    """
     require_option_support(client, request.params)
     while True:
         try:
-            return client.call(rpc.place(**request.params, retry_hashing=True), deadline_seconds=60)
+            reply = client.call(rpc.place(**request.params, retry_hashing=True), deadline_seconds=60)
         except UnavailableError as error:
             if error.code != "hashing":
                 raise
             if on_progress is not None:
                 on_progress(error.message)
+        else:
+            if on_progress is not None and (note := reply.get("item", {}).get("format_note")):
+                on_progress(note)
+            return reply
 
 
 def require_option_support(client: Client, params: Mapping[str, object]) -> None:

@@ -20,7 +20,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_items, runner_items
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
-from exo_cli.engine.store.catalogue import is_model_alias, resolve_short_name
+from exo_cli.engine.store.catalogue import is_model_alias, list_model_ids, resolve_short_name
 from exo_cli.engine.store.locations import find_sole_gguf
 from exo_cli.engine.store.presets import Preset
 
@@ -140,7 +140,7 @@ def serves_model(instance: Instance, model: str | None, context_tokens: int | No
     matches = (
         model is None
         or model in {card.path, instance.placement_id}
-        or resolve_short_name(model) == resolve_short_name(card.model_id)
+        or resolve_short_name(card.model_id) in list_model_ids(model)
     )
     return matches and instance.context_tokens >= (context_tokens or 1)
 

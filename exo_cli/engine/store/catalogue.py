@@ -1,8 +1,9 @@
-"""The built-in catalog of popular MLX models, with the metadata needed before a download.
+"""The built-in catalog of popular models, with the metadata needed before a download.
 
 Each row of `catalogue.json` has a repository, its short name (unsuffixed for the 4-bit variant), its tensor bytes and
 the config keys that determine them. `extra_bytes` covers what uniform quantization of the language model does not: a
-vision tower, or layers at higher precision. A downloaded model gets its card from its own files.
+vision tower, or layers at higher precision. A downloaded model gets its card from its own files. `gguf` names the same
+model as a GGUF file with as many bits.
 """
 
 import json
@@ -23,12 +24,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class CatalogEntry:
-    """A hub repository with its short name, size and config."""
+    """An MLX repository with its short name, size and config, and any GGUF file as `org/name:TAG`."""
 
     name: str
     repository: str
     storage_bytes: int
     config: Mapping[str, object]
+    gguf: str | None = None
+
+    @property
+    def model_ids(self) -> tuple[str, ...]:
+        """The models that the short name can mean."""
+        return (self.repository, self.gguf) if self.gguf else (self.repository,)
 
     @cached_property
     def card(self) -> "ModelCard":
@@ -37,21 +44,33 @@ class CatalogEntry:
 
         return card_from_config(self.repository, self.config, self.storage_bytes)
 
+    @cached_property
+    def gguf_card(self) -> "ModelCard | None":
+        """An estimate of the GGUF file's card."""
+        from exo_cli.engine.core.models.gguf_estimate import estimate_gguf_card
+
+        n_routed, n_experts = self._count_experts()
+        return estimate_gguf_card(self.card, self.gguf, n_routed / max(1, n_experts)) if self.gguf else None
+
     @property
     def active_fraction(self) -> float:
         """The fraction of a layer's weights used per token; below 1 for a mixture of experts."""
-        config = get_text_config(self.config)
-
-        def first_of(*keys: str) -> int:
-            return next((value for key in keys if isinstance(value := config.get(key), int)), 0)
-
-        if not (n_experts := first_of("num_experts", "n_routed_experts", "num_local_experts")):
+        n_routed, n_experts = self._count_experts()
+        if not n_experts:
             return 1.0
-        expert = 3 * first_of("moe_intermediate_size", "intermediate_size")
-        dense = 2 * self.card.head_dim * (self.card.n_heads + self.card.n_kv_heads) + expert * first_of(
-            "n_shared_experts"
-        )
-        return (dense + expert * first_of("num_experts_per_tok", "top_k_experts")) / (dense + expert * n_experts)
+        expert = 3 * self._get_size("moe_intermediate_size", "intermediate_size")
+        attention = 2 * self.card.head_dim * (self.card.n_heads + self.card.n_kv_heads)
+        dense = attention + expert * self._get_size("n_shared_experts")
+        return (dense + expert * n_routed) / (dense + expert * n_experts)
+
+    def _count_experts(self) -> tuple[int, int]:
+        """Return how many experts a token uses, and how many a layer has."""
+        n_experts = self._get_size("num_experts", "n_routed_experts", "num_local_experts")
+        return self._get_size("num_experts_per_tok", "top_k_experts"), n_experts
+
+    def _get_size(self, *keys: str) -> int:
+        config = get_text_config(self.config)
+        return next((value for key in keys if isinstance(value := config.get(key), int)), 0)
 
 
 @lru_cache(maxsize=1)
@@ -60,19 +79,24 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
     rows = json.loads((files(__package__) / "catalogue.json").read_bytes())
     return {
         row["name"]: CatalogEntry(
-            row["name"], row["repository"], row["bytes"] + row.get("extra_bytes", 0), row["config"]
+            row["name"], row["repository"], row["bytes"] + row.get("extra_bytes", 0), row["config"], row.get("gguf")
         )
         for row in rows
     }
 
 
 def short_names(name: str) -> list[str]:
-    """Return the catalog's short names for a repository."""
-    return [short for short, entry in load_catalog().items() if entry.repository == name]
+    """Return the catalog's short names for a repository or GGUF file."""
+    return [short for short, entry in load_catalog().items() if name in entry.model_ids]
+
+
+def list_model_ids(name: str) -> tuple[str, ...]:
+    """Return the models that a name can mean: each format of a catalog name, or else as `resolve_short_name`."""
+    return entry.model_ids if (entry := load_catalog().get(name)) else (resolve_short_name(name),)
 
 
 def resolve_short_name(name: str) -> str:
-    """Expand a short name or hub URL to its repository ID, keeping any revision. Other names are unchanged."""
+    """Expand a short name or hub URL to its MLX repository's ID, keeping any revision. Other names are unchanged."""
     short, at, revision = name.partition("@")
     # The replica of a local model keeps its name, even if the catalog has it too.
     entry = None if revision.startswith("local-") else load_catalog().get(short)
@@ -83,7 +107,8 @@ def resolve_short_name(name: str) -> str:
 def shorten_model_name(model_id: str) -> str:
     """Return a model's name in the catalog, or its ID if it has none."""
     repository, at, revision = model_id.partition("@")
-    names = short_names(repository) if "/" in repository else []
+    # After a short name, a revision is that of the MLX repository.
+    names = short_names(repository) if "/" in repository and not (at and ":" in repository) else []
     return f"{names[0]}{at}{revision}" if names else model_id
 
 

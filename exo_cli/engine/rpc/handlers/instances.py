@@ -32,7 +32,7 @@ from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.engines import AUTO, ENGINES, engine_name, engine_profile
+from exo_cli.engine.core.placement.engines import AUTO, ENGINES, engine_name, engine_profile, runs_on
 from exo_cli.engine.core.placement.explain import (
     explain_speed,
     place_params,
@@ -70,6 +70,7 @@ from exo_cli.engine.core.scheduler.instances import (
 )
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command, unmeasured_nodes
 from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.catalog_names import ResolvedName, find_entry, resolve_catalog_name
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
@@ -316,6 +317,7 @@ class InstanceHandlers:
             defaults = option_values(preset, PresetOptions)
             params = cast("rpc.PlaceParams", {**defaults, **params})
         engine = self._node.engine_name(params.get("engine"))
+        name, note = await self._resolve_format(name, params, engine)
         name, card, adapter = await resolve_adapter(
             self._node,
             name,
@@ -333,7 +335,7 @@ class InstanceHandlers:
             was_unloaded = last_deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
             default_keep_alive = default_keep_alive if was_unloaded else last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
-        draft = await self._resolve_draft(params.get("draft"), engine)
+        draft = await self._resolve_draft(params.get("draft"), engine, card)
         has_secret = self._node.secret is not None
         requested = resolve_command(
             state,
@@ -350,6 +352,8 @@ class InstanceHandlers:
             await trio.to_thread.run_sync(check_same_files, card, existing)
 
         def respond(item: rpc.Instance) -> rpc.Placement:
+            if note:
+                item["format_note"] = note
             if unmeasured:
                 item["unmeasured_nodes"] = unmeasured
             is_converted = requested.engine == "mlx" and facts.headers
@@ -425,10 +429,32 @@ class InstanceHandlers:
             check_gguf_format(card, headers)
         return ModelFacts(headers, supports_architecture(card.family))
 
-    async def _resolve_draft(self, name: str | None, engine: str) -> Draft | None:
+    async def _resolve_format(self, name: str, params: rpc.PlaceParams, engine: str) -> ResolvedName:
+        """Resolve a catalog name for the options of a placement."""
+        if engine not in {AUTO, "llamacpp"} or params.get("adapter") is not None:
+            return ResolvedName(name)
+
+        async def build_command(card: ModelCard) -> PlaceInstance:
+            # Only the files tell the longest context, and a draft from the catalog can follow either format.
+            options = {**params, "context_tokens": None}
+            command = build_place_command(options, card, engine, await self._known_nodes(params))
+            draft = await self._resolve_draft(params.get("draft"), engine, None)
+            context_tokens = max(0, params.get("context_tokens") or 0) or None
+            return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
+
+        return await resolve_catalog_name(self._node, name, build_command)
+
+    async def _resolve_draft(self, name: str | None, engine: str, target: ModelCard | None) -> Draft | None:
+        """Resolve a draft source. A catalog name takes the format of the `target`, and is None without one."""
         if name is None or name in DRAFT_KEYWORDS:
             return cast("Draft | None", name)
-        return await self._resolve_card(await resolve_model_name(self._node, name), engine)
+        name = await resolve_model_name(self._node, name)
+        if (entry := await find_entry(self._node, name)) and entry.gguf:
+            if target is None:
+                return None
+            has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
+            name = entry.gguf if target.source == "gguf" and engine != "mlx" and has_llamacpp else name
+        return await self._resolve_card(name, engine)
 
     async def _known_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
         """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""

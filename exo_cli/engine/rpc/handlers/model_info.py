@@ -18,6 +18,7 @@ from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.catalog_names import resolve_stored_name
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
@@ -60,6 +61,7 @@ class ModelInfoHandlers:
         return {"item": item | _describe_residency(self._node.state, instance) if instance else item}
 
     async def _resolve_stored_model(self, name: str) -> ModelCard:
+        name = await resolve_stored_name(self._node, name)
         stored = await trio.to_thread.run_sync(self._node.store.models, name) if name else []
         if not any(model.is_complete for model in stored):
             raise NotFoundError(f"model {name!a} is neither placed nor stored on this node", "exo models")

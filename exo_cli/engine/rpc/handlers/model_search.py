@@ -19,8 +19,9 @@ from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.catalog_names import choose_entry_format
 from exo_cli.engine.rpc.context import ModelHost
-from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
+from exo_cli.engine.store.catalogue import CatalogEntry, list_model_ids, load_catalog
 
 
 class ModelSearchHandlers:
@@ -35,8 +36,7 @@ class ModelSearchHandlers:
         If the hub search fails, `note` gives the reason.
         """
         query = params.get("words") or ""
-        stored = await trio.to_thread.run_sync(self._node.store.models)
-        local_names = {model.name for model in stored if model.is_complete}
+        local_names = await self._list_stored()
         items = {
             entry.repository: _catalog_item(entry) for entry in load_catalog().values() if _matches_query(entry, query)
         }
@@ -50,7 +50,7 @@ class ModelSearchHandlers:
             except ExoError as error:
                 response["note"] = f"only the built-in catalog was searched ({error.message})"
         for name, item in items.items():
-            item["local"] = not local_names.isdisjoint((name, item["name"]))
+            item["local"] = not local_names.isdisjoint((item["name"], *list_model_ids(item["name"] or name)))
         return {**response, "items": list(items.values())}
 
     async def fit_models(self, params: rpc.SearchParams, _emit: object) -> rpc.ListResult[rpc.ModelFit]:
@@ -68,12 +68,29 @@ class ModelSearchHandlers:
         matches = (entry for entry in load_catalog().values() if _matches_query(entry, query))
         entries = sorted(matches, key=lambda entry: -entry.card.storage_bytes)
         # Plan on a copy: the state keeps changing while the thread runs.
-        items = await trio.to_thread.run_sync(_fit_items, self._node.state.copy(), entries)
-        return {"revision": self._node.state.index, "items": [item for item in items if query or not item["why_not"]]}
+        state, engine = self._node.state.copy(), self._node.engine_name(None)
+        items = await trio.to_thread.run_sync(_fit_items, state, entries, engine, await self._list_stored())
+        items = [item for item in items if query or not item["why_not"]]
+        response: rpc.ListResult[rpc.ModelFit] = {"revision": state.index, "items": items}
+        if n_gguf := sum(":" in item["model"] for item in items):
+            response["note"] = f"GGUF files, with estimated sizes: {n_gguf} of {len(items)} (-o wide names them)"
+        return response
+
+    async def _list_stored(self) -> set[str]:
+        stored = await trio.to_thread.run_sync(self._node.store.models)
+        return {model.name for model in stored if model.is_complete}
 
 
-def _fit_items(state: State, entries: Sequence[CatalogEntry]) -> list[rpc.ModelFit]:
-    plans = [(entry, choose_plan(state, PlaceInstance(model_card=entry.card))) for entry in entries]
+def _plan_entry(state: State, entry: CatalogEntry, engine: str, stored_ids: set[str]) -> Plan | Rejection:
+    """Plan an entry in the format that its name means."""
+    choice = choose_entry_format(state, entry, PlaceInstance(model_card=entry.card, engine=engine), stored_ids)
+    if entry.gguf_card and choice.model_id == entry.gguf:
+        return choose_plan(state, PlaceInstance(model_card=entry.gguf_card, engine="llamacpp"))
+    return choose_plan(state, PlaceInstance(model_card=entry.card))
+
+
+def _fit_items(state: State, entries: Sequence[CatalogEntry], engine: str, stored_ids: set[str]) -> list[rpc.ModelFit]:
+    plans = [(entry, _plan_entry(state, entry, engine, stored_ids)) for entry in entries]
     rejections = [plan for _, plan in plans if isinstance(plan, Rejection)]
     if rejections and len(rejections) == len(plans):
         raise rejection_to_error(rejections[0])
@@ -90,10 +107,14 @@ def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> rpc.ModelFit:
         return {**item, "why_not": plan.reason}
     plan = default_context_plan(plan)
     problem, layers = plan.problem, [shard.layers for shard in plan.shards]
-    predicted = DecodeModel(problem.state, problem.command).tokens_per_second(plan.node_ids, layers, plan.shares)
-    shortfall, speed = plan.missing_bytes, predicted or estimate_tokens_per_second(plan, entry.active_fraction)
+    shortfall, speed = plan.missing_bytes, None
+    if not problem.is_offloaded:  # Nothing measures llama.cpp's speed.
+        predicted = DecodeModel(problem.state, problem.command).tokens_per_second(plan.node_ids, layers, plan.shares)
+        speed = predicted or estimate_tokens_per_second(plan, entry.active_fraction)
     return {
         **item,
+        "model": problem.card.model_id,
+        "total_bytes": problem.card.storage_bytes,
         "needed_bytes": sum(part.memory_bytes for part in plan.shards),
         "usable_bytes": sum(plan.problem.memory[part.node_id].usable_bytes for part in plan.shards),
         "n_nodes": len(plan.shards),

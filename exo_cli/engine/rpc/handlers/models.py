@@ -21,16 +21,18 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
+from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.state import Node, State
+from exo_cli.engine.rpc.catalog_names import resolve_catalog_name, resolve_removed_name, resolve_stored_name
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.rpc.handlers.presets import PresetHandlers, preset_items, stored_model_item
 from exo_cli.engine.rpc.names import expand_alias, find_preset, resolve_model_source
 from exo_cli.engine.rpc.server import RpcMethod, bind
 from exo_cli.engine.runner import supervisor
-from exo_cli.engine.store.catalogue import resolve_short_name
+from exo_cli.engine.store.catalogue import list_model_ids, resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
 from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.gguf_projector import find_projector
@@ -66,7 +68,7 @@ class LocalModelHandlers:
         Presets precede them unless `presets` is false. Cached GGUF conversions come last.
         """
         name, store = params.get("model"), self._node.store
-        name = name and await expand_alias(self._node, name)
+        name = name and await resolve_stored_name(self._node, await expand_alias(self._node, name))
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         cached = await trio.to_thread.run_sync(store.conversions.entries, name)
         if name is None or not (items or cached):
@@ -84,10 +86,17 @@ class LocalModelHandlers:
 
         A cancelled download resumes on the next call.
         """
-        name = await expand_alias(self._node, params.get("model") or "")
+        name, note = await resolve_catalog_name(self._node, await expand_alias(self._node, params.get("model") or ""))
+        await self.download(name, emit)
+        response = await self.complete_model_response(name)
+        if note:
+            response["item"]["format_note"] = note
+        return response
+
+    async def download(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> None:
+        """Download a model unless it is complete. A catalog name means the MLX conversion."""
         if await self._find_complete(name) is None:
             await self._fetch(name, await self._resolve_card(name, emit), emit)
-        return await self.complete_model_response(name)
 
     async def _resolve_card(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> "ModelCard":
         """Resolve a name and check its model, waiting while that check runs or a peer hashes its local model."""
@@ -124,7 +133,7 @@ class LocalModelHandlers:
         self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]
     ) -> rpc.ItemResult[rpc.Model]:
         """Verify the checksums of `model` and return its files by outcome. Emits `progress`."""
-        name = await expand_alias(self._node, params.get("model") or "")
+        name = await resolve_stored_name(self._node, await expand_alias(self._node, params.get("model") or ""))
         on_progress = make_progress_callback(emit, name, "reading")
         report = await trio.to_thread.run_sync(self._node.store.verify, name, on_progress)
         item: rpc.Model = {
@@ -175,7 +184,7 @@ class LocalModelHandlers:
             raise NotFoundError(
                 f"no model is named exactly {name!a}", f"exo models rm {full_name}", details={"full_name": full_name}
             )
-        return name
+        return await resolve_removed_name(self._node, name)
 
     def _instances_using(self, name: str) -> list[str]:
         """Return the IDs of the instances that run a model on this node."""
@@ -321,7 +330,7 @@ class ModelImportHandlers:
         needed_bytes = card.storage_bytes * bits // 16
         target = await trio.to_thread.run_sync(self._node.store.new_folder, name, needed_bytes)
         if is_hub_model(card):
-            await self._local_models.pull_model({"model": source_name}, emit)
+            await self._local_models.download(source_name, emit)
         source = await trio.to_thread.run_sync(self._node.store.model_path, card)
 
         async def report(done_bytes: int, total_bytes: int) -> None:
@@ -376,6 +385,9 @@ class StandaloneHost:
     state: State
     node_id: str = _STANDALONE_NODE_ID
 
+    def engine_name(self, requested: str | None) -> str:
+        return requested or AUTO
+
 
 def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[Any], None]) -> ResultT:
     """Run one of `model_methods` in this process, passing events to `on_event`. Ctrl-C aborts it immediately.
@@ -388,8 +400,8 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
         on_event(event)
 
     paths = find_paths()
-    state = _standalone_state(paths.cache) if request.method is rpc.fit_models else State()
-    host = StandaloneHost(ModelStore(paths.models, conversions=paths.converted), state)
+    store = ModelStore(paths.models, conversions=paths.converted)
+    host = StandaloneHost(store, _standalone_state(paths.cache) if _needs_facts(request, store) else State())
     try:
         result = trio.run(model_methods(host)[request.method.name], request.params, emit)
         return cast("ResultT", result | {"revision": None})
@@ -397,6 +409,14 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
         if group.subgroup(KeyboardInterrupt):
             raise KeyboardInterrupt from None
         raise
+
+
+def _needs_facts(request: rpc.Request[Any, Any], store: ModelStore) -> bool:
+    """Return whether the result depends on the hardware, which selects the format of a catalog model."""
+    name = str(request.params.get("model") or request.params.get("from")).removesuffix(":latest").replace(":", "-")
+    if len(model_ids := list_model_ids(name)) == 1:
+        return request.method is rpc.fit_models
+    return request.method in (rpc.pull_model, rpc.add_preset) or all(map(store.models, model_ids))
 
 
 def _standalone_state(cache: Path) -> State:

@@ -15,6 +15,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, PresetOptions, option_values
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.scheduler.placement_policy import check_kv_quantization
+from exo_cli.engine.rpc.catalog_names import resolve_catalog_name
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.adapters import require_adapter
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
@@ -50,11 +51,14 @@ class PresetHandlers:
                 f"preset {name} already exists (for {existing.model})",
                 f"exo models add {name} --from {existing.model} --replace",
             )
+        settings = _preset_settings(params)
+        if "adapter" not in settings and settings.get("draft") != "mtp":  # These need the MLX conversion.
+            source, _ = await resolve_catalog_name(self._node, source)
         card = await store.resolve(source)
         # Store the name the cluster uses, so that the preset means the same model on another machine.
         model = parent.model if parent else source if source == card.model_id else card.path or card.model_id
         try:
-            requested = Preset.model_validate({"name": name, "model": model, **_preset_settings(params)})
+            requested = Preset.model_validate({"name": name, "model": model, **settings})
         except ValidationError as error:
             raise UsageError(format_validation_error(error), _HELP) from None
         preset = _merge_with_parent(requested, parent) if parent else requested

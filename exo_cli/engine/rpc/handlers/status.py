@@ -25,7 +25,7 @@ from exo_cli.engine.rpc.names import resolve_model_name, resolve_node, resolve_r
 from exo_cli.engine.rpc.node_json import cluster_status_item, local_node_item, node_items
 from exo_cli.engine.rpc.peers import gather_items
 from exo_cli.engine.runner.supervisor import log_path
-from exo_cli.engine.store.catalogue import resolve_short_name, short_names, shorten_model_name
+from exo_cli.engine.store.catalogue import list_model_ids, short_names, shorten_model_name
 
 _REMOTE_MEMORY_SECONDS = 1.0
 
@@ -95,7 +95,7 @@ def _explain_pending(state: State, query: str) -> list[rpc.Reason]:
     for placement_id, pending in state.pending_placements.items():
         lost = pending.instance
         names = (placement_id, lost.instance_id, lost.served_card.model_id, *lost.node_ids, *pending.node_names)
-        if any(name.startswith((query, resolve_short_name(query))) for name in names):
+        if any(name.startswith((query, *list_model_ids(query))) for name in names):
             why = f"{lost.served_card.model_id} waits for rescheduling: {describe_pending(state, pending)}"
             rules: list[rpc.Rule] = [{"rule": "reschedule", "acts": False, "why": why}]
             items.append(
@@ -171,9 +171,9 @@ class StatusHandlers:
         paths = {each.served_card.path: each.served_card.model_id for each in desired_instances(state)}
         hosts = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
         query = paths.get(query) or hosts.get(query.lower(), query)
-        rows = explain_matching_runners(state, query, now) or explain_matching_runners(
-            state, resolve_short_name(query), now
-        )
+        rows = explain_matching_runners(state, query, now) or [
+            row for model_id in list_model_ids(query) for row in explain_matching_runners(state, model_id, now)
+        ]
         items = rows + _explain_pending(state, query)
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")

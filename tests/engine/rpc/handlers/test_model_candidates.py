@@ -16,7 +16,8 @@ async def fit_models(nodes, query=None):
     state = make_state(
         nodes={name: make_node_facts(name, bytes_per_second=100e9, **facts) for name, facts in nodes.items()}
     )
-    return (await ModelSearchHandlers(SimpleNamespace(state=state)).fit_models({"words": query}, None))["items"]
+    node = SimpleNamespace(state=state, store=SimpleNamespace(models=list), engine_name=lambda _: "auto")
+    return (await ModelSearchHandlers(node).fit_models({"words": query}, None))["items"]
 
 
 async def test_fitting_models_are_listed_with_their_placement():

@@ -400,6 +400,7 @@ class Instance(Outcome, Warned, total=False):
     conversion_warning: str
     gpu_warnings: list[GpuWarning]
     reservations: list[Reservation]
+    format_note: str
     mmap_warning: str
 
 
@@ -466,6 +467,7 @@ class Model(ModelCopy, BaseModelName, total=False):
     unknown: list[str]
     deleted: list[str]
     kept: str
+    format_note: str
 
 
 class NodeModel(ModelCopy, total=False):

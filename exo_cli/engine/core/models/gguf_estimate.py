@@ -1,0 +1,46 @@
+"""Estimate the card of a model's GGUF file from that of its MLX conversion, to plan without asking the hub."""
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.models.hub_names import parse_hub_name
+from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout, LayerSpec
+
+_K_QUANT_GROWTH = 1.1
+"""Q4_K_M and its relatives take about 4.9 bits per weight, and MLX's 4-bit format 4.5. Other types have MLX's size."""
+_MATRICES_PER_MLP = 3
+
+
+def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float) -> ModelCard:
+    """Return the card of `org/name:TAG`, which is only fit for planning.
+
+    Args:
+        card: The card of an MLX conversion with as many bits, which must have a layout.
+        routed_fraction: The fraction of a layer's experts that a token uses.
+    """
+    assert card.layout is not None, "every card of a language model has a layout"
+    growth = _K_QUANT_GROWTH if "_K" in parse_hub_name(model_id).tag else 1
+    specs = tuple(_convert_layer(spec, growth, routed_fraction) for spec in card.layout.specs)
+    storage_bytes = int(card.storage_bytes * growth)
+    outer_bytes = storage_bytes - sum(specs[i].dense_bytes + specs[i].expert_bytes for i in card.layout.pattern)
+    is_tied = 8 * card.embedding_bytes < 2 * card.vocab_size * card.hidden_size * (card.bits or 16)
+    table_bytes = outer_bytes if is_tied else outer_bytes // 2
+    layout = GgufLayout(
+        specs=specs,
+        pattern=card.layout.pattern,
+        input_bytes=table_bytes,
+        output_bytes=table_bytes,
+        largest_tensor_bytes=max(max(spec.dense_bytes, spec.expert_bytes) for spec in specs) // _MATRICES_PER_MLP,
+        activation_size=max(spec.activation_size for spec in card.layout.specs),
+    )
+    sizes = {"storage_bytes": storage_bytes, "layout": None, "gguf_layout": layout}
+    return card.model_copy(update={"model_id": model_id, "source": "gguf", "capabilities": None, **sizes})
+
+
+def _convert_layer(spec: LayerSpec, growth: float, routed_fraction: float) -> GgufLayer:
+    expert_bytes = spec.inactive_bytes / (1 - routed_fraction) if spec.inactive_bytes else 0
+    return GgufLayer(
+        dense_bytes=int((spec.weight_bytes - expert_bytes) * growth),
+        expert_bytes=int(expert_bytes * growth),
+        kv_size=spec.attention.n_kv_heads * spec.attention.kv_size if spec.attention else 0,
+        window=spec.attention.window if spec.attention else None,
+        state_size=spec.conv_size + spec.state_size,
+    )

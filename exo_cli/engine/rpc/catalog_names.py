@@ -1,0 +1,107 @@
+"""Resolve a catalog name to one of its formats, the MLX conversion or the GGUF file. The core makes the choice."""
+
+import logging
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import NamedTuple
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import AuthError, NotFoundError, UnavailableError, UsageError
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.model_format import FormatChoice, choose_format
+from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.context import ModelHost
+from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
+
+_LOG = logging.getLogger(__name__)
+
+
+class ResolvedName(NamedTuple):
+    """A name that means one model, and what to tell the user about the choice."""
+
+    name: str
+    note: str | None = None
+
+
+async def find_entry(node: ModelHost, name: str) -> CatalogEntry | None:
+    """Return the catalog entry called `name` if it has two formats, unless a local model has had that name first."""
+    if (entry := load_catalog().get(name)) is None or entry.gguf is None:
+        return None
+    return entry if await trio.to_thread.run_sync(node.store.expand_name, name) != name else None
+
+
+def choose_entry_format(
+    state: State, entry: CatalogEntry, command: PlaceInstance, stored_ids: Collection[str]
+) -> FormatChoice:
+    """Choose the format of any entry, for a command with its card."""
+    card = entry.gguf_card
+    return choose_format(state, command, card, stored_ids) if card else FormatChoice(entry.repository)
+
+
+async def resolve_catalog_name(
+    node: ModelHost, name: str, build_command: Callable[[ModelCard], Awaitable[PlaceInstance]] | None = None
+) -> ResolvedName:
+    """Return the full name of a catalog model's GGUF file if that is to be used, and otherwise `name`.
+
+    If the chosen format cannot be obtained and the other would do, the note says so.
+
+    Args:
+        build_command: Returns the request for a card. By default it has no options.
+    """
+    if (entry := await find_entry(node, name)) is None:
+        return ResolvedName(name)
+    command = await build_command(entry.card) if build_command else build_default_command(node, entry)
+    stored_ids = await _list_stored(node, entry)
+    choice = choose_entry_format(node.state, entry, command, stored_ids)
+    model_id, note = choice.model_id, choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
+    if choice.fallback_id and model_id not in stored_ids:
+        try:
+            await node.store.resolve(model_id)
+        except (AuthError, NotFoundError, UnavailableError) as error:
+            if isinstance(error, UnavailableError) and choice.fallback_id not in stored_ids:
+                raise
+            loss = f", although {choice.reason}" if choice.reason else ""
+            model_id = choice.fallback_id
+            note = f"warning: using {model_id} instead of {choice.model_id}{loss}: {error.message}"
+    if note:
+        _LOG.info("%s", note)  # The clients of `exo serve` do not see it.
+    return ResolvedName(name if model_id == entry.repository else model_id, note)
+
+
+def build_default_command(node: ModelHost, entry: CatalogEntry) -> PlaceInstance:
+    """Return the request that `exo place NAME` makes."""
+    return PlaceInstance(model_card=entry.card, engine=node.engine_name(None))
+
+
+async def resolve_stored_name(node: ModelHost, name: str) -> str:
+    """Like `resolve_catalog_name`, but choose among the formats that this machine has, complete or not."""
+    if (entry := await find_entry(node, name)) is None:
+        return name
+    stored_ids = await _list_stored(node, entry, with_partial=True)
+    if len(stored_ids) > 1:
+        stored_ids = [choose_entry_format(node.state, entry, build_default_command(node, entry), stored_ids).model_id]
+    return next((model_id for model_id in stored_ids if model_id != entry.repository), name)
+
+
+async def resolve_removed_name(node: ModelHost, name: str) -> str:
+    """Return the name of the format that exo has downloaded. Raises UsageError if it has both."""
+    if (entry := await find_entry(node, name)) is None:
+        return name
+    own_ids = await trio.to_thread.run_sync(
+        lambda: [each for each in entry.model_ids if any(folder.exists() for folder in node.store.own_folders(each))]
+    )
+    if len(own_ids) > 1:
+        hints = (f"exo models rm {model_id}" for model_id in own_ids)
+        raise UsageError(f"{name} is stored in two formats", *hints, code="ambiguous", details={"candidates": own_ids})
+    return next((model_id for model_id in own_ids if model_id != entry.repository), name)
+
+
+async def _list_stored(node: ModelHost, entry: CatalogEntry, *, with_partial: bool = False) -> list[str]:
+    def is_stored(model_id: str) -> bool:
+        with suppress(OSError):  # Another program's directory may be unreadable.
+            return any(with_partial or copy.is_complete for copy in node.store.models(model_id))
+        return False
+
+    return await trio.to_thread.run_sync(lambda: list(filter(is_stored, entry.model_ids)))
