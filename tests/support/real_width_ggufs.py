@@ -2,6 +2,7 @@
 
 import functools
 import math
+import re
 import tempfile
 from dataclasses import replace
 from pathlib import Path
@@ -133,6 +134,35 @@ def _glm_flash():
     return Recipe("deepseek2", 47, 2048, 154880, keys, lambda i: rest | (sparse if i else _mlp(2048, 10240)))
 
 
+def _phi3():
+    layer = {"attn_qkv.weight": (7680, 5120), "attn_output.weight": (5120, 5120)}
+    layer |= {"ffn_up.weight": (2 * 17920, 5120), "ffn_down.weight": (5120, 17920)} | _norms(
+        5120, "attn_norm", "ffn_norm"
+    )
+    keys = _head_keys(40, 10, 128) | {"feed_forward_length": 17920, "attention.sliding_window": 2047}
+    return Recipe("phi3", 40, 5120, 100352, keys, lambda _: layer)
+
+
+def _nemotron_h():
+    """Each layer is one block: Mamba-2, attention or experts."""
+    mamba = {"ssm_in.weight": (10304, 2688), "ssm_out.weight": (2688, 4096), "ssm_conv1d.weight": (6144, 4)}
+    mamba |= {"ssm_conv1d.bias": (6144,), "ssm_dt.bias": (64,), "ssm_a": (64, 1), "ssm_d": (64, 1)}
+    mamba |= {"ssm_norm.weight": (8, 512)}
+    experts = _experts(2688, 1856, 128) | _mlp(2688, 3712, suffix="_shexp") | {"exp_probs_b.bias": (128,)}
+    del experts["ffn_gate_exps.weight"], experts["ffn_gate_shexp.weight"]
+    blocks = {"M": mamba, "*": _attention(2688, 32, 2, 128, has_norms=False), "E": experts}
+    pattern = "MEMEM*E" * 5 + "MEMEMEM*EMEMEMEME"
+    keys = _head_keys(32, [2 * (kind == "*") for kind in pattern], 128) | _expert_keys(128, 6, 1856)
+    keys |= {"feed_forward_length": [1856 * (kind == "E") for kind in pattern], "expert_shared_count": 1}
+    keys |= {"ssm.conv_kernel": 4, "ssm.inner_size": 4096, "ssm.state_size": 128, "ssm.group_count": 8}
+    keys |= {"ssm.time_step_rank": 64, "expert_shared_feed_forward_length": 3712}
+    return Recipe("nemotron_h_moe", 52, 2688, 131072, keys, lambda i: _norms(2688, "attn_norm") | blocks[pattern[i]])
+
+
+def _with_shared_caches(recipe, n_layers):
+    return recipe._replace(keys=recipe.keys | {"attention.shared_kv_layers": n_layers})
+
+
 RECIPES = {
     "qwen3-8b": _qwen3(36, 4096, 32, 12288),
     "qwen3-32b": _qwen3(64, 5120, 64, 25600),
@@ -143,6 +173,9 @@ RECIPES = {
     "gemma3-12b": _gemma3(48, 3840, 16, 8, 256, 15360),
     "gemma4-31b": _gemma4(60, 5376, 32, 16, 21504),
     "gemma4-26b-a4b": _gemma4(30, 2816, 16, 8, 2112, expert_inner=704),
+    "gemma4-shared-kv": _with_shared_caches(_gemma4(42, 2560, 8, 8, 10240), 18),
+    "phi-4": _phi3(),
+    "nemotron-3-nano": _nemotron_h(),
     "gpt-oss-20b": _gpt_oss(24, 32),
     "gpt-oss-120b": _gpt_oss(36, 128),
     "glm-4.7-flash": _glm_flash(),
@@ -153,7 +186,7 @@ def _select_type(recipe, name, shape):
     """Approximate a Q4_K_M file, in which the output and half of the down projections have six bits."""
     from gguf import GGMLQuantizationType as Type
 
-    if len(shape) == 1 or not name.endswith(".weight") or "gate_inp" in name or "conv1d" in name:
+    if len(shape) == 1 or not name.endswith(".weight") or re.search("gate_inp|conv1d|norm", name):
         return Type.F32
     if recipe.architecture == "gpt-oss":
         return Type.MXFP4 if "_exps" in name else Type.Q8_0
@@ -164,11 +197,8 @@ def _select_type(recipe, name, shape):
     return Type.Q6_K if is_wider else Type.Q4_K
 
 
-def _reduce(recipe, n_layers, vocab_size, n_experts):
-    keys, n_layers = dict(recipe.keys), n_layers or recipe.n_layers
-    for key, value in keys.items():
-        if isinstance(value, list) and len(value) == recipe.n_layers:
-            keys[key] = value[:n_layers]
+def _reduce(recipe, vocab_size, n_experts):
+    keys = dict(recipe.keys)
     if "expert_count" in keys:
         keys["expert_count"] = n_experts or keys["expert_count"]
 
@@ -179,15 +209,15 @@ def _reduce(recipe, n_layers, vocab_size, n_experts):
                 shapes[name] = keys["expert_count"], *shape[1:]
         return shapes
 
-    return recipe._replace(n_layers=n_layers, vocab_size=vocab_size or recipe.vocab_size, keys=keys, layer=layer)
+    return recipe._replace(vocab_size=vocab_size or recipe.vocab_size, keys=keys, layer=layer)
 
 
-def write_sparse_gguf(folder, name, *, n_layers=None, vocab_size=None, n_experts=None):
+def write_sparse_gguf(folder, name, *, vocab_size=None, n_experts=None):
     """Write the model `name`, optionally with smaller counts, and return its path. Its weights read as zeros."""
     import gguf
     import numpy as np
 
-    recipe, path = _reduce(RECIPES[name], n_layers, vocab_size, n_experts), folder / f"{name}.gguf"
+    recipe, path = _reduce(RECIPES[name], vocab_size, n_experts), folder / f"{name}.gguf"
     shapes = {"token_embd.weight": (recipe.vocab_size, recipe.width), "output_norm.weight": (recipe.width,)}
     if not recipe.is_tied:
         shapes["output.weight"] = shapes["token_embd.weight"]

@@ -112,9 +112,10 @@ class _LayerReader:
         )
 
     def count_activations(self, tensors: Tensors) -> int:
-        """Count the values per token at a layer's peak: three per MLP unit, and some copies of the hidden state."""
+        """Count the values per token at a layer's peak: three per MLP or Mamba unit, and some hidden states."""
         n_active = self._get_size("expert_used_count") if "ffn_down_exps.weight" in tensors else 0
-        inner_size = sum(
+        inner_size = self._get_size("ssm.inner_size") if "ssm_in.weight" in tensors else 0
+        inner_size += sum(
             tensors[name].shape[-1] * count
             for name, count in (
                 ("ffn_down.weight", 1),

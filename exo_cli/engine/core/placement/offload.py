@@ -89,6 +89,12 @@ def count_offloadable_bytes(card: ModelCard) -> tuple[int, int]:
     return dense_bytes, sum(layer.expert_bytes for layer in layout.layers)
 
 
+def _split_name(llamacpp_name: str) -> tuple[str, int]:
+    """Split a name such as `CUDA10` into its backend and its index."""
+    backend = llamacpp_name.rstrip("0123456789")
+    return backend, int(llamacpp_name.removeprefix(backend) or 0)
+
+
 class _Assignment(NamedTuple):
     """The GPUs hold the layers from `first_layer` on, and the experts from `first_expert_layer` on."""
 
@@ -133,10 +139,11 @@ class _Planner:
         return sorted(cards or self._budget.devices, key=lambda entry: -entry[1])
 
     def _assign(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool = True) -> _Assignment:
-        """Put the most on the fewest GPUs."""
+        """Put the most on the fewest GPUs. They keep llama.cpp's order, which the wheel cannot change."""
         options = [self._cpu_only]
         for count in range(1, len(devices) + 1):
-            options += self._list_assignments(devices[:count], with_experts=with_experts)
+            ordered = sorted(devices[:count], key=lambda entry: _split_name(entry[0].llamacpp_name or ""))
+            options += self._list_assignments(ordered, with_experts=with_experts)
         return max(options, key=self._count_gpu_weights)
 
     def _list_assignments(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool) -> Iterator[_Assignment]:

@@ -65,6 +65,7 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     params.n_ctx, params.kv_unified_per_slot = plan.cache_tokens, settings.context_tokens
     params.n_batch, params.n_ubatch = settings.logical_batch_tokens, plan.batch_tokens
     params.cache_type_k = params.cache_type_v = getattr(xllamacpp.ggml_type, f"GGML_TYPE_{settings.cache_type.upper()}")
+    params.flash_attn_type = xllamacpp.llama_flash_attn_type.LLAMA_FLASH_ATTN_TYPE_ENABLED
     params.cache_ram_mib, params.n_ctx_checkpoints = settings.prompt_cache_mib, plan.n_checkpoints
     params.fit_params, params.warmup, params.ui, params.endpoint_slots = False, False, False, False
     params.verbosity, params.n_threads_http = constants.LOG_LEVEL_ERROR, 1

@@ -89,7 +89,7 @@ def test_concurrency_never_displaces_weights():
 def test_second_card_is_used_only_when_the_first_is_full():
     assert count_gpu_layers(place("two cards", "qwen3-8b")) == {"gpu1": 36 + 1}
     layers = count_gpu_layers(place("two cards", "qwen3.6-27b"))
-    assert list(layers) == ["gpu1", "gpu0"]
+    assert list(layers) == ["gpu0", "gpu1"]
     assert sum(layers.values()) == 64 + 1
 
 
@@ -174,7 +174,7 @@ def test_idle_model_is_evicted_from_the_card_although_the_ram_has_room():
 def test_dry_run_divides_the_layers_and_bytes_among_the_pools():
     plan = plan_real_model(state_of("two cards"), "gpt-oss-120b")
     [node] = explain_plan(plan).memory
-    assert [pool.device_id for pool in node.pools] == ["gpu1", "gpu0", None]
+    assert [pool.device_id for pool in node.pools] == ["gpu0", "gpu1", None]
     assert sum(pool.needed_bytes for pool in node.pools) == node.needed_bytes
     assert sum(pool.usable_bytes for pool in node.pools) == node.usable_bytes
     assert sum(pool.n_layers for pool in node.pools) == sum(pool.n_expert_layers for pool in node.pools) == 36

@@ -1,0 +1,63 @@
+"""Layouts of layer kinds that tests/engine/core/placement/test_gguf_memory.py does not load, and of forged headers."""
+
+from dataclasses import replace
+
+import pytest
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, Header, Tensor
+from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
+from tests.support.builders import make_card
+from tests.support.real_width_ggufs import read_real_width_model
+
+CARD = make_card(n_layers=1, family="arch", hidden_size=64, n_heads=8, n_kv_heads=8, head_dim=24)
+
+
+def read_layer(shapes, keys):
+    tensors = tuple(Tensor(f"blk.0.{name}.weight", TENSOR_TYPES[0], shape, 0) for name, shape in shapes.items())
+    header = Header({f"arch.{key}": value for key, value in keys.items()}, tensors, 0, 0)
+    [layer] = with_gguf_layout(CARD, [header]).gguf_layout.layers
+    return layer.kv_size, layer.state_size
+
+
+@pytest.mark.parametrize(
+    ("shapes", "keys", "sizes"),
+    [
+        pytest.param(
+            {"attn_q": (192, 64), "attn_kv_a_mqa": (40, 64), "attn_kv_b": (256, 32)},
+            {"attention.value_length": 16},
+            (8 * (24 + 16), 0),
+            id="latent attention of older files caches the expanded heads",
+        ),
+        pytest.param(
+            {"attn_kv_a_mqa": (40, 64), "attn_k_b": (8, 32, 16)},
+            {"attention.indexer.key_length": 12},
+            (40 + 12, 0),
+            id="an indexer has its own keys",
+        ),
+        pytest.param(
+            {"attn_k": (16, 64), "attn_v": (16, 64), "ssm_in": (300, 64), "ssm_conv1d": (160, 4)},
+            {"ssm.state_size": 16, "ssm.inner_size": 128},
+            (32, 3 * 160 + 16 * 128),
+            id="attention beside Mamba",
+        ),
+        pytest.param(
+            {"attn_k": (32, 64), **{f"ssm_conv1d_{name}": (1, 32, 1, 4) for name in "qkv"}},
+            {"kda.head_dim": 4},
+            (0, 3 * 3 * 32 + 4 * 4 * 8),
+            id="delta attention has no KV cache",
+        ),
+        pytest.param({"shortconv.conv": (64, 3), "shortconv.in_proj": (192, 64)}, {}, (0, 2 * 64), id="convolution"),
+        pytest.param({"attn_k": (16, 64)}, {"nextn_predict_layers": 1}, (0, 0), id="a draft head does not run"),
+    ],
+)
+def test_cache_follows_from_the_tensors(shapes, keys, sizes):
+    assert read_layer(shapes, keys) == sizes
+
+
+@pytest.mark.parametrize("value", [-1, 0, 1.5, 1 << 62, "x", True, (3, None), [True]], ids=repr)
+def test_forged_settings_give_a_valid_card(value):
+    card, [header] = read_real_width_model("gemma4-26b-a4b")
+    forged = replace(header, metadata=dict.fromkeys(header.metadata, value))
+    sized = with_gguf_layout(card, [forged])
+    assert ModelCard.model_validate_json(sized.model_dump_json()) == sized

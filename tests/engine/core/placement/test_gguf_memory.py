@@ -1,0 +1,87 @@
+"""Reservations against the buffers that llama.cpp reports for the same arguments."""
+
+import os
+import re
+import subprocess
+import tempfile
+
+import pytest
+
+from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
+from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.core.placement.gguf_memory import GgufMemory
+from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES, GPU_LIBRARY_BYTES, HOST_MARGIN_BYTES
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.inference.llamacpp.settings import plan_settings, server_arguments
+from exo_cli.engine.store.inventory import read_gguf
+from tests.engine.inference.llamacpp_env import require_lavapipe_env
+from tests.support.builders import make_state
+from tests.support.machines import GIB, MIB, make_card_device, make_machine
+from tests.support.real_width_ggufs import RECIPES, write_sparse_gguf
+
+pytestmark = pytest.mark.system
+
+_MAX_TENSOR_BYTES = 128 * MIB
+"""Lavapipe leaves a larger tensor to the CPU, so models get fewer tokens and experts, and a context of 16,384."""
+_REPORT_LINE = re.compile(r"\|\s+- (Vulkan\d|Host).*?(\d+) = +\d+ \+ +\d+ \+ +\d+\)? ")
+_HOST_MARGIN_BYTES = HOST_MARGIN_BYTES + GPU_LIBRARY_BYTES + 512 * MIB
+"""Also covers the runner, its tokenizer, and a compute buffer that is idle if the CPU has no layers."""
+SIZES = {"mostly in RAM": 0.35, "partly in RAM": 0.8, "on both cards": 1.6, "on the CPU": 0}
+SAMPLE = {("gemma4-26b-a4b", "partly in RAM"), ("qwen3.6-27b", "on both cards"), ("glm-4.7-flash", "mostly in RAM")}
+CASES = [
+    pytest.param(name, size, marks=() if (name, size) in SAMPLE else pytest.mark.accept)
+    for name in RECIPES
+    for size in SIZES
+    if name not in {"qwen3-235b-a22b", "gpt-oss-120b"}  # With fewer experts, these repeat their smaller siblings.
+]
+
+
+def report_buffers(arguments):
+    """Return the bytes by device, from the trial without allocations that precedes llama.cpp's own fitting."""
+    environment = os.environ | require_lavapipe_env()
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        overrides = ["--fit", "on", "--log-verbosity", "4", "--host", f"{folder}/s.sock"]
+        command = [environment["EXO_LLAMA_SERVER"], *arguments, *overrides]
+        with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as server:
+            try:
+                sizes, lines = {}, []
+                for line in server.stderr:
+                    lines.append(line)
+                    if match := _REPORT_LINE.search(line):
+                        sizes[match[1]] = int(match[2]) * MIB
+                    elif "Host" in sizes and (extra := re.search(r"\|\s+- \S+\s+\|\s+(\d+) =", line)):
+                        sizes["Host"] += int(extra[1]) * MIB  # Repacked weights.
+                    elif "Host" in sizes:
+                        return sizes
+            finally:
+                server.kill()
+    pytest.fail("".join(lines[-20:]))
+
+
+@pytest.mark.parametrize(("name", "size"), CASES)
+def test_reservations_cover_the_buffers_within_15_percent(name, size, tmp_path):
+    vocab_size = min(61440, _MAX_TENSOR_BYTES * 7 // 8 // RECIPES[name].width)
+    path = write_sparse_gguf(tmp_path, name, vocab_size=vocab_size if SIZES[size] else None, n_experts=24)
+    card = with_gguf_layout(*read_gguf(path, name))
+    cards_gib = [share * SIZES[size] * card.storage_bytes / GIB + 2.4 for share in (0.6, 0.4) if SIZES[size]]
+    devices = [make_card_device(gib, index, llamacpp_name=f"Vulkan{index}") for index, gib in enumerate(cards_gib)]
+    # llama.cpp 9222 aborts if shared caches are quantized and spread over three devices.
+    kv_bits = 8 if size == "mostly in RAM" and name != "gemma4-shared-kv" else None
+    command = PlaceInstance(model_card=card, engine="llamacpp", context_tokens=16384, kv_bits=kv_bits)
+    instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, *devices)}), command).to_instance("x")
+    [shard] = instance.shards
+    assert bool(shard.devices) == bool(devices)
+
+    reported = report_buffers(server_arguments(plan_settings(instance, shard, path)))
+
+    assert reported.keys() == {"Host", *(each.llamacpp_name for each in shard.devices)}
+    for each in shard.devices:
+        buffer_bytes = reported[each.llamacpp_name]
+        assert buffer_bytes <= each.memory_bytes <= 1.15 * buffer_bytes + DEVICE_MARGIN_BYTES
+        assert each.memory_bytes - DEVICE_MARGIN_BYTES >= 0.98 * buffer_bytes, "the margin is not meant for buffers"
+    # llama.cpp does not report the states that it saves while it serves.
+    plan = shard.offload
+    checkpoint_bytes = GgufMemory(card, 1, 1, 1, kv_bits).checkpoint_bytes(instance.context_tokens)
+    saved_bytes = plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
+    ram_bytes = shard.memory_bytes - saved_bytes - sum(each.memory_bytes for each in shard.devices)
+    assert reported["Host"] <= ram_bytes <= 1.15 * reported["Host"] + _HOST_MARGIN_BYTES
