@@ -43,7 +43,9 @@ def require_lavapipe_env():
     folders = (PROGRAMS_PREFIX / "share/vulkan/icd.d", Path("/usr/share/vulkan/icd.d"))
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
         _skip("llama-server")
-    return require_llama_server_env() | {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
+    # Optimizing the shaders takes far longer than running them.
+    options = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0", "GALLIVM_PERF": "nopt"}
+    return require_llama_server_env() | options
 
 
 BACKEND_ENVS = {"llamacpp": require_llamacpp_env, "llama-server": require_llama_server_env}

@@ -1,6 +1,7 @@
-"""What the engine needs from a llama.cpp server, and the part that both kinds serve over their socket."""
+"""The requests to a llama.cpp server, over its private socket. Subclasses start and supervise the server."""
 
 import hashlib
+import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -13,13 +14,18 @@ from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 
 Chunk = Mapping[str, Any]
-"""An event of llama.cpp's `/v1/completions`."""
+"""An `error`, `prompt_progress`, or `choices` in OpenAI's format with `timings` and the IDs of the `tokens`."""
 ChunkCallback = Callable[[Chunk], bool]
 """Receives a chunk and returns True to stop the stream."""
 Payload = dict[str, Any]
-"""A request to llama.cpp. Its `prompt` is a list of texts and token IDs, with markers for any `images`."""
+"""A request to llama.cpp. Its `prompt` is a list of texts and token IDs, with markers for any `images`.
+
+A `grammar` is in llguidance's Lark syntax.
+"""
 CompletionHandler = Callable[[Payload, ChunkCallback], object]
 _MAX_COUNTED_IMAGES = 4096
+_NO_CHAT_PARSER = json.dumps({"parsers": [{"type": "epsilon"}], "rules": {}, "root": 0})
+"""Some builds parse all output so far as a chat message after each token, and fail on invalid UTF-8."""
 
 
 class Backend(ABC):
@@ -40,9 +46,16 @@ class Backend(ABC):
     def start(self, cancelled: Cancelled) -> None:
         """Load the model. Raises EngineError with the cause, or OperationCancelledError."""
 
-    @abstractmethod
     def complete(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        """Stream a completion, which is limited to the context length. `grammar` is in llguidance's Lark syntax."""
+        """Stream a completion, up to the context length. Most builds would let one request fill the whole cache."""
+        context_tokens, max_tokens = self.settings.context_tokens, payload["n_predict"]
+        is_short = 0 <= max_tokens <= context_tokens - max_prompt_tokens(payload["prompt"])
+        if not is_short or payload.get("images"):
+            if (room := context_tokens - (n_tokens := self.count_tokens(payload))) <= 0:
+                on_chunk({"error": {"type": "exceed_context_size_error", "n_prompt_tokens": n_tokens}})
+                return
+            payload = payload | {"n_predict": room if max_tokens < 0 else min(room, max_tokens)}
+        (self._stream_constrained if "grammar" in payload else self._stream)(payload, on_chunk)
 
     def explain(self, error: ConnectionError) -> EngineError:
         """Return the error to report for a broken connection."""
@@ -60,9 +73,23 @@ class Backend(ABC):
         n_text_tokens = len(self.client.tokenize(pieces[::2], add_special_tokens=True))
         return n_text_tokens + sum(self._count_image_tokens(images[int(index)]) for index in pieces[1::2])
 
-    def to_request(self, payload: Payload) -> Payload:
+    def _stream(self, payload: Payload, on_chunk: ChunkCallback) -> None:
+        """Use the native route, which always reports token IDs, and accepts them in a prompt for a vision model."""
+
+        def on_event(event: dict[str, Any]) -> bool:
+            if "error" in event:
+                on_chunk(event)
+                return True
+            return on_chunk(_to_chunk(event)) or bool(event["stop"])
+
+        self.client.stream("/completion", self._to_request(payload), on_event)
+
+    def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
+        self._stream(payload, on_chunk)
+
+    def _to_request(self, payload: Payload) -> Payload:
         """Put any images into the prompt, which can then hold only text."""
-        request = dict(payload)
+        request = payload | {"chat_parser": _NO_CHAT_PARSER}
         if images := request.pop("images", None):
             pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
             request["prompt"] = self._multimodal_prompt(pieces[::2], [images[int(index)] for index in pieces[1::2]])
@@ -100,6 +127,18 @@ class Backend(ABC):
         return count
 
 
+def _to_chunk(event: Mapping[str, Any]) -> Chunk:
+    if "prompt_progress" in event:
+        return event
+    reason = ("length" if event["stop_type"] == "limit" else "stop") if event["stop"] else None
+    logprobs = {"content": event.get("completion_probabilities", ())}
+    return {
+        "choices": [{"text": event["content"], "finish_reason": reason, "logprobs": logprobs}],
+        "timings": {**event.get("timings", {}), "predicted_n": event["tokens_predicted"]},
+        "tokens": event["tokens"],
+    }
+
+
 def derive_seed(seed: int, step: int) -> int:
     """Return the seed for one of several requests that make up a completion."""
     return int.from_bytes(hashlib.sha256(f"{seed} {step}".encode()).digest()[:4]) >> 1
@@ -117,7 +156,5 @@ def max_prompt_tokens(parts: Sequence[int | str]) -> int:
 
 
 def parse_token_id(chunk: Chunk) -> int:
-    """Return the ID of a chunk's last token, or -1 if it has none or the payload did not ask for it."""
-    if entries := (chunk["choices"][0].get("logprobs") or {}).get("content"):
-        return int(entries[-1]["id"])
-    return int((chunk.get("__verbose", {}).get("tokens") or [-1])[-1])
+    """Return the ID of a chunk's last token, or -1 if it has none."""
+    return int((chunk.get("tokens") or [-1])[-1])

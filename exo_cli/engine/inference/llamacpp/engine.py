@@ -209,15 +209,13 @@ class LlamaCppEngine:
             try:
                 for output in request.process_chunk(chunk):
                     self._outputs.put((task_id, output))
-            except Exception as error:  # Exceptions do not propagate through the server's callback.
+            except Exception as error:  # Let the server release the slot first.
                 request.failure = error
             return request.is_finished or request.must_resume
 
         def complete() -> None:
             payload = request.build_payload()
             if PENALTIES[0] in payload:
-                if backend.settings.speculates:
-                    payload["verbose"] = True  # Verified tokens have no logprobs to take their IDs from.
                 completion = StepwiseCompletion(backend.complete, payload, on_chunk, self._context_tokens)
                 completion.run(request.segment)
             else:

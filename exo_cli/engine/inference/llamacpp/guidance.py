@@ -103,10 +103,9 @@ class GuidedCompletion:
         [choice], timings = chunk["choices"], chunk["timings"]
         self._stream_draft_counts = Counter({name: timings.get(name, 0) for name in _DRAFT_COUNTS})
         n_tokens = self._n_tokens_before_stream + timings["predicted_n"] - self._n_tokens
-        if choice["finish_reason"] is not None:  # Only withheld bytes, or an unknown EOS token, get this far.
-            if choice["finish_reason"] != "length" and not self._checker.is_accepting:
+        if choice["finish_reason"] is not None:  # The server withheld part of a character, or has more EOS tokens.
+            if not n_tokens:
                 raise EngineError("cannot enforce the JSON schema: the model ended its response early")
-            self._finish(choice["finish_reason"], self._n_tokens + n_tokens)
             return True
         token, text = parse_token_id(chunk), choice["text"]
         # The server reports only the last token of a character that has several.
@@ -175,4 +174,4 @@ class GuidedCompletion:
         counts = {name: self._draft_counts[name] + self._stream_draft_counts[name] for name in _DRAFT_COUNTS}
         choices = [{"text": "", "finish_reason": None, **choice}]
         timings = {"predicted_n": n_tokens, **counts}
-        return self._on_chunk({"choices": choices, "timings": timings, "__verbose": {"tokens": [token]}})
+        return self._on_chunk({"choices": choices, "timings": timings, "tokens": [token]})

@@ -1,6 +1,5 @@
 """The backend for any `llama-server` program, which runs as a child process that ends with the runner."""
 
-import json
 import os
 import re
 import signal
@@ -11,10 +10,9 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, OperationCancelledError
-from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk, ChunkCallback, Payload, max_prompt_tokens
+from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk, ChunkCallback, Payload
 from exo_cli.engine.inference.llamacpp.guidance import GuidedCompletion, Vocabulary
 from exo_cli.engine.inference.llamacpp.server_log import find_crash_cause, load_error
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings, server_arguments
@@ -29,8 +27,6 @@ _EXIT_SECONDS = 5.0
 _LOG_LINES, _LOG_LINE_BYTES = 200, 2000
 _IGNORED_VARIABLES = ("LLAMA_", "MTMD_", "AIP_")
 """These set options, or the address and key. `GGML_` variables stay, since they also shaped the node's device list."""
-_NO_CHAT_PARSER = json.dumps({"parsers": [{"type": "epsilon"}], "rules": {}, "root": 0})
-"""Some builds parse all output so far as a chat message after each token, and fail on invalid UTF-8."""
 
 
 class ProgramBackend(Backend):
@@ -82,22 +78,8 @@ class ProgramBackend(Backend):
         self._is_serving = True
         threading.Thread(target=self._wait_for_exit, args=(process, reader), daemon=True).start()
 
-    def complete(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        """Enforce the context length here, since most builds let one request fill the whole unified cache."""
-        context_tokens, max_tokens = self.settings.context_tokens, payload["n_predict"]
-        if (
-            max_tokens < 0
-            or payload.get("images")
-            or max_prompt_tokens(payload["prompt"]) + max_tokens > context_tokens
-        ):
-            if (room := context_tokens - (n_tokens := self.count_tokens(payload))) <= 0:
-                on_chunk({"error": {"type": "exceed_context_size_error", "n_prompt_tokens": n_tokens}})
-                return
-            payload = payload | {"n_predict": room if max_tokens < 0 else min(room, max_tokens)}
-        if "grammar" in payload:
-            GuidedCompletion(self._stream, self._sample_token, self._vocabulary, payload, on_chunk).run()
-        else:
-            self._stream(payload, on_chunk)
+    def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
+        GuidedCompletion(self._stream, self._sample_token, self._vocabulary, payload, on_chunk).run()
 
     def explain(self, error: ConnectionError) -> EngineError:
         return self._loss_error() if self._exited.wait(_EXIT_SECONDS) else super().explain(error)
@@ -109,25 +91,11 @@ class ProgramBackend(Backend):
             self._process.kill()  # In case the reaper was killed.
             self._process.wait()
 
-    def _stream(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        """Use the native route, because only that reports token IDs in every build."""
-
-        def on_event(event: dict[str, Any]) -> bool:
-            if "error" in event:
-                on_chunk(event)
-                return True
-            return on_chunk(_to_chunk(event)) or bool(event["stop"])
-
-        self.client.stream("/completion", self._to_native_request(payload), on_event)
-
     def _sample_token(self, payload: Payload) -> Chunk:
         """Return one token without streaming, which would withhold part of a character."""
         fields = ["tokens", "completion_probabilities"]
         options = {"n_predict": 1, "stream": False, "return_tokens": True, "response_fields": fields}
-        return self.client.call("/completion", self._to_native_request(payload | options))
-
-    def _to_native_request(self, payload: Payload) -> Payload:
-        return self.to_request(payload) | {"chat_parser": _NO_CHAT_PARSER, "verbose": False}
+        return self.client.call("/completion", self._to_request(payload | options))
 
     def _build_environment(self) -> dict[str, str]:
         environment = {name: value for name, value in os.environ.items() if not name.startswith(_IGNORED_VARIABLES)}
@@ -204,16 +172,3 @@ def _check_options(program: Path, arguments: list[str], options: frozenset[str])
         reason = f"{program} is unsupported (it has no {[*missing, min(_VERSION_MARKERS)][0]})"
         remedy = f"install llama.cpp b{OLDEST_BUILD} or later, or start the node with --llama-server wheel"
         raise EngineError(f"{reason}: {remedy}", "no_backend")
-
-
-def _to_chunk(event: Mapping[str, Any]) -> Chunk:
-    """Convert an event of `/completion` to one of `/v1/completions`."""
-    if "prompt_progress" in event:
-        return event
-    reason = ("length" if event["stop_type"] == "limit" else "stop") if event["stop"] else None
-    logprobs = {"content": event.get("completion_probabilities", ())}
-    return {
-        "choices": [{"text": event["content"], "finish_reason": reason, "logprobs": logprobs}],
-        "timings": {**event.get("timings", {}), "predicted_n": event["tokens_predicted"]},
-        "__verbose": {"tokens": event["tokens"]},
-    }

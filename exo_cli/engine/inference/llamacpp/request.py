@@ -94,7 +94,6 @@ class StepwiseCompletion:
             **{name: value for name, value in self._request.items() if name not in PENALTIES},
             "prompt": as_single_prompt([*self._request["prompt"], *self._output]),
             "logit_bias": list(biases.items()),
-            "n_probs": self._request.get("n_probs", 1),
             "n_predict": tokens,
             "seed": derive_seed(self._request["seed"], self._num_generated),
         }
@@ -286,8 +285,6 @@ class Request:
             payload |= {"ignore_eos": True, "cache_prompt": False}
         if self._params.top_logprobs is not None:
             payload["n_probs"] = max(1, self._params.top_logprobs)
-        elif self._params.checkpoint and not is_stepwise:
-            payload["verbose"] = True  # Reports token IDs without computing logprobs.
         if self._constraint is not None and not self._is_unconstrained:
             payload["grammar"] = to_llamacpp_grammar(self._constraint, self._special_token_ids)
         elif is_stepwise:

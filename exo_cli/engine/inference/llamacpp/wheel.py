@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.inference.llamacpp import settings as constants
-from exo_cli.engine.inference.llamacpp.backend import Backend, ChunkCallback, Payload
+from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.server_log import load_error
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
 from exo_cli.engine.inference.llamacpp.wheel_devices import list_wheel_devices
@@ -23,7 +23,7 @@ _LOG_DELAY_SECONDS = 0.2
 
 
 class WheelBackend(Backend):
-    """Completions go through the bindings, and the tokenizer, which they lack, through the socket."""
+    """Only starts the server. Its socket serves more than the bindings do, and this build has llguidance."""
 
     _server: "xllamacpp.Server | None" = None
 
@@ -41,13 +41,6 @@ class WheelBackend(Backend):
         except RuntimeError as error:
             lines = log.read_text(errors="replace").splitlines()
             raise load_error(self.settings.model_path.name, lines, str(error)) from error
-
-    def complete(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        assert self._server is not None, "started"
-        try:
-            self._server.handle_completions(self.to_request(payload), on_chunk)
-        except (RuntimeError, ValueError) as error:
-            raise EngineError(f"llama.cpp: {error}") from error
 
     def close(self) -> None:
         self._server = None
@@ -68,7 +61,7 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     params.flash_attn_type = xllamacpp.llama_flash_attn_type.LLAMA_FLASH_ATTN_TYPE_ENABLED
     params.cache_ram_mib, params.n_ctx_checkpoints = settings.prompt_cache_mib, plan.n_checkpoints
     params.fit_params, params.warmup, params.ui, params.endpoint_slots = False, False, False, False
-    params.verbosity, params.n_threads_http = constants.LOG_LEVEL_ERROR, 1
+    params.verbosity, params.n_threads_http = constants.LOG_LEVEL_ERROR, plan.n_slots + 1
     params.special, params.chat_template, params.use_jinja = True, "chatml", False
     params.no_extra_bufts = bool(plan.mapped_bytes)
     modes = xllamacpp.llama_load_mode
@@ -96,9 +89,8 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
     # llama.cpp ignores integrated GPUs if there are others.
     names = [str(each["name"]) for each in [each for each in devices if not each["is_integrated"]] or devices]
     if [name for name in names if name in gpu_layers] != list(gpu_layers):
-        reason = (
-            f"the xllamacpp wheel cannot use {', then '.join(gpu_layers)}: its devices are {', '.join(names) or 'none'}"
-        )
+        planned, available = ", then ".join(gpu_layers), ", ".join(names) or "none"
+        reason = f"the xllamacpp wheel cannot use {planned}: its devices are {available}"
         raise EngineError(f"{reason}; start the node with --llama-server llama-server", "no_backend")
     params.n_gpu_layers = sum(gpu_layers.values())
     if len(gpu_layers) > 1:

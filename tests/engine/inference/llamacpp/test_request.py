@@ -311,7 +311,7 @@ class FakeServer:
         for count in range(1, len(tokens) + 1):
             decoded = (self.text[offset : offset + count] + b"|").decode("utf-8", "replace")[:-1]
             if "\N{REPLACEMENT CHARACTER}" not in decoded and on_chunk(
-                make_text_chunk(decoded[-1], count, [{"id": tokens[count - 1]}])
+                make_text_chunk(decoded[-1], count) | {"tokens": [tokens[count - 1]]}
             ):
                 return
         is_truncated = len(tokens) == payload["n_predict"]

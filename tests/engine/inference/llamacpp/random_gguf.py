@@ -1,0 +1,74 @@
+"""Random GGUF files with a token per byte, in shapes that llama.cpp's GPU kernels and quantized caches accept."""
+
+import numpy as np
+
+from exo_cli.engine.inference.text.structured_output import UNICODE_TO_BYTE
+from tests.support.gguf_files import write_gguf
+
+BYTE_TOKENS = [chr(code) for code, _ in sorted(UNICODE_TO_BYTE.items(), key=lambda item: item[1])]
+VOCAB = [*BYTE_TOKENS, "ab", "<|end|>"]
+TEMPLATE = "{% for m in messages %}[{{ m.role }}]{{ m.content }}<|end|>{% endfor %}[assistant]"
+IMAGE_TOKENS = 4
+_HEAD_DIM = 64
+
+
+def _random_tensors(shapes, dtype=np.float32):
+    """Return norm weights of 1, and matrices that keep activations near unit size."""
+    rng = np.random.default_rng(0)
+    return {
+        name: (rng.standard_normal(shape, np.float32) * shape[-1] ** -0.5).astype(dtype)
+        if len(shape) > 1
+        else np.ones(shape, np.float32)
+        for name, shape in shapes.items()
+    }
+
+
+def write_model(path, *, layers=2, hidden=64, intermediate=64, experts=0, context=512, dtype=np.float32):
+    """Write a Llama model, which with `experts` is a mixture of them."""
+    stack = (experts,) if experts else ()
+    suffix = "_exps" if experts else ""
+    layer = {
+        "attn_norm": (hidden,), "ffn_norm": (hidden,),
+        **dict.fromkeys(("attn_q", "attn_k", "attn_v", "attn_output"), (hidden, hidden)),
+        f"ffn_gate{suffix}": (*stack, intermediate, hidden), f"ffn_up{suffix}": (*stack, intermediate, hidden),
+        f"ffn_down{suffix}": (*stack, hidden, intermediate),
+        **({"ffn_gate_inp": (experts, hidden)} if experts else {}),
+    }  # fmt: skip
+    shapes = {"token_embd": (len(VOCAB), hidden), "output": (len(VOCAB), hidden), "output_norm": (hidden,)}
+    shapes |= {f"blk.{index}.{name}": shape for index in range(layers) for name, shape in layer.items()}
+    tensors = _random_tensors({f"{name}.weight": shape for name, shape in shapes.items()}, dtype)
+    tensors["token_embd.weight"] *= hidden**0.5
+    tensors["output.weight"] *= 4  # Clear favorites keep greedy comparisons stable.
+    sizes = {
+        "block_count": layers, "context_length": context, "embedding_length": hidden,
+        "feed_forward_length": intermediate, "attention.head_count": hidden // _HEAD_DIM,
+        "attention.head_count_kv": hidden // _HEAD_DIM, "attention.layer_norm_rms_epsilon": 1e-5,
+        "expert_count": experts or None, "expert_used_count": 2 if experts else None,
+    }  # fmt: skip
+    metadata = {f"llama.{name}": size for name, size in sizes.items()} | {
+        "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2", "tokenizer.chat_template": TEMPLATE,
+        "tokenizer.ggml.tokens": VOCAB, "tokenizer.ggml.merges": ["a b"],
+        "tokenizer.ggml.token_type": [1] * (len(VOCAB) - 1) + [3], "tokenizer.ggml.add_bos_token": True,
+        "tokenizer.ggml.bos_token_id": len(VOCAB) - 1, "tokenizer.ggml.eos_token_id": len(VOCAB) - 1,
+    }  # fmt: skip
+    return write_gguf(path, "llama", metadata, tensors)
+
+
+def write_projector(path, *, hidden=64):
+    """Write a one-layer vision encoder that turns any image into `IMAGE_TOKENS` tokens with bidirectional attention."""
+    width, patch, side = 64, 4, 8
+    shapes = {
+        "v.patch_embd.weight": (width, 3, patch, patch), "v.position_embd.weight": (side * side, width),
+        **{f"v.blk.0.{name}.weight": (width, width) for name in ("attn_q", "attn_k", "attn_v", "attn_out")},
+        "v.blk.0.ffn_up.weight": (2 * width, width), "v.blk.0.ffn_down.weight": (width, 2 * width),
+        "v.blk.0.ln1.weight": (width,), "v.blk.0.ln2.weight": (width,),
+        "mm.soft_emb_norm.weight": (width,), "mm.input_projection.weight": (width, hidden),
+    }  # fmt: skip
+    sizes = {
+        "projection_dim": hidden, "image_size": side * patch, "patch_size": patch, "embedding_length": width,
+        "feed_forward_length": 2 * width, "block_count": 1, "attention.head_count": 1,
+        "attention.layer_norm_epsilon": 1e-6, "image_mean": [0.5] * 3, "image_std": [0.5] * 3,
+    }  # fmt: skip
+    metadata = {"general.type": "mmproj", "clip.has_vision_encoder": True, "clip.projector_type": "gemma3"}
+    metadata |= {f"clip.vision.{name}": size for name, size in sizes.items()}
+    return write_gguf(path, "clip", metadata, _random_tensors(shapes))

@@ -1,0 +1,309 @@
+"""Both llama.cpp backends in real runner processes: plans, failures, clean-up, images and grammars."""
+
+import base64
+import io
+import json
+import re
+import shlex
+import signal
+from collections import Counter
+from pathlib import Path
+
+import jsonschema_rs
+import psutil
+import pytest
+from PIL import Image
+
+from exo_cli.engine.core.devices import DeviceReservation, OffloadPlan
+from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.core.images import InputImage
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.runner.protocol import Assign, Generate, Load, Memory, Step, Stop, Warmup
+from tests.e2e.cluster import filter_alive, filter_by_argument, wait_until
+from tests.engine.inference.llamacpp.random_gguf import IMAGE_TOKENS, write_model, write_projector
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_lavapipe_env, require_llama_server_env
+from tests.engine.runner.child_harness import RunnerProcess, make_instance
+
+pytestmark = pytest.mark.long
+both_backends = pytest.mark.parametrize("backend", BACKEND_ENVS)
+CONTEXT = 256
+PLAN = OffloadPlan(cache_tokens=2 * CONTEXT, n_slots=2, batch_tokens=64)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return write_model(tmp_path_factory.mktemp("model") / "m.gguf", context=4 * CONTEXT)
+
+
+def send_load(runner, model, *, layers=2, plan=PLAN, gpu_layers=(), paths=None, **options):
+    instance = make_instance("llamacpp", layers=layers, context=CONTEXT, **options)
+    devices = tuple(
+        DeviceReservation(device_id=name, memory_bytes=0, n_layers=count, llamacpp_name=name)
+        for name, count in dict(gpu_layers).items()
+    )
+    shard = instance.shards[0].model_copy(update={"offload": plan, "devices": devices})
+    runner.send(Assign(instance=instance.model_copy(update={"shards": (shard,)}), runner_id="i-1-0", threads=1))
+    runner.send(Load(model_path=str(model), **{name: str(path) for name, path in (paths or {}).items()}))
+
+
+def start(runner, model, **options):
+    send_load(runner, model, **options)
+    runner.send(Warmup())
+    runner.wait_for_status("RunnerReady", 300)
+    return runner.until(lambda report: isinstance(report, Memory))
+
+
+def generate(runner, text="hello", images=(), *, sampling=None, **params):
+    """Return a request's Done report, text and logprobs."""
+    task_id, messages = f"t-{len(runner.reports)}", (ChatMessage(role="user", content=text, images=images),)
+    sampling = Sampling(**{"temperature": 0, "max_tokens": 4, **(sampling or {})})
+    runner.send(Generate(task_id=task_id, params=ChatParams(messages=messages, sampling=sampling, **params)))
+    done = runner.wait_for_done(task_id, 300)
+    texts = [part for step in runner.reports if isinstance(step, Step) for part in step.texts]
+    logprobs = [entry for part in texts if part.task_id == task_id for entry in part.logprobs]
+    return done, runner.generated_text(task_id), logprobs
+
+
+def wrap_program(folder, env, script):
+    """Return `env` with a shell script in place of llama-server, which the script can call as `real`."""
+    wrapper = folder / "llama-server"
+    wrapper.write_text(f'#!/bin/sh\nreal() {{ {shlex.quote(env["EXO_LLAMA_SERVER"])} "$@"; }}\n{script}\n')
+    wrapper.chmod(0o755)
+    return env | {"EXO_LLAMA_SERVER": str(wrapper)}
+
+
+def log_verbosely(folder, env):
+    return wrap_program(folder, env, f'real "$@" --verbose 2>{shlex.quote(str(folder / "log"))}')
+
+
+def find_descendants(runner):
+    """Return a runner's processes, and its socket folder."""
+    processes = psutil.Process(runner.pid).children(recursive=True)
+    [reaper] = filter_by_argument(processes, "exo-reaper")
+    return processes, Path(reaper.cmdline()[-1])
+
+
+def wait_for_cleanup(processes, folder):
+    wait_until(lambda: not filter_alive(processes) and not folder.exists(), "the server and its socket to go")
+
+
+# Plans
+
+
+@pytest.mark.accept
+def test_each_device_gets_its_planned_layers_despite_the_environment(tmp_path):
+    model = write_model(tmp_path / "moe.gguf", layers=12, experts=4)
+    env = log_verbosely(tmp_path, require_lavapipe_env())
+    env |= {"LLAMA_ARG_CPU_MOE": "1", "LLAMA_ARG_KV_OFFLOAD": "0", "LLAMA_API_KEY": "key"}
+    plan = PLAN.model_copy(update={"cpu_expert_layers": (1, 10)})
+    paths = {
+        "projector_path": write_projector(tmp_path / "mmproj.gguf"),
+        "draft_path": write_model(tmp_path / "d.gguf"),
+    }
+    with RunnerProcess(env=env) as runner:
+        options = {"plan": plan, "paths": paths, "draft": "lookup"}
+        send_load(runner, model, layers=12, gpu_layers={"Vulkan1": 5, "Vulkan0": 7}, **options)
+        runner.wait_for_status("RunnerLoaded", 300)
+    log = (tmp_path / "log").read_text(errors="replace")
+    planned = ["CPU", *["Vulkan1"] * 5, *["Vulkan0"] * 7]
+    assert re.findall(r"assigned to device (\w+)", log) == [*planned, *["Vulkan1"] * 3], "then the draft model"
+    assert re.findall(r"llama_kv_cache: layer +\d+: dev = (\w+)", log)[:12] == planned[:12]
+    assert Counter(re.findall(r"blk\.(\d+)\.\S+ .* overridden to", log)) == {"1": 3, "10": 3}
+    assert re.findall(r"CLIP using (\w+) backend", log) == ["Vulkan1"]
+
+
+def test_plan_without_devices_touches_no_gpu_and_keeps_experts_mapped(tmp_path):
+    model = write_model(tmp_path / "moe.gguf", experts=4)
+    paths = {
+        "projector_path": write_projector(tmp_path / "mmproj.gguf"),
+        "draft_path": write_model(tmp_path / "d.gguf"),
+    }
+    with RunnerProcess(env=log_verbosely(tmp_path, require_lavapipe_env())) as runner:
+        start(runner, model, plan=PLAN.model_copy(update={"mapped_bytes": 1}), paths=paths, draft="lookup")
+    log = (tmp_path / "log").read_text(errors="replace")
+    assert set(re.findall(r"(\w+) +model buffer size", log)) == {"CPU_Mapped"}
+    assert set(re.findall(r"(\w+) +\w+ buffer size", log)) == {"CPU_Mapped", "CPU"}
+    assert re.findall(r"CLIP using (\w+) backend", log) == ["CPU"]
+
+
+@both_backends
+def test_quantized_cache_is_smaller_and_nearly_exact(backend, model):
+    results = {}
+    for kv_bits in (None, 8, 4):
+        with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+            memory = start(runner, model, kv_bits=kv_bits)
+            [entry] = generate(runner, top_logprobs=0, sampling={"max_tokens": 1}, logit_bias=((ord("a"), 100),))[2]
+            results[kv_bits] = memory.cache_bytes, entry.logprob
+    (exact_bytes, exact), (bytes_8, logprob_8), (bytes_4, logprob_4) = results.values()
+    assert (bytes_8 / exact_bytes, bytes_4 / exact_bytes) == (34 / 64, 18 / 64)
+    assert 0 < abs(logprob_8 - exact) < abs(logprob_4 - exact) < 1
+
+
+# Failures and clean-up
+
+
+@both_backends
+@pytest.mark.parametrize(
+    ("old", "new", "exit_code", "cause"),
+    [
+        (b"blk.0.ffn_up", b"blk.0.ffn_xx", ExitCode.BAD_DATA, "blk.0.ffn_up.weight"),
+        (b"gpt-2", b"gpt-x", ExitCode.INFEASIBLE, "unknown pre-tokenizer type: 'gpt-x'"),
+    ],
+)
+def test_failed_load_reports_its_cause(backend, model, tmp_path, old, new, exit_code, cause):
+    (broken := tmp_path / "m.gguf").write_bytes(model.read_bytes().replace(old, new))
+    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+        send_load(runner, broken)
+        failed = runner.wait_for_status("RunnerFailed")
+    assert failed.exit_code == exit_code
+    assert re.fullmatch(rf"llama.cpp cannot load m.gguf: .*{re.escape(cause)}.*", failed.error_message)
+
+
+@pytest.mark.parametrize(
+    ("script", "exit_code", "message"),
+    [
+        ("echo --model", ExitCode.UNAVAILABLE, "is unsupported (it has no --threads): install llama.cpp b"),
+        ("echo 'libcuda.so.1: no such file' >&2; exit 127", ExitCode.UNAVAILABLE, "libcuda.so.1: no such file"),
+        ('[ "$1" = --help ] || kill -9 $$; real "$@"', 1, "llama-server was killed by signal 9"),
+        ('real "$@" $([ "$1" = --help ] || echo --device CUDA9)', 1, "invalid device: CUDA9"),
+    ],
+)
+def test_unusable_program_fails_the_load(model, tmp_path, script, exit_code, message):
+    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
+        send_load(runner, model)
+        failed = runner.wait_for_status("RunnerFailed")
+    assert message in failed.error_message
+    assert failed.exit_code == exit_code
+
+
+def test_stop_cancels_a_load_that_hangs(model, tmp_path):
+    script = '[ "$1" = --help ] || sleep 600; real "$@"'
+    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
+        send_load(runner, model)
+        wait_until(lambda: filter_by_argument(psutil.Process(runner.pid).children(recursive=True), "600"), "the server")
+        descendants = find_descendants(runner)
+        runner.send(Stop())
+        assert runner.wait() == 0
+        wait_for_cleanup(*descendants)
+
+
+@both_backends
+def test_killed_runner_leaves_no_process_or_socket(backend, model):
+    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+        memory = start(runner, model)
+        processes, folder = find_descendants(runner)
+        assert memory.resident_bytes > 0.9 * sum(
+            each.memory_info().rss for each in (psutil.Process(runner.pid), *processes)
+        )
+        assert (folder.stat().st_mode & 0o777, (folder / "s.sock").is_socket()) == (0o700, True)
+        runner.signal(signal.SIGKILL)
+        wait_for_cleanup(processes, folder)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_runner_fails_with_its_server(model, is_busy):
+    with RunnerProcess(env=require_llama_server_env()) as runner:
+        start(runner, model)
+        processes, folder = find_descendants(runner)
+        [server] = filter_by_argument(processes, "--host")
+        if is_busy:
+            server.suspend()
+            runner.submit("t")
+            runner.wait_for_status("RunnerRunning")
+        server.kill()
+        failed = runner.wait_for_status("RunnerFailed")
+        assert (failed.exit_code, runner.wait()) == (1, 1)
+        assert failed.error_message.startswith("llama-server was killed by signal 9")
+        assert not is_busy or runner.wait_for_done("t").code == "group_lost", "so that the request migrates"
+        wait_for_cleanup(processes, folder)
+
+
+# Requests
+
+
+@pytest.fixture(scope="module")
+def runners(model):
+    """A runner with a projector for each backend."""
+    started = {}
+    paths = {"projector_path": write_projector(model.with_name("mmproj.gguf"))}
+
+    def get(backend):
+        if backend not in started:
+            started[backend] = RunnerProcess(env=BACKEND_ENVS[backend]())
+            start(started[backend], model, paths=paths)
+        return started[backend]
+
+    yield get
+    for runner in started.values():
+        runner.close()
+
+
+def make_image(color, image_format="PNG", size=(40, 30), **fields):
+    Image.new("RGB", size, color).save(file := io.BytesIO(), image_format)
+    return InputImage(data=base64.b64encode(file.getvalue()).decode(), **fields)
+
+
+@both_backends
+def test_request_is_limited_to_the_context_not_the_cache(runners, backend):
+    for images in ((), (make_image("red"),)):
+        done, _, _ = generate(runners(backend), images=images, sampling={"max_tokens": None}, logit_bias=((97, 100),))
+        assert (done.reason, done.usage.prompt_tokens + done.usage.tokens) == ("length", CONTEXT)
+        assert generate(runners(backend), "x" * CONTEXT, images)[0].code == "context_overflow"
+
+
+@both_backends
+def test_images_reach_the_model_and_are_counted(runners, backend):
+    def run(*images, text="hi", **params):
+        return generate(runners(backend), text, images, top_logprobs=0, logit_bias=((97, 100),), **params)
+
+    red, blue = make_image("red"), make_image("blue", "WEBP", (1, 1))
+    scores = [run(*images)[2][0].logprob for images in ((), (red,), (blue,), (red, blue), (blue, red))]
+    assert len({round(score, 3) for score in scores}) == len(scores)
+    counts = [run(*images)[0].usage.prompt_tokens for images in ((), (red,), (red, blue))]
+    assert counts[2] - counts[1] == counts[1] - counts[0] >= IMAGE_TOKENS
+    assert run(red, blue, count_only=True)[0].usage.prompt_tokens == counts[2]
+    assert run(red, text="<|end|>")[0].usage.prompt_tokens >= counts[1] + 5, "quoted control tokens stay text"
+    assert run(red, sampling={"presence_penalty": 1})[1] == "aaaa"
+    assert generate(runners(backend), images=(red,), json_schema='{"const": "ok"}')[1] == '"ok"'
+
+
+@both_backends
+def test_invalid_image_fails_only_a_request_that_requires_it(runners, backend):
+    sound = base64.b64encode(b"RIFF\0\0\0\0WAVEfmt ").decode()
+    done, _, _ = generate(runners(backend), images=(InputImage(data=sound),))
+    assert (done.code, done.error) == ("bad_request", "the image is not a PNG, JPEG, WebP or GIF file")
+    assert generate(runners(backend), images=(InputImage(data=sound, optional=True),))[0].error is None
+
+
+@both_backends
+def test_invalid_utf8_does_not_fail_a_response(runners, backend):
+    done, text, _ = generate(runners(backend), logit_bias=((0x80, 100),))
+    assert (done.error, text) == (None, "\N{REPLACEMENT CHARACTER}" * 4)
+
+
+SCHEMA = {
+    "type": "object",
+    "properties": {
+        "\u4e16\u754c": {"enum": ["\u00e9\U0001f600", "\u00e8"]},
+        "n": {"type": "integer", "minimum": 17, "maximum": 42},
+        "id": {"type": "string", "pattern": "^[a-c]{3}-[0-9]$"},
+        "text": {"type": "string", "maxLength": 8},
+    },
+    "required": ["\u4e16\u754c", "n", "id", "text"],
+}
+
+
+@pytest.mark.parametrize("sampling", [{}, {"temperature": 1.0, "seed": 1, "repetition_penalty": 1.2}])
+def test_program_enforces_a_schema_without_llguidance(runners, sampling):
+    """The random model breaks the grammar at nearly every token, also inside characters."""
+    options = {"json_schema": json.dumps(SCHEMA), "sampling": {"max_tokens": 150, **sampling}, "top_logprobs": 0}
+    done, text, logprobs = generate(runners("llama-server"), **options)
+    assert (done.error, done.reason) == (None, "stop")
+    jsonschema_rs.validate(SCHEMA, json.loads(text))
+    assert "".join(entry.text for entry in logprobs) == text
+    assert done.usage.tokens == len(text.encode()) - [entry.text for entry in logprobs].count("ab")
+    assert generate(runners("llama-server"), **options)[1] == text
+    options["sampling"]["max_tokens"] = 4
+    done, text, _ = generate(runners("llama-server"), **options)
+    assert (done.reason, done.usage.tokens, text) == ("length", 4, '{"')
