@@ -1,8 +1,11 @@
 """Placement files for `exo apply`: validation and pruning order."""
 
+import json
+
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.fake_rpc_server import reply_with
 
 
@@ -68,3 +71,21 @@ def test_prune_deletes_first_when_capacity_is_insufficient(exo, node):
     text = "[models.big]"
     assert exo("apply", "-f", "-", stdin=text).code == 9
     assert exo("apply", "--prune", "-f", "-", stdin=text).out == "deleted i-1 old\ncreated i-2 big\n"
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_catalog_name_replaces_its_other_format_unless_that_is_listed(exo, node, is_listed):
+    entry = load_catalog()["smollm2"]
+
+    def place(params):
+        is_mlx = params["model"] == entry.repository
+        return {"item": {"model": entry.repository if is_mlx else entry.gguf, "fitting": ["i-1"] if is_mlx else []}}
+        yield {}
+
+    node(instances=reply_with({"items": [make_instance_item("i-1", entry.repository)]}), place=place)
+    text = "[models.smollm2]\nengine = 'llamacpp'\n" + is_listed * f"[models.'{entry.repository}']"
+    items = json.loads(exo("apply", "--dry-run", "-o", "json", "-f", "-", stdin=text).out)["items"]
+    assert [(item["action"], item["model"]) for item in items] == [
+        ("created", entry.gguf),
+        ("unchanged" if is_listed else "deleted", entry.repository),
+    ]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import AuthError, NotFoundError, UnavailableError, UsageError
+from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.model_format import FormatChoice, choose_format
 from exo_cli.engine.core.state import State
@@ -52,25 +52,32 @@ async def resolve_catalog_name(
     """
     if (entry := await find_entry(node, name)) is None:
         return ResolvedName(name)
-    command = await build_command(entry.card) if build_command else build_default_command(node, entry)
+    command = await build_command(entry.card) if build_command else _build_default_command(node, entry)
     stored_ids = await _list_stored(node, entry)
     choice = choose_entry_format(node.state, entry, command, stored_ids)
     model_id, note = choice.model_id, choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
-    if choice.fallback_id and model_id not in stored_ids:
-        try:
-            await node.store.resolve(model_id)
-        except (AuthError, NotFoundError, UnavailableError) as error:
-            if isinstance(error, UnavailableError) and choice.fallback_id not in stored_ids:
-                raise
-            loss = f", although {choice.reason}" if choice.reason else ""
-            model_id = choice.fallback_id
-            note = f"warning: using {model_id} instead of {choice.model_id}{loss}: {error.message}"
+    if choice.fallback_id and model_id not in stored_ids and (error := await _try_resolve(node, model_id)):
+        model_id = choice.fallback_id
+        # A brief outage must not cause the download of a worse format.
+        if model_id not in stored_ids and (isinstance(error, UnavailableError) or await _try_resolve(node, model_id)):
+            raise error
+        loss = f", although {choice.reason}" if choice.reason else ""
+        note = f"warning: using {model_id} instead of {choice.model_id}{loss}: {error.message}"
     if note:
         _LOG.info("%s", note)  # The clients of `exo serve` do not see it.
     return ResolvedName(name if model_id == entry.repository else model_id, note)
 
 
-def build_default_command(node: ModelHost, entry: CatalogEntry) -> PlaceInstance:
+async def _try_resolve(node: ModelHost, model_id: str) -> ExoError | None:
+    """Return why neither the hub nor a peer supplies a model, or None if one does."""
+    try:
+        await node.store.resolve(model_id)
+    except (AuthError, NotFoundError, UnavailableError) as error:
+        return error
+    return None
+
+
+def _build_default_command(node: ModelHost, entry: CatalogEntry) -> PlaceInstance:
     """Return the request that `exo place NAME` makes."""
     return PlaceInstance(model_card=entry.card, engine=node.engine_name(None))
 
@@ -81,7 +88,7 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
         return name
     stored_ids = await _list_stored(node, entry, with_partial=True)
     if len(stored_ids) > 1:
-        stored_ids = [choose_entry_format(node.state, entry, build_default_command(node, entry), stored_ids).model_id]
+        stored_ids = [choose_entry_format(node.state, entry, _build_default_command(node, entry), stored_ids).model_id]
     return next((model_id for model_id in stored_ids if model_id != entry.repository), name)
 
 

@@ -151,12 +151,16 @@ async def test_offline_node_uses_the_stored_format_with_a_warning(tmp_path):
 
 async def test_missing_gguf_file_is_replaced_only_by_a_conversion_that_fits(tmp_path):
     async def resolve(name):
-        raise NotFoundError(f"{name} is not on the hub")
+        if ":" in name or name == ENTRY.repository:
+            raise NotFoundError(f"{name} is not on the hub")
 
     for machine, expected in (("amd", "qwen3-30b-a3b"), ("nvidia", load_catalog()["qwen3-30b-a3b"].gguf)):
         node = make_node(tmp_path, machine)
         node.store.resolve = resolve
         assert (await resolve_catalog_name(node, "qwen3-30b-a3b")).name == expected
+    node.state = state_of("amd")
+    with pytest.raises(NotFoundError, match=ENTRY.gguf):
+        await resolve_catalog_name(node, ENTRY.name)
 
 
 async def test_import_that_predates_the_catalog_name_keeps_it(tmp_path):
