@@ -11,9 +11,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard, parse_optional_size
-from exo_cli.engine.core.models.gguf_projector import PROJECTOR_ARCHITECTURE
 
 MAGIC = b"GGUF"
+_PROJECTOR_ARCHITECTURE = "clip"
 _MAX_METADATA_ENTRIES, _MAX_TENSORS, _MAX_STRINGS, _MAX_DIMENSIONS = 4096, 1 << 16, 1 << 21, 8
 _MAX_TEXT_BYTES = 1 << 16
 _BOOL, _STRING, _ARRAY = 7, 8, 9
@@ -242,7 +242,7 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     architecture = metadata.get("general.architecture")
     if not isinstance(architecture, str) or not re.fullmatch(r"[a-z0-9_.-]{1,64}", architecture):
         raise ValueError(f"the GGUF header has no valid architecture name ({ascii(architecture)[:80]})")
-    if architecture == PROJECTOR_ARCHITECTURE:
+    if architecture == _PROJECTOR_ARCHITECTURE:
         raise ValueError("this is an image projector: name the model that it belongs to, which loads it")
     hidden = _require_positive_int(metadata, f"{architecture}.embedding_length")
     # Recurrent models state zero heads. Counting one leaves room for their state.

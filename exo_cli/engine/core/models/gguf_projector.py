@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.cards import ModelCard
     from exo_cli.engine.core.models.gguf_header import Header
 
-PROJECTOR_ARCHITECTURE = "clip"
 _PREFERRED_TYPES = ("F16", "BF16", "Q8_0", "F32")
 _GENERIC_NAMES = ("", "model")
 
