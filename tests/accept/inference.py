@@ -147,10 +147,11 @@ def write_fault_script(script, tmp_path):
 @pytest.mark.parametrize(("phase", "ranks", "rank"), STARTUP_CASES)
 def test_queued_chat_survives_runner_startup_fault(cluster, write_fault_script, phase, ranks, rank, fault):
     engine = write_fault_script(rank, f"on {phase} {{}}", fault)
-    cluster[0].call("place", model="m", engine=f"scripted:{engine}", min_nodes=ranks)
+    item = cluster[0].call("place", model="m", engine=f"scripted:{engine}", min_nodes=ranks)["item"]
     assert cluster[0].exo("chat", "hello", seconds=RECOVERY_SECONDS).ok().out == "ok\n"
-    last_errors = [item["last_error"] for item in cluster[0].runners()]
-    assert any(last_errors), last_errors
+    # A completed request clears the failure from the state, so only the log still has it.
+    updates = (event for event in cluster[0].events("RunnerStatusUpdated") if event["runner_id"] in item["runners"])
+    assert any(event["runner_status"]["type"] == "RunnerFailed" for event in updates)
     cluster[0].clear()
     assert [home.runner_processes() for home in cluster] == [[], [], []]
 
