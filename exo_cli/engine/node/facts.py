@@ -106,7 +106,9 @@ class FactsReporter:
         for runner_id, pid in self._runner_pids().items():
             shard = self._event_loop.replica.state.shard_of_runner(runner_id)
             if shard is not None and (shard.devices or shard.offload):
-                self._runners[pid] = RunnerProcess(pid, {part.device_id: part.memory_bytes for part in shard.devices})
+                device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
+                host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
+                self._runners[pid] = RunnerProcess(pid, device_bytes, host_bytes)
             else:
                 self._runners[pid] = previous.get(pid) or RunnerProcess(pid)
         replica = self._event_loop.replica

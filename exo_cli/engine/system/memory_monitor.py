@@ -23,11 +23,12 @@ IDLE_QUERY_SECONDS = 60.0
 class RunnerProcess:
     """A live runner. `device_bytes` has its reservations by device ID, or is None if it may use any device.
 
-    `pid` is None for a runner of another node on this host.
+    `pid` is None for a runner of another node on this host. `host_bytes` is the rest of its reservation.
     """
 
     pid: int | None
     device_bytes: Mapping[str, int] | None = None
+    host_bytes: int = 0
 
     def uses(self, gpu: Gpu) -> bool:
         return self.device_bytes is None or gpu.device_id in self.device_bytes
@@ -59,19 +60,23 @@ class MemoryMonitor:
 
     def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
         """Return the host, given its available RAM."""
-        runner_bytes = sum(_resident_bytes(process) for runner in runners for process in _process_tree(runner.pid))
-        # The buffers of an integrated GPU are in no RSS, except on macOS. They explain a drop in free RAM.
-        hidden_bytes = sum(
-            (runner.device_bytes or {}).get(gpu.device_id, 0)
-            for runner in runners
-            for gpu in self.inventory.gpus
-            if gpu.shares_ram and gpu.vendor not in ("", "Apple")
-        )
+        resident = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
+        runner_bytes, hidden_bytes = sum(resident), sum(map(self._bound_hidden_bytes, runners, resident))
         if hidden_bytes:
             runner_bytes += min(hidden_bytes, max(0, self._unloaded_ram_bytes - free_bytes - runner_bytes))
         else:
             self._unloaded_ram_bytes = free_bytes + runner_bytes
         return Host(host_id=self._host_id, free_bytes=free_bytes, runner_bytes=runner_bytes)
+
+    def _bound_hidden_bytes(self, runner: RunnerProcess, resident_bytes: int) -> int:
+        """Return how much of a drop in free RAM may be a runner's, although its RSS does not show it.
+
+        Except on macOS, RSS omits the buffers of an integrated GPU, and the RAM that a driver pins for a card.
+        """
+        device_bytes = runner.device_bytes or {}
+        gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in device_bytes and gpu.vendor not in ("", "Apple")]
+        integrated_bytes = sum(device_bytes[gpu.device_id] for gpu in gpus if gpu.shares_ram)
+        return integrated_bytes + max(0, runner.host_bytes - resident_bytes) if gpus else 0
 
     def read_devices(
         self, runners: Sequence[RunnerProcess], *, has_mlx_gpu: bool, shared_bytes: int

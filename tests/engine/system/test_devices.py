@@ -263,6 +263,14 @@ def test_buffers_of_an_integrated_gpu_count_as_runner_ram(pc):
     assert 20 * GIB < monitor.read_host(10 * GIB, runners).runner_bytes < 30 * GIB, "the rest is foreign use"
 
 
+def test_experts_in_pinned_ram_count_as_runner_ram(two_cards):
+    monitor = start_monitor(two_cards)
+    monitor.read_host(60 * GIB, [])
+    runners = [RunnerProcess(os.getpid(), {"nvidia0": 10 * GIB}, host_bytes=40 * GIB)]
+    assert monitor.read_host(25 * GIB, runners).runner_bytes == 35 * GIB
+    assert monitor.read_host(5 * GIB, runners).runner_bytes == 40 * GIB, "the rest is foreign use"
+
+
 @pytest.mark.parametrize(
     ("selection", "budget_mib", "backend"), [((), 24000, "gpu"), (("nvidia0=8GiB",), 8192, "gpu"), (("cpu",), 0, "cpu")]
 )
