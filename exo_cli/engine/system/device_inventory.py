@@ -96,13 +96,16 @@ def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[G
         if (gpu := _match_card(gpus, device)) is None:
             is_unified = backend == "metal" or _looks_integrated(device) or _matches(_SOFTWARE_PATTERN, device)
             gpu = Gpu(device.name.lower(), _vendor_of(device), device.description, backend, shares_ram=is_unified)
-            gpus.append(gpu := replace(gpu, cuda_index=_cuda_index(device)))
+            gpus.append(gpu)
         merged = replace(gpu, aliases=(*gpu.aliases, device.name))
+        if gpu.cuda_index is None and not gpu.uuid:
+            merged = replace(merged, cuda_index=_cuda_index(device))
         if gpu.llamacpp_name is None:
             merged = replace(merged, llamacpp_name=device.name, backend=backend)
-            if not gpu.uuid and gpu.vendor != "Apple":  # sysfs has no product name.
+            if not gpu.uuid:  # sysfs has no product name.
                 merged = replace(merged, name=device.description)
-            if gpu.shares_ram or not gpu.memory_bytes:
+            # A Mac's limit may change while the node runs.
+            if (gpu.shares_ram or not gpu.memory_bytes) and backend != "metal":
                 merged = replace(merged, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
         gpus[gpus.index(gpu)] = merged
     return gpus

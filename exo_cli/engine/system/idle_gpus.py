@@ -1,5 +1,6 @@
 """Says why a GPU is idle, and which command puts it to use on this machine."""
 
+import os
 import platform
 import shlex
 import sys
@@ -9,6 +10,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.devices import Device
 from exo_cli.engine.system.installation import backend_install_command, install_command, pip_command
+from exo_cli.engine.system.llama_server import resolve_setting
 
 _WHEEL_INDEX = "https://xorbitsai.github.io/xllamacpp/whl"
 """Where the xllamacpp project publishes its GPU builds for x86-64."""
@@ -72,7 +74,8 @@ def llamacpp_install_command(backend: str) -> str:
     else:
         command = "conda install -c conda-forge llama.cpp"
     driver = "needs a Vulkan driver, such as mesa-vulkan-drivers; " if backend == "vulkan" else ""
-    return f"{command}  # {driver}then restart the node"
+    option = " with --llama-server auto" if os.sep in resolve_setting() else ""  # A configured program would win.
+    return f"{command}  # {driver}then restart the node{option}"
 
 
 def _mlx_install_command() -> str:

@@ -19,7 +19,7 @@ from exo_cli.engine.system.wsl import has_wsl_gpu
 VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 CUDA_ORDER_COMMAND = (sys.executable, "-P", "-m", __name__)
 _WSL_LIBRARY_DIR = "usr/lib/wsl/lib"
-_TIMEOUT_SECONDS = 5.0
+_TIMEOUT_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -170,6 +170,23 @@ def test_cuda_visible_devices_hides_cards_from_vulkan_too(pc, monkeypatch, varia
     assert list(read_devices(start_monitor(pc))) == expected
 
 
+def test_card_without_nvidia_smi_takes_its_size_from_llama_cpp(pc):
+    pc.add_pci("0000:01:00.0", "0x10de")
+    write_llama_server(pc.bin, ("CUDA0", RTX_3060, 11900))
+    monitor = start_monitor(pc)
+    assert summarize(monitor) == [("nvidia0", "cuda", "CUDA0", True)]
+    assert read_devices(monitor)["nvidia0"].free_bytes == 11800 * MIB
+
+
+def test_mac_has_one_gpu_for_both_engines(pc, monkeypatch):
+    monkeypatch.setenv("EXO_EMULATE_GPU", "1")
+    write_llama_server(pc.bin, ("MTL0", "Apple M4 Max", 49152), ("BLAS", "Accelerate", 0))
+    [device] = read_devices(start_monitor(pc)).values()
+    assert (device.device_id, device.name, device.llamacpp_name) == ("metal", "Apple M4 Max", "MTL0")
+    assert (device.runs_mlx, device.shares_ram, device.memory_bytes) == (True, True, 64 * GIB)
+    assert start_monitor(pc, "cpu").inventory.environment[CPU_ONLY_ENV] == "1"
+
+
 def test_vulkan_devices_are_matched_with_discrete_and_integrated_cards(pc):
     pc.add_pci("0000:00:02.0", "0x8086")
     pc.add_pci("0000:07:00.0", "0x8086")

@@ -34,6 +34,8 @@ from exo_cli.engine.inference.model_files import read_gguf_headers
 LIMIT = 0.15
 """The largest RMS logprob error that passes."""
 MODES: tuple[rpc.SelfTestMode, ...] = ("alone", "batched")
+_MAX_PROMPT_TOKENS = 240
+"""With its output, the longest request crosses a block of llama.cpp's KV cache, which has 256 positions."""
 _N_LAYERS, _HIDDEN_SIZE, _N_HEADS, _N_KV_HEADS, _HEAD_DIM = 2, 256, 4, 2, 64
 _N_EXPERTS, _N_ACTIVE_EXPERTS = 4, 2
 MODELS = {"gguf-dense": 0, "gguf-experts": _N_EXPERTS}
@@ -74,7 +76,8 @@ def run_trials(folder: Path, devices: Mapping[str, str]) -> Iterator[rpc.SelfTes
 def _measure(engine: Engine, trial: rpc.SelfTestTrial, references: dict[rpc.SelfTestMode, Logprobs]) -> None:
     """Fill in a trial. The first one of a model supplies the `references`."""
     for mode in MODES:
-        responses = _generate(engine, [build_forced_request(prompt, mode) for prompt in PROMPTS[mode]])
+        requests = [build_forced_request(prompt[:_MAX_PROMPT_TOKENS], mode) for prompt in PROMPTS[mode]]
+        responses = _generate(engine, requests)
         if any(tuple(entry.token for entry in logprobs) != OUTPUT for logprobs, _ in responses):
             raise EngineError("wrong logits: the model did not generate the forced tokens")
         logprobs = [entry for response, _ in responses for entry in response]
