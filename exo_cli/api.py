@@ -61,7 +61,7 @@ __all__ = [
     "decode_vector", "install_command", "normalize_model_name", "rpc", "split_inputs",
 ]  # fmt: skip
 
-_NODE_START_TIMEOUT_SECONDS = 30.0
+_NODE_START_TIMEOUT_SECONDS = 60.0
 API_VERSION = 1
 PRODUCT = f"exo/{__version__}"
 # When several targets fail, the command exits with the first of these codes that occurred.

@@ -13,6 +13,7 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.system.cluster_files import write_secret
 from tests.e2e.cluster import wait_until
 from tests.e2e.test_self_test import inject_faults, list_model_files
+from tests.engine.inference.llamacpp_env import require_lavapipe_env
 from tests.support.output_schemas import validate_output
 
 SELF_TEST, SECONDS = ("doctor", "--self-test"), 1500
@@ -113,6 +114,18 @@ def test_wrong_results_name_their_nodes_and_unfit_nodes_are_explained(start):
     assert "memory" in next(trial["detail"] for trial in report["trials"] if trial["nodes"] == [small.label])
     assert desk.exo("node", "show", kernel.label, "-o", "json").ok().item["name"] == "private1"
     bare.exo(*SELF_TEST).failed(9, "needs MLX", "--self-test --endpoint")
+
+
+def test_peer_without_mlx_compares_its_lavapipe_devices_with_its_cpu(start, record_metric):
+    desk, pc = start("one-model", "short"), start("no-mlx", environment=require_lavapipe_env())
+    result, report = run_self_test(desk)
+    trials = [trial for trial in report["trials"] if trial["nodes"] == [pc.label]]
+    record_errors(record_metric, trials)
+    result.ok()
+    assert [(trial["device"], trial["status"]) for trial in trials] == 2 * [
+        ("cpu", "ok"), ("vulkan0", "ok"), ("vulkan1", "ok"),
+    ]  # fmt: skip
+    assert list_model_files(pc) == []
 
 
 class CorruptingProxy(socketserver.BaseRequestHandler):

@@ -21,7 +21,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
 
-START_TIMEOUT_SECONDS = 20.0
+START_TIMEOUT_SECONDS = 60.0  # a first start lists llama.cpp's devices and probes MLX, which both wake the GPUs
 PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
 STOP_TIMEOUT_SECONDS = 15.0
 CONFLICT_GRACE_SECONDS = 3.0
