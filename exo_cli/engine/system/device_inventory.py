@@ -32,7 +32,6 @@ _VENDOR_PATTERNS = {
     "Intel": "Intel",
     "Apple": "Apple",
 }
-_SOFTWARE_PATTERN = r"llvmpipe|SwiftShader|Basic Render"
 _INTEGRATED_PATTERN = (
     r"(Radeon(\(TM\))?( \d+[MS]| Vega \d+)?|Xe|U?HD|Arc\(TM\)|Intel\(R\)) Graphics|Arc\(TM\) 1\d0[TV]|Tegra"
 )
@@ -94,7 +93,7 @@ def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[G
     for device in sorted(listed, key=lambda device: order.index(_backend_of(device.name))):
         backend = _backend_of(device.name)
         if (gpu := _match_card(gpus, device)) is None:
-            is_unified = backend == "metal" or _looks_integrated(device) or _matches(_SOFTWARE_PATTERN, device)
+            is_unified = backend == "metal" or _looks_integrated(device) or device.is_software
             gpu = Gpu(device.name.lower(), _vendor_of(device), device.description, backend, shares_ram=is_unified)
             gpus.append(gpu)
         merged = replace(gpu, aliases=(*gpu.aliases, device.name))

@@ -35,6 +35,11 @@ class LlamaDevice:
     pci_address: str = ""
     is_integrated: bool = False
 
+    @property
+    def is_software(self) -> bool:
+        """Whether it computes on the CPU, as lavapipe does."""
+        return re.search(r"llvmpipe|SwiftShader|Basic Render", self.description) is not None
+
 
 @dataclass(frozen=True, slots=True)
 class LlamaBuild:

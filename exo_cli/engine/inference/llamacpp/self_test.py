@@ -16,6 +16,7 @@ from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.numerics import RMS, Tolerance, compare
 from exo_cli.engine.core.models.gguf_header import card_from_headers
 from exo_cli.engine.core.models.gguf_vocabulary import SENTENCEPIECE
+from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.self_test import (
     CONTEXT_TOKENS,
@@ -30,6 +31,7 @@ from exo_cli.engine.core.protocol.self_test import (
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import Engine, EngineConfig, EngineError, GenerationResult, TextDelta, create_engine
 from exo_cli.engine.inference.model_files import read_gguf_headers
+from exo_cli.engine.system.llama_server import choose_build
 
 LIMIT = 0.15
 """The largest RMS logprob error that passes."""
@@ -115,7 +117,9 @@ def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Itera
         end_layer=_N_LAYERS,
         n_layers=_N_LAYERS,
         devices=(part,) if llamacpp_name else (),
-        offload=OffloadPlan(cache_tokens=2 * CONTEXT_TOKENS, n_slots=n_slots, batch_tokens=512),
+        offload=OffloadPlan(
+            cache_tokens=2 * CONTEXT_TOKENS, n_slots=n_slots, batch_tokens=_select_batch_tokens(llamacpp_name)
+        ),
     )
     instance = Instance(
         instance_id="self-test", model_card=card, engine="llamacpp", context_tokens=CONTEXT_TOKENS, shards=(shard,)
@@ -126,6 +130,16 @@ def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Itera
         yield engine
     finally:
         engine.close()
+
+
+def _select_batch_tokens(llamacpp_name: str | None) -> int:
+    """Return the batch size that placement uses, except on a software device.
+
+    That takes many minutes to compile the shaders for more than 8 tokens.
+    """
+    build = choose_build() if llamacpp_name else None
+    is_software = build and any(device.is_software for device in build.devices if device.name == llamacpp_name)
+    return 8 if is_software else ENGINES["llamacpp"].gpu_batch_tokens
 
 
 def _generate(engine: Engine, requests: Sequence[ChatParams]) -> list[tuple[Logprobs, Usage]]:
