@@ -22,11 +22,12 @@ def write_program(file, text):
     return file
 
 
-def write_llama_server(folder, *devices):
+def write_llama_server(folder, *devices, options="--direct-io"):
     """Write a `llama-server` that lists `devices`, given as (name, description, MiB), and counts its runs."""
     lines = [f"  {name}: {description} ({mib} MiB, {max(0, mib - 100)} MiB free)" for name, description, mib in devices]
     listing = shlex.quote("\n".join(["Available devices:", *lines]))
-    return write_program(folder / "llama-server", f'#!/bin/sh\necho run >> "$0.calls"\necho {listing}\n')
+    script = f'#!/bin/sh\n[ "$1" != --help ] || {{ echo "{options}"; exit; }}\necho run >> "$0.calls"\necho {listing}\n'
+    return write_program(folder / "llama-server", script)
 
 
 def card_uuid(bus):

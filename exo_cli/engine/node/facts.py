@@ -103,9 +103,10 @@ class FactsReporter:
     def _list_runners(self) -> list[RunnerProcess]:
         """List the live runners. One that has left the state, such as a paused one, keeps its last reservations."""
         previous, self._runners = self._runners, {}
+        has_mlx_gpu = any(device.runs_mlx for device in self._event_loop.replica.facts.devices)
         for runner_id, pid in self._runner_pids().items():
             shard = self._event_loop.replica.state.shard_of_runner(runner_id)
-            if shard is not None and (shard.devices or shard.offload):
+            if shard is not None and (shard.devices or shard.offload or not has_mlx_gpu):
                 device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
                 host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
                 self._runners[pid] = RunnerProcess(pid, device_bytes, host_bytes)

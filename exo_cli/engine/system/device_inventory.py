@@ -32,10 +32,8 @@ _VENDOR_PATTERNS = {
     "Intel": "Intel",
     "Apple": "Apple",
 }
-_INTEGRATED_PATTERN = (
-    r"(Radeon(\(TM\))?( \d+[MS]| Vega \d+)?|Xe|U?HD|Arc\(TM\)|Intel\(R\)) Graphics|Arc\(TM\) 1\d0[TV]|Tegra"
-)
-"""Matches the names of integrated GPUs. `--list-devices` gives no other sign."""
+_GENERIC_PATTERN = "AMD Radeon Graphics"
+"""What drivers call some integrated GPUs, and also cards that they do not know. Only the size tells them apart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +91,7 @@ def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[G
     for device in sorted(listed, key=lambda device: order.index(_backend_of(device.name))):
         backend = _backend_of(device.name)
         if (gpu := _match_card(gpus, device)) is None:
-            is_unified = backend == "metal" or _looks_integrated(device) or device.is_software
+            is_unified = backend == "metal" or device.looks_integrated or device.is_software
             gpu = Gpu(device.name.lower(), _vendor_of(device), device.description, backend, shares_ram=is_unified)
             gpus.append(gpu)
         merged = replace(gpu, aliases=(*gpu.aliases, device.name))
@@ -121,11 +119,14 @@ def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
     if cuda_index is not None:  # nvidia-smi is missing, or this is a MIG instance.
         candidates = [gpu for gpu in candidates if not gpu.uuid and not gpu.is_hidden]
 
-    def difference(gpu: Gpu) -> tuple[bool, bool, bool, int, int]:
+    has_generic_name = _matches(_GENERIC_PATTERN, device)
+
+    def difference(gpu: Gpu) -> tuple[bool, bool, bool, bool, int, int]:
         return (
             gpu.is_hidden and not gpu.uuid,  # Only `CUDA_VISIBLE_DEVICES` hides a card from us but not from Vulkan.
             gpu.name != device.description,
-            gpu.shares_ram != _looks_integrated(device),
+            has_generic_name and (gpu.shares_ram or abs(gpu.memory_bytes - device.memory_bytes) > 1 << 30),
+            gpu.shares_ram != device.looks_integrated,
             round(abs(gpu.memory_bytes - device.memory_bytes) / (1 << 30)),
             round(abs(gpu.free_bytes - device.free_bytes) / (1 << 30)),
         )
@@ -144,10 +145,6 @@ def _cuda_index(device: LlamaDevice) -> int | None:
 def _vendor_of(device: LlamaDevice) -> str:
     by_name = (vendor for vendor, pattern in _VENDOR_PATTERNS.items() if _matches(pattern, device))
     return _BACKEND_VENDORS.get(_backend_of(device.name)) or next(by_name, "")
-
-
-def _looks_integrated(device: LlamaDevice) -> bool:
-    return device.is_integrated or _matches(_INTEGRATED_PATTERN, device)
 
 
 def _matches(pattern: str, device: LlamaDevice) -> bool:

@@ -19,9 +19,16 @@ from exo_cli.engine.core.errors import UsageError
 
 LLAMA_SERVER_ENV = "EXO_LLAMA_SERVER"
 AUTO, WHEEL = "auto", "wheel"
-LIST_TIMEOUT_SECONDS = 15.0
+LIST_TIMEOUT_SECONDS = 45.0 if sys.platform == "darwin" else 15.0
+"""Listing a Metal device may compile its shaders."""
 WHEEL_LIST_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.inference.llamacpp.wheel_devices")
 _DEVICE_LINE = re.compile(r"(?am)^ +([A-Za-z][\w.-]{0,63}): (.*) \((\d{1,11}) MiB, (\d{1,11}) MiB free\)\s*$")
+VERSION_MARKERS = frozenset({"--direct-io", "--load-mode"})
+"""Builds with neither option count GPU layers differently. Packaged builds often report no version number."""
+_INTEGRATED_PATTERN = (
+    r"(Radeon(\(TM\))?( \d+[MS]| Vega \d+)?|Xe|U?HD|Arc\(TM\)|Intel\(R\)) Graphics|Arc\(TM\) 1\d0[TV]|Tegra"
+)
+"""Matches the names of integrated GPUs. `--list-devices` gives no other sign."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +41,10 @@ class LlamaDevice:
     free_bytes: int
     pci_address: str = ""
     is_integrated: bool = False
+
+    @property
+    def looks_integrated(self) -> bool:
+        return self.is_integrated or re.search(_INTEGRATED_PATTERN, self.description, re.IGNORECASE) is not None
 
     @property
     def is_software(self) -> bool:
@@ -94,7 +105,7 @@ def locate_program(setting: str | None = None) -> Path | None:
 def choose_build(setting: str | None = None) -> LlamaBuild | None:
     """Return the build for a value of `--llama-server`, or None if none is installed. Raises UsageError.
 
-    A configured program always wins. One on PATH replaces the wheel only if it drives more GPUs.
+    A configured program always wins. One on PATH replaces the wheel only if it is recent and drives more GPUs.
     """
     setting = resolve_setting(setting)
     program = locate_program(setting)
@@ -104,13 +115,23 @@ def choose_build(setting: str | None = None) -> LlamaBuild | None:
     server = _inspect_program(program, _file_stamp(program))
     if wheel is None or (wheel.fault and not server.fault):
         return server
-    return server if _count_gpus(server) > _count_gpus(wheel) else wheel
+    is_better = _count_gpus(server) > _count_gpus(wheel) and _is_supported(program, _file_stamp(program))
+    return server if is_better else wheel
 
 
-def _count_gpus(build: LlamaBuild) -> int:
-    """Count the devices of the backend that has the most, since several backends may list the same GPU."""
-    backends = [device.name.rstrip("0123456789") for device in build.devices]
-    return max(map(backends.count, backends), default=0)
+def _count_gpus(build: LlamaBuild) -> tuple[int, bool]:
+    """Count the cards of the backend that has the most, since several may list one. An integrated GPU breaks a tie."""
+    backends = [device.name.rstrip("0123456789") for device in build.devices if not device.looks_integrated]
+    return max(map(backends.count, backends), default=0), bool(build.devices)
+
+
+@lru_cache(maxsize=8)
+def _is_supported(program: Path, _stamp: tuple[int, ...]) -> bool:
+    try:
+        help_text = _run_listing((str(program), "--help"))
+    except OSError:
+        return False
+    return any(option in help_text for option in VERSION_MARKERS)
 
 
 def _file_stamp(file: Path) -> tuple[int, ...]:

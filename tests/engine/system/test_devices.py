@@ -80,6 +80,16 @@ def test_choice_of_llama_cpp(pc, monkeypatch, setting, wheel_gpus, server_gpus, 
     assert find_llama_server() == expected, "a runner follows its node"
 
 
+@pytest.mark.parametrize(("options", "n_cards"), [("--no-mmap", 2), ("--load-mode", 1)], ids=["old", "same card"])
+def test_program_on_path_does_not_displace_a_wheel_that_is_as_good(pc, monkeypatch, options, n_cards):
+    cards = [(f"Vulkan{index + 1}", RTX_3060, 12288) for index in range(n_cards)]
+    write_llama_server(pc.bin, ("Vulkan0", "Intel(R) UHD Graphics 770", 32000), *cards, options=options)
+    wheel = LlamaBuild(None, (LlamaDevice("CUDA0", RTX_3060, GIB, GIB),))
+    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: wheel)
+    monkeypatch.setenv("EXO_LLAMA_SERVER", "auto")
+    assert find_llama_server() is None
+
+
 def test_program_is_listed_once_until_it_changes(pc):
     write_llama_server(pc.bin)
     assert summarize(start_monitor(pc)) == summarize(start_monitor(pc)) == []
@@ -185,6 +195,14 @@ def test_mac_has_one_gpu_for_both_engines(pc, monkeypatch):
     assert (device.device_id, device.name, device.llamacpp_name) == ("metal", "Apple M4 Max", "MTL0")
     assert (device.runs_mlx, device.shares_ram, device.memory_bytes) == (True, True, 64 * GIB)
     assert start_monitor(pc, "cpu").inventory.environment[CPU_ONLY_ENV] == "1"
+
+
+def test_card_with_a_generic_name_is_not_taken_for_the_integrated_gpu(pc):
+    pc.add_amd(0x03, 16 * GIB)
+    pc.add_amd(0x0E, GIB // 2, is_apu=True)
+    write_llama_server(pc.bin, ("Vulkan0", "AMD Radeon Graphics (RADV GFX1201)", 16304))
+    [device] = (device for device in read_devices(start_monitor(pc)).values() if device.llamacpp_name)
+    assert (device.device_id, device.shares_ram) == ("amd0", False)
 
 
 def test_vulkan_devices_are_matched_with_discrete_and_integrated_cards(pc):

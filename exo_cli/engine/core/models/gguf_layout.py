@@ -103,7 +103,7 @@ class _LayerReader:
 
     def _count_state(self, tensors: Tensors) -> int:
         filters = (tensor.shape for name, tensor in tensors.items() if "conv" in name and "proj" not in name)
-        conv_size = sum(math.prod(shape[:-1]) * (shape[-1] - 1) for shape in filters if len(shape) > 1)
+        conv_size = sum(math.prod(shape[:-1]) * max(0, shape[-1] - 1) for shape in filters if len(shape) > 1)
         # Mamba and gated delta, Kimi's delta attention, and RWKV. A model has the settings of only one.
         return conv_size + max(
             self._get_size("ssm.state_size") * self._get_size("ssm.inner_size"),

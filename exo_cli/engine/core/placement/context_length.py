@@ -10,7 +10,6 @@ from dataclasses import replace
 
 from exo_cli.engine.core.placement.fastest import TOLERANCE
 from exo_cli.engine.core.placement.feasibility import CONTEXT_DEFAULT, CONTEXT_STEP
-from exo_cli.engine.core.placement.offload import count_offloadable_bytes
 from exo_cli.engine.core.placement.plan import Plan, PlannedShard, build_plan
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan
 from exo_cli.engine.core.placement.throughput import DecodeModel
@@ -78,7 +77,7 @@ def _leaves_room(plan: Plan) -> bool:
     problem, first = plan.problem, plan.shards[0]
     if first.offload is None:
         return all(2 * shard.memory_bytes <= problem.memory[shard.node_id].usable_bytes for shard in plan.shards)
-    is_divided = not problem.on_cpu(first.node_id) and first.gpu_weight_bytes != count_offloadable_bytes(problem.card)
+    is_divided = not problem.on_cpu(first.node_id) and not plan.is_wholly_on_gpus
     if is_divided or first.offload.n_slots == 1:
         return False
     instance = plan.to_instance("trial")
@@ -102,8 +101,9 @@ def _is_slower(plan: Plan, baseline: Plan) -> bool:
     return seconds > TOLERANCE * baseline_seconds
 
 
-def _layout(plan: Plan) -> list[tuple[bool, str]]:
-    return sorted((_has_cpu_layers(plan, shard), shard.precision or "") for shard in plan.shards)
+def _layout(plan: Plan) -> tuple[bool, bool, list[tuple[bool, str]]]:
+    shards = sorted((_has_cpu_layers(plan, shard), shard.precision or "") for shard in plan.shards)
+    return plan.uses_gpu, bool(plan.mapped_bytes), shards
 
 
 def _has_cpu_layers(plan: Plan, shard: PlannedShard) -> bool:

@@ -157,8 +157,11 @@ def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
 
 
 def default_device(engine: str, node: NodeFacts) -> Device | None:
-    """Return the GPU that holds a whole shard of an engine on a node, or None if it stays in RAM."""
+    """Return the GPU that holds a whole shard of an engine on a node, or None if it stays in RAM.
+
+    llama.cpp runs a shard that has no offload plan only on Metal, because no other GPU is known to hold it.
+    """
     if engine == "llamacpp":
-        return next((device for device in node.devices if device.llamacpp_name), None)
+        return next((device for device in node.devices if device.llamacpp_name and device.backend == "metal"), None)
     uses_mlx = bool(engine_profile(engine).backends)
     return next((device for device in node.devices if device.runs_mlx and uses_mlx), None)

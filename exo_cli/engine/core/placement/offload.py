@@ -126,12 +126,14 @@ class _Planner:
 
     def plan(self) -> Offload:
         devices = self._select_devices()
-        offload = self._reserve(self._assign(devices))
-        if not offload.missing_bytes or not any(device.shares_ram for device, _ in devices):
-            return offload
-        # Such a GPU adds no memory, but needs larger buffers, and its experts cannot be paged.
-        fallbacks = [self._assign(devices, with_experts=False), self._cpu_only]
-        return min((offload, *map(self._reserve, fallbacks)), key=lambda each: each.missing_bytes)
+        options = [self._reserve(self._assign(devices))]
+        # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between them.
+        can_map = all(device.backend != "metal" for device, _ in devices)
+        if options[0].missing_bytes or (options[0].plan.mapped_bytes and not can_map):
+            # A GPU needs larger buffers and cannot page its experts, which matters if it shares the RAM or a limit.
+            options += map(self._reserve, (self._assign(devices, with_experts=False), self._cpu_only))
+        allowed = (each for each in options if can_map or not (each.devices and each.plan.mapped_bytes))
+        return min(allowed, key=lambda each: each.missing_bytes)
 
     def _select_devices(self) -> list[tuple[Device, int]]:
         """Return the GPUs to use, largest first. An integrated GPU would slow down a card."""

@@ -11,7 +11,7 @@ from exo_cli.engine.core.placement.disk import storable_layers
 from exo_cli.engine.core.placement.engines import default_device
 from exo_cli.engine.core.placement.feasibility import PlacementProblem
 from exo_cli.engine.core.placement.memory import weight_bytes_per_token
-from exo_cli.engine.core.placement.offload import MachineBudget, plan_offload
+from exo_cli.engine.core.placement.offload import MachineBudget, count_offloadable_bytes, plan_offload
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 
 
@@ -56,6 +56,13 @@ class Plan:
     def uses_gpu(self) -> bool:
         """Whether any part of the model is on a GPU."""
         return any(shard.devices if shard.offload else not self.problem.on_cpu(shard.node_id) for shard in self.shards)
+
+    @property
+    def is_wholly_on_gpus(self) -> bool:
+        """Whether no layer and no expert is left to a CPU."""
+        if self.problem.is_offloaded:
+            return self.shards[0].gpu_weight_bytes == count_offloadable_bytes(self.problem.card)
+        return not any(map(self.problem.on_cpu, self.node_ids))
 
     @property
     def node_ids(self) -> tuple[str, ...]:

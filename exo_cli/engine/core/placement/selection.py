@@ -34,6 +34,7 @@ from exo_cli.engine.core.placement.feasibility import (
     sort_by_capacity,
     split_layers,
 )
+from exo_cli.engine.core.placement.offload import count_offloadable_bytes
 from exo_cli.engine.core.placement.plan import Plan, build_plan
 from exo_cli.engine.core.placement.tensor_shares import split_shares
 from exo_cli.engine.core.placement.throughput import ring_hops
@@ -121,8 +122,14 @@ def _best_offloaded_plan(problem: PlacementProblem, lengths: Sequence[int]) -> P
         plans = [build_plan(problem, context_tokens, [node_id], layers) for node_id in problem.node_ids]
         return [plan for plan in plans if not (problem.counts_disk and plan.shards_without_disk)] or plans
 
+    # A longer context is no reason to give up a GPU that could hold most of the model.
+    dense_bytes = count_offloadable_bytes(problem.card)[0]
+    shortest = (plan.shards[0] for plan in list_plans(lengths[0]) if not plan.missing_bytes)
+    needs_gpu = {shard.node_id for shard in shortest if 2 * shard.gpu_weight_bytes[0] > dense_bytes}
+
     def list_fitting(context_tokens: int) -> list[Plan]:
-        return [plan for plan in list_plans(context_tokens) if not plan.missing_bytes]
+        plans = (plan for plan in list_plans(context_tokens) if not plan.missing_bytes)
+        return [plan for plan in plans if plan.uses_gpu or plan.node_ids[0] not in needs_gpu]
 
     n_fitting = len(lengths)
     if not list_fitting(lengths[-1]):

@@ -140,8 +140,9 @@ def select_engine(
 ) -> PlaceInstance:
     """Choose the engine for a command that does not specify one, and return the updated command.
 
-    A model that is already placed keeps its engine. An unsplit GGUF model goes to the engine on which it fits. If it
-    fits on both, it goes to llamacpp, unless only mlx would use a GPU. Everything else goes to mlx.
+    A model that is already placed keeps its engine. An unsplit GGUF model goes to the engine on which it fits with the
+    longer context. If both do as well, it goes to llamacpp, unless mlx makes more use of the GPUs. Everything else goes
+    to mlx.
     """
     with_mlx, with_llamacpp = (command.model_copy(update={"engine": name}) for name in ("mlx", "llamacpp"))
     for candidate in (with_llamacpp, with_mlx):
@@ -161,13 +162,20 @@ def select_engine(
     on_llamacpp, on_mlx = (_plan_trial(state, each, headers) for each in (with_llamacpp, with_mlx))
     if on_llamacpp is None or on_mlx is None:
         return with_mlx if on_llamacpp is None else with_llamacpp
-    if on_llamacpp.missing_bytes or on_mlx.missing_bytes:
-        return with_llamacpp if on_llamacpp.missing_bytes < on_mlx.missing_bytes else with_mlx
+    if _rate_fit(on_llamacpp) != _rate_fit(on_mlx) or on_mlx.missing_bytes:
+        return with_llamacpp if _rate_fit(on_llamacpp) > _rate_fit(on_mlx) else with_mlx
+    if on_mlx.is_wholly_on_gpus and not on_llamacpp.is_wholly_on_gpus:
+        return with_mlx
     gpu_needs_mlx = any(
         has_gpu(candidate) and (not runs_on("llamacpp", candidate) or runs_on_cpu("llamacpp", candidate))
         for candidate in pool
     )
     return with_mlx if gpu_needs_mlx and not on_llamacpp.uses_gpu else with_llamacpp
+
+
+def _rate_fit(plan: Plan) -> tuple[int, int]:
+    """Rank a plan by its shortfall, and then by its context, which without a request is at most `CONTEXT_DEFAULT`."""
+    return -plan.missing_bytes, plan.context_tokens
 
 
 def _plan_trial(state: State, command: PlaceInstance, headers: Sequence[Header]) -> Plan | None:

@@ -4,7 +4,9 @@ The server does the batching. One thread per request queues its output, and `ste
 KV cache for each request's maximum length, so that no request fails because of another.
 """
 
+import os
 import queue
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -34,7 +36,8 @@ from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetada
 from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
-from exo_cli.engine.system.llama_server import WHEEL, choose_build, find_llama_server
+from exo_cli.engine.system.llama_server import find_llama_server
+from exo_cli.engine.system.node_options import CPU_ONLY_ENV
 from exo_cli.engine.system.resources import memory_bytes
 
 _READ_BYTES = 16 << 20
@@ -115,7 +118,7 @@ class LlamaCppEngine:
             threads=config.threads,
             draft_path=draft_path,
             projector_path=projector_path,
-            has_gpu=shard.offload is None and _has_gpu(program),
+            has_gpu=sys.platform == "darwin" and not os.environ.get(CPU_ONLY_ENV),
             fits_in_ram=ram_bytes < available_bytes,
         )
         self._backend = (
@@ -237,10 +240,6 @@ class LlamaCppEngine:
                 self._outputs.put((task_id, output))
         except Exception as error:
             self._outputs.put((task_id, error))
-
-
-def _has_gpu(program: Path | None) -> bool:
-    return (build := choose_build(str(program or WHEEL))) is not None and bool(build.devices)
 
 
 def _prefetch_weights(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:

@@ -96,7 +96,7 @@ def plan_settings(
     has_gpu: bool = False,
     fits_in_ram: bool = True,
 ) -> ServerSettings:
-    """Return a shard's settings. `has_gpu` describes the build, and matters only to a shard without a plan.
+    """Return a shard's settings. `has_gpu` puts a shard that has no plan wholly on the GPU.
 
     Raises:
         EngineError: A reserved device has no name in llama.cpp.

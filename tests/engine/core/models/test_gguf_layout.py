@@ -48,6 +48,7 @@ def read_layer(shapes, keys):
             id="delta attention has no KV cache",
         ),
         pytest.param({"shortconv.conv": (64, 3), "shortconv.in_proj": (192, 64)}, {}, (0, 2 * 64), id="convolution"),
+        pytest.param({"ssm_conv1d": (4, 0)}, {}, (0, 0), id="an empty filter"),
         pytest.param({"attn_k": (16, 64)}, {"nextn_predict_layers": 1}, (0, 0), id="a draft head does not run"),
     ],
 )

@@ -6,6 +6,7 @@ from exo_cli.engine.core.errors import InfeasibleError, Rejection
 from exo_cli.engine.core.placement import explain_plan, plan_placement, select_evictions
 from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
 from exo_cli.engine.core.placement.pools import MemoryPools
+from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.builders import make_state
 from tests.support.machines import (
     GIB,
@@ -16,6 +17,7 @@ from tests.support.machines import (
     plan_real_model,
     resolve_real_model,
 )
+from tests.support.real_width_ggufs import read_real_width_model
 
 MACHINES = {
     "12+64": make_machine("a", 64, make_card_device(12)),
@@ -179,3 +181,35 @@ def test_dry_run_divides_the_layers_and_bytes_among_the_pools():
     assert sum(pool.usable_bytes for pool in node.pools) == node.usable_bytes
     assert sum(pool.n_layers for pool in node.pools) == sum(pool.n_expert_layers for pool in node.pools) == 36
     assert node.pools[-1].n_expert_layers == len(plan.shards[0].offload.cpu_expert_layers) > 0
+
+
+@pytest.mark.parametrize("name", ["qwen3-32b", "qwen3-30b-a3b"])
+def test_split_over_gpus_beats_one_node_with_layers_in_ram(name):
+    plan = plan_real_model(make_state(nodes={key: make_unified_machine(key, 24, 16) for key in "ab"}), name)
+    assert (plan.problem.command.engine, plan.is_wholly_on_gpus) == ("mlx", True)
+
+
+def test_engine_with_room_for_only_a_few_tokens_is_not_taken():
+    instance = place(make_machine("a", 64, make_card_device(24, runs_mlx=True, llamacpp_name=None)), "qwen3-32b")
+    assert (instance.engine, instance.context_tokens) == ("llamacpp", 32768)
+
+
+def test_default_context_neither_leaves_the_gpu_nor_pages_experts():
+    assert place(make_unified_machine("a", 24, 16), "qwen3-32b", engine="llamacpp").shards[0].devices
+    assert place(make_machine("a", 24), "qwen3-30b-a3b", mmap_experts=True).shards[0].offload.mapped_bytes == 0
+
+
+def test_mapped_model_uses_a_card_but_not_metal():
+    on_pc, on_mac = (place(machine, "qwen3-235b-a22b", mmap_experts=True) for machine in ("12+64", "mac"))
+    assert (bool(on_pc.shards[0].devices), bool(on_mac.shards[0].devices)) == (True, False)
+
+
+def test_limit_that_only_the_cpu_can_meet_is_met_there():
+    machine = make_machine("a", 64, make_card_device(24), max_memory_bytes=13 * GIB // 2)
+    assert place(machine, "qwen3-8b", engine="llamacpp", context_tokens=8192).shards[0].devices == ()
+
+
+def test_card_of_an_older_release_is_planned_in_ram():
+    card, _ = read_real_width_model("qwen3-30b-a3b")
+    plan = plan_placement(state_of("12+64"), PlaceInstance(model_card=card, engine="llamacpp"))
+    assert (plan.shards[0].devices, plan.shards[0].offload) == ((), None)
