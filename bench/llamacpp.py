@@ -23,7 +23,7 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done
 from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, require_llamacpp_env
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
 
@@ -89,7 +89,7 @@ def run() -> list[Measurement]:
     with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
         cache = Path(temp_dir)
         mlx_runner = stack.enter_context(RunnerProcess(cache=cache, env=blas_environment(cache, threads)))
-        llamacpp_runner = stack.enter_context(RunnerProcess(cache=cache, env={"PYTHONPATH": str(LLAMACPP_DIR)}))
+        llamacpp_runner = stack.enter_context(RunnerProcess(cache=cache, env=require_llamacpp_env()))
         for engine, child in (("mlx", mlx_runner), ("llamacpp", llamacpp_runner)):
             child.make_ready(engine, model=gguf_file(), threads=threads, layers=LAYERS, context=CONTEXT)
         environment = {**os.environ, "PYTHONPATH": str(LLAMACPP_DIR)}

@@ -29,7 +29,7 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.resources import usable_cpu_count
 from tests.e2e.cluster import PROGRAM, Home, wait_until
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
 from tests.support.ports import free_port
 
@@ -222,7 +222,7 @@ def compare_with_llamacpp(home: Home, _folder: Path) -> list[Measurement]:
     """Compare `exo serve` with llama.cpp's server on the same GGUF file, if the library is installed."""
     if not LLAMACPP_DIR.is_dir():
         return []
-    home.environment["PYTHONPATH"] = str(LLAMACPP_DIR)
+    home.environment |= require_llamacpp_env()
     baseline = spawn_llamacpp_server(threads_per_runner(usable_cpu_count(), 1))
     return _compare_servers(home, "llama.cpp's server", baseline, model=str(gguf_file()), engine="llamacpp")
 

@@ -154,6 +154,7 @@ STAGES = {
     "precision": accept_stage("cpu_precision.py"),
     "faults": accept_stage(
         "self_test.py",
+        "gpu_offload.py",
         "inference.py::test_queued_chat_survives_runner_startup_fault",
         "inference.py::test_generation_fault_fails_chat_only_if_the_runner_survives",
         "crash_recovery.py::test_log_truncation_and_corruption_are_detected_at_every_offset",

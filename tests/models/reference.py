@@ -114,9 +114,9 @@ def _score(model, prompt, completion):
 
 
 @cache
-def llama_cpp_logprobs(program, gguf_file, prompt, completion):
+def llama_cpp_logprobs(program, gguf_file, prompt, completion, extra_options=()):
     rows = []
-    with _llama_server(program, gguf_file) as port:
+    with _llama_server(program, gguf_file, extra_options) as port:
         for position in range(len(completion)):
             body = {"prompt": prompt + completion[:position], "n_predict": 1, "n_probs": TOP_K, "temperature": 0}
             status, response = _request(port, "POST", "/completion", json.dumps(body))
@@ -133,13 +133,13 @@ def llama_cpp_tokenize(program, gguf_file, bodies):
 
 
 @contextmanager
-def _llama_server(program, gguf_file):
+def _llama_server(program, gguf_file, extra_options=()):
     port = free_port()
     # One thread, because llama.cpp's threads spin-wait and stall each other on a busy machine.
     options = ["--host", "127.0.0.1", "--port", str(port), "--ctx-size", "256", "--parallel", "1", "--threads", "1"]
     with (
         tempfile.TemporaryFile() as log,
-        subprocess.Popen([program, "--model", gguf_file, *options], stdout=log, stderr=log) as server,
+        subprocess.Popen([program, "--model", gguf_file, *options, *extra_options], stdout=log, stderr=log) as server,
     ):
 
         def is_ready():

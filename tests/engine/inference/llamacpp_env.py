@@ -43,9 +43,11 @@ def require_lavapipe_env():
     folders = (PROGRAMS_PREFIX / "share/vulkan/icd.d", Path("/usr/share/vulkan/icd.d"))
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
         _skip("llama-server")
-    # Optimizing the shaders takes far longer than running them.
-    options = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0", "GALLIVM_PERF": "nopt"}
-    return require_llama_server_env() | options
+    devices = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
+    # Compiling the default shaders takes minutes.
+    simple_shaders = {f"GGML_VK_DISABLE_{feature}": "1" for feature in ("COOPMAT", "FUSION", "F16")}
+    cache = {"MESA_SHADER_CACHE_DIR": str(Path(__file__).parents[3] / "build" / "test-shaders")}
+    return require_llama_server_env() | devices | simple_shaders | cache | {"LP_NATIVE_VECTOR_WIDTH": "128"}
 
 
 BACKEND_ENVS = {"llamacpp": require_llamacpp_env, "llama-server": require_llama_server_env}

@@ -4,7 +4,7 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,7 +19,7 @@ from exo_cli.engine.system.installation import install_command
 if TYPE_CHECKING:
     import xllamacpp
 
-_LOG_DELAY_SECONDS = 0.2
+_LOG_DELAY_SECONDS, _TEE_EXIT_SECONDS = 0.2, 2.0
 
 
 class WheelBackend(Backend):
@@ -121,14 +121,17 @@ def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSet
 def _copy_stderr(file: Path) -> Iterator[None]:
     """Also write stderr to a file. Unlike a thread, `tee` passes on the last words of a library that aborts."""
     original = os.dup(2)
-    with subprocess.Popen(["tee", file], stdin=subprocess.PIPE, stdout=original) as tee:
-        assert tee.stdin is not None, "started with a pipe"
-        os.dup2(tee.stdin.fileno(), 2)
-        try:
-            yield
-        except RuntimeError:
-            time.sleep(_LOG_DELAY_SECONDS)  # llama.cpp logs from another thread.
-            raise
-        finally:
-            os.dup2(original, 2)
-            os.close(original)
+    tee = subprocess.Popen(["tee", file], stdin=subprocess.PIPE, stdout=original)
+    assert tee.stdin is not None, "started with a pipe"
+    with tee.stdin as pipe:
+        os.dup2(pipe.fileno(), 2)
+    try:
+        yield
+    except RuntimeError:
+        time.sleep(_LOG_DELAY_SECONDS)  # llama.cpp logs from another thread.
+        raise
+    finally:
+        os.dup2(original, 2)
+        os.close(original)
+        with suppress(subprocess.TimeoutExpired):  # A driver may keep a copy of the pipe.
+            tee.wait(_TEE_EXIT_SECONDS)

@@ -23,8 +23,10 @@ def _random_tensors(shapes, dtype=np.float32):
     }
 
 
-def write_model(path, *, layers=2, hidden=64, intermediate=64, experts=0, context=512, dtype=np.float32):
-    """Write a Llama model, which with `experts` is a mixture of them."""
+def write_model(
+    path, *, layers=2, hidden=64, intermediate=64, experts=0, context=512, dtype=np.float32, is_ascii=False
+):
+    """Write a Llama model, or a mixture of `experts`. With `is_ascii`, other tokens are improbable."""
     stack = (experts,) if experts else ()
     suffix = "_exps" if experts else ""
     layer = {
@@ -39,6 +41,8 @@ def write_model(path, *, layers=2, hidden=64, intermediate=64, experts=0, contex
     tensors = _random_tensors({f"{name}.weight": shape for name, shape in shapes.items()}, dtype)
     tensors["token_embd.weight"] *= hidden**0.5
     tensors["output.weight"] *= 4  # Clear favorites keep greedy comparisons stable.
+    if is_ascii:
+        tensors["output.weight"][128:] = 0
     sizes = {
         "block_count": layers, "context_length": context, "embedding_length": hidden,
         "feed_forward_length": intermediate, "attention.head_count": hidden // _HEAD_DIM,
