@@ -43,7 +43,9 @@ def measure_logprob_error(home, model, prompt, n_tokens):
         entries = [entry for event in client.stream("chat", **request) for entry in event.get("logprobs") or ()]
     completion = tuple(entry["token_id"] for entry in entries)
     assert len(completion) == n_tokens
-    expected = llama_cpp_logprobs(find_program("llama-server"), model, prompt, completion, ("--device", "none"))
+    # After its warm-up, which uses all experts, llama.cpp computes a prompt of two tokens differently.
+    options = ("--device", "none", "--no-warmup")
+    expected = llama_cpp_logprobs(find_program("llama-server"), model, prompt, completion, options)
     pairs = zip(entries, expected, strict=True)
     return max(abs(top["logprob"] - row[top["token_id"]]) for entry, row in pairs for top in entry["top_logprobs"])
 

@@ -14,7 +14,9 @@ _PREFIX = f"exomedia{secrets.token_hex(8)}"
 IMAGE_MARKER = re.compile(rf"{_PREFIX}(\d+)x")
 """Unlike those of `text.image_markers`, these never become the template's placeholders: llama.cpp adds its own."""
 ZERO_WIDTH_SPACE = "\u200b"
-_MAX_PIXELS = 1 << 24
+_MAX_PIXELS, _MAX_SIDE = 1 << 24, 8192
+_MIN_SIDE, _MAX_ASPECT_RATIO = 16, 64
+"""Some builds abort on an image that is one pixel thin, before or after they scale it."""
 
 
 def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatParams, list[str]]:
@@ -49,5 +51,10 @@ def defuse_text(text: str, marker: str) -> str:
 def _to_png(data: str) -> str:
     from exo_cli.engine.inference.image_decoding import decode_image
 
-    decode_image(data, _MAX_PIXELS).save(file := io.BytesIO(), "PNG", compress_level=1)
+    image = decode_image(data, _MAX_PIXELS)
+    image.thumbnail((_MAX_SIDE, _MAX_SIDE))
+    min_side = max(_MIN_SIDE, max(image.size) // _MAX_ASPECT_RATIO)
+    image.resize((max(min_side, image.width), max(min_side, image.height))).save(
+        file := io.BytesIO(), "PNG", compress_level=1
+    )
     return base64.b64encode(file.getvalue()).decode()

@@ -263,6 +263,7 @@ def test_images_reach_the_model_and_are_counted(runners, backend):
     counts = [run(*images)[0].usage.prompt_tokens for images in ((), (red,), (red, blue))]
     assert counts[2] - counts[1] == counts[1] - counts[0] >= IMAGE_TOKENS
     assert run(red, blue, count_only=True)[0].usage.prompt_tokens == counts[2]
+    assert run(make_image("red", size=(20_000, 1)))[0].error is None
     assert run(red, text="<|end|>")[0].usage.prompt_tokens >= counts[1] + 5, "quoted control tokens stay text"
     assert run(red, sampling={"presence_penalty": 1})[1] == "aaaa"
     assert generate(runners(backend), images=(red,), json_schema='{"const": "ok"}')[1] == '"ok"'
