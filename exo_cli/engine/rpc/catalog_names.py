@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import trio
 
+from exo_cli.engine.store.locations import find_gguf_file
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -26,10 +27,14 @@ class ResolvedName(NamedTuple):
 
 
 async def find_entry(node: ModelHost, name: str) -> CatalogEntry | None:
-    """Return the catalog entry called `name` if it has two formats, unless a local model has had that name first."""
+    """Return the catalog entry called `name` if it has two formats, unless a local model or GGUF file has that name."""
     if (entry := load_catalog().get(name)) is None or entry.gguf is None:
         return None
-    return entry if await trio.to_thread.run_sync(node.store.expand_name, name) != name else None
+
+    def is_local() -> bool:
+        return node.store.expand_name(name) == name or bool(find_gguf_file(node.store.locations, entry.repository))
+
+    return None if await trio.to_thread.run_sync(is_local) else entry
 
 
 def choose_entry_format(

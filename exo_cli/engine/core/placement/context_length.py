@@ -6,6 +6,7 @@ one (at most `CONTEXT_DEFAULT`) is unchanged, so recordings rerun and masters of
 
 import math
 from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import replace
 
 from exo_cli.engine.core.placement.fastest import TOLERANCE
@@ -101,7 +102,7 @@ def _is_slower(plan: Plan, baseline: Plan) -> bool:
     return seconds > TOLERANCE * baseline_seconds
 
 
-def _layout(plan: Plan) -> tuple[bool, bool, list[tuple[bool, str]]]:
+def _layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]]]:
     shards = sorted((_has_cpu_layers(plan, shard), shard.precision or "") for shard in plan.shards)
     return plan.uses_gpu, bool(plan.mapped_bytes), shards
 

@@ -120,9 +120,12 @@ class _Planner:
         self._cpu_only = _Assignment(card.n_layers + 1, card.n_layers + 1)
 
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
-        batch_tokens = engine_profile("llamacpp").gpu_batch_tokens if on_gpu else CPU_BATCH_TOKENS
+        # The tokens of an image may attend to each other, so they must fit in one batch.
+        is_large = on_gpu or self._card.projector_bytes
+        batch_tokens = engine_profile("llamacpp").gpu_batch_tokens if is_large else CPU_BATCH_TOKENS
         cache_tokens = self._settings.n_contexts * self._context_tokens
-        return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, self._command.kv_bits)
+        kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
+        return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits)
 
     def plan(self) -> Offload:
         devices = self._select_devices()
