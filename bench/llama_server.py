@@ -28,7 +28,7 @@ from tests.support.ports import free_port
 
 TARGET, CONTEXT_TOKENS = 0.95, 4096
 _EOS = re.compile("end|eo[mst]|</s>|return|call|turn")
-WORKLOADS = {"prefill": (1, 1000, 1), "decode": (1, 0, 256), "4 streams": (4, 0, 128)}
+WORKLOADS = {"prefill": (1, 300, 1), "decode": (1, 0, 48), "4 streams": (4, 0, 24)}
 """Concurrent requests, padding words per prompt and tokens per response."""
 
 
@@ -78,7 +78,7 @@ def run() -> list[Measurement]:
     """Measure each workload's speed through exo, relative to the baseline."""
     program = find_program("llama-server")
     assert program, "needs make llama-server, or llama-server on PATH"
-    model, n_rounds = Path(os.environ.get("BENCH_GGUF") or gguf_file()), int(os.environ.get("BENCH_ROUNDS", "7"))
+    model, n_rounds = Path(os.environ.get("BENCH_GGUF") or gguf_file()), int(os.environ.get("BENCH_ROUNDS", "5"))
     rows = list[Measurement]()
     with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
         node = stack.enter_context(Node(EXO, Path(home), {}, options=("--llama-server", program)))

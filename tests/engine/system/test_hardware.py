@@ -185,6 +185,7 @@ def test_unsupported_architecture_is_rejected_before_download():
 
 
 def test_gpu_limit_is_named_in_rejections_and_reread_when_raised(monkeypatch, tmp_path):
+    monkeypatch.setenv("EXO_EMULATE_GPU", "1")  # Lists a Metal device.
     monkeypatch.setattr(probe, "memory_bytes", lambda: (64 << 30, 60 << 30))
     command = make_place_command(make_card(n_layers=50, layer_bytes=1 << 30))
 
