@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import trio
 
-from exo_cli.engine.store.locations import find_gguf_file
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -15,6 +14,7 @@ from exo_cli.engine.core.scheduler.model_format import FormatChoice, choose_form
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
+from exo_cli.engine.store.locations import find_gguf_file
 
 _LOG = logging.getLogger(__name__)
 
