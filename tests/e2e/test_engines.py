@@ -2,6 +2,7 @@
 
 import pytest
 
+from exo_cli.engine.core.placement.offload import HOST_MARGIN_BYTES
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import QUESTION
 
@@ -34,9 +35,9 @@ def test_gguf_defaults_to_llamacpp_unless_engine_is_specified(home):
 
 
 def test_llamacpp_reservation_matches_rss(home):
-    """The reservation also covers the empty prompt cache, and a copy of the embedding that only some CPUs need."""
+    """The reservation also covers the empty prompt cache, unused logits and a second embedding for some CPUs."""
     home.exo("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024).ok()
     [process] = home.runner_processes()[-1:]
     home.exo("chat", "--", "word " * 300)
     plan = home.exo("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, "--dry-run", "-o", "json")
-    assert 0.8 < process.memory_info().rss / plan.ok().item["needed_bytes"] <= 1
+    assert 0.75 < process.memory_info().rss / (plan.ok().item["needed_bytes"] - HOST_MARGIN_BYTES) <= 1

@@ -32,7 +32,7 @@ async def find_entry(node: ModelHost, name: str) -> CatalogEntry | None:
         return None
 
     def is_local() -> bool:
-        return node.store.expand_name(name) == name or bool(find_gguf_file(node.store.locations, entry.repository))
+        return node.store.expand_name(name) == name or bool(find_gguf_file(node.store.locations, name))
 
     return None if await trio.to_thread.run_sync(is_local) else entry
 
