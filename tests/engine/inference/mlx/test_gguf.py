@@ -90,7 +90,7 @@ def test_probe_finds_llamacpp_without_mlx(tmp_path):
         subprocess.run(build_runner_argv("--probe"), capture_output=True, timeout=60, check=True, env=env).stdout
     )
     assert sorted(capabilities["engines"]) == ["llamacpp", "scripted"]
-    assert capabilities["backends"] in (["llamacpp_cpu"], ["llamacpp_gpu"])
+    assert capabilities["backends"] == [], "the node adds that of llama.cpp, from the devices that it selects"
 
 
 @pytest.mark.long
