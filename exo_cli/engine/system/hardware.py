@@ -94,7 +94,7 @@ def probe_node(
 ) -> NodeFacts:
     """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'.
 
-    A node passes the same `monitor` each time. Without one, the devices are discovered anew.
+    A node passes the same `monitor` each time. Without one, each call discovers the devices.
     """
     monitor = monitor or MemoryMonitor(discover_devices(options))
     capabilities = probe_backends(cache)

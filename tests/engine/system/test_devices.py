@@ -236,7 +236,7 @@ def test_unified_memory_shares_ram_unless_the_firmware_reserved_it(pc):
     assert [(d.shares_ram, d.memory_bytes // GIB) for d in devices] == [(True, 64), (False, 96)]
 
 
-def test_runner_vram_is_told_from_foreign_use(two_cards):
+def test_runner_vram_is_separated_from_that_of_other_processes(two_cards):
     monitor, runner = start_monitor(two_cards), RunnerProcess(os.getpid(), {"nvidia1": 15 * GIB})
     two_cards.set_nvidia(0x0A, RTX_4090, 24564, 7000)
     with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as server:

@@ -7,14 +7,9 @@ from pathlib import Path
 from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.placement.engines import ENGINES
+from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS
 from exo_cli.engine.inference import EngineError
 
-MAX_CONCURRENT_REQUESTS = 8
-CHUNK_TOKENS = 96
-"""Prefill chunk size on CPU, which bounds cancellation latency and decode stalls.
-
-Smaller chunks slow down prefill; larger ones make the first of many requests wait for the last.
-"""
 LOG_LEVEL_ERROR = 1
 LOOKUP_NGRAM_TOKENS, LOOKUP_DRAFT_TOKENS = 5, 7
 MAX_DRAFT_TOKENS, MIN_DRAFT_PROBABILITY = 3, 0.6
@@ -78,8 +73,8 @@ def default_plan(instance: Instance, shard: Shard, *, has_gpu: bool) -> OffloadP
     profile, context_tokens = ENGINES["llamacpp"], instance.context_tokens
     return OffloadPlan(
         cache_tokens=2 * context_tokens,
-        n_slots=MAX_CONCURRENT_REQUESTS,
-        batch_tokens=profile.gpu_batch_tokens if has_gpu else CHUNK_TOKENS,
+        n_slots=MAX_SLOTS,
+        batch_tokens=profile.gpu_batch_tokens if has_gpu else CPU_BATCH_TOKENS,
         prompt_cache_bytes=instance.model_card.kv_bytes(context_tokens, len(shard.layers), 2) + 1,
         n_checkpoints=_CHECKPOINTS if context_tokens >= _MIN_CHECKPOINTS_CONTEXT_TOKENS else 1,
     )

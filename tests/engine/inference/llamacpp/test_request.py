@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from exo_cli.engine.core.placement.offload import MAX_SLOTS
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
 from exo_cli.engine.inference.llamacpp.request import Request, StepwiseCompletion
-from exo_cli.engine.inference.llamacpp.settings import MAX_CONCURRENT_REQUESTS
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from tests.engine.core.test_gguf import ARRAY, STRING, UINT32, make_gguf, make_metadata, pack_string_array
 from tests.engine.inference.tiny_models import TOOL_RESPONSE_TOKENS, write_gguf_model
@@ -273,10 +273,10 @@ def test_admission_never_overcommits_kv_cache(make_request):
         admit(f"{count}")
     assert engine.max_concurrent_requests == 2, "both requests may fill their context"
     engine._running.clear()
-    for count in range(MAX_CONCURRENT_REQUESTS):
+    for count in range(MAX_SLOTS):
         assert engine.max_concurrent_requests == count + 1
         admit(f"{count}", max_tokens=3)
-    assert engine.max_concurrent_requests == MAX_CONCURRENT_REQUESTS
+    assert engine.max_concurrent_requests == MAX_SLOTS
     engine._running.clear()
     admit("unlimited")
     assert engine.max_concurrent_requests == 2, "a request without a limit leaves room for any other"
