@@ -1074,7 +1074,7 @@ TABLE: "dict[str, Any]" = {
    'options': {
     '--follow': ('Stream new events until interrupted', None),
     '-f': ('Stream new events until interrupted', None),
-    '--type': ('Filter by event type; repeatable', ('InstanceCreated', 'InstanceDeleted', 'KeepAliveChanged', 'PlacementAdopted', 'PlacementBlocked', 'PlacementRestored', 'PlacementDeleted', 'RunnerStatusUpdated', 'TaskCreated', 'TaskStatusUpdated', 'TaskDeleted', 'NodeDownloadProgress', 'NodeJoined', 'NodeGatheredInfo', 'NodeTimedOut', 'NodeRefused', 'NodeCordoned', 'NodeUncordoned', 'TopologyEdgeCreated', 'TopologyEdgeDeleted', 'TermStarted', 'VotersChanged', 'SuccessorNamed', 'MajorityRequired')),
+    '--type': ('Filter by event type; repeatable', ('InstanceCreated', 'InstanceDeleted', 'KeepAliveChanged', 'PlacementAdopted', 'PlacementBlocked', 'PlacementRestored', 'PlacementDeleted', 'RunnerStatusUpdated', 'TaskCreated', 'TaskStatusUpdated', 'TaskDeleted', 'NodeDownloadProgress', 'NodeJoined', 'NodeGatheredInfo', 'NodeTimedOut', 'NodeRefused', 'NodeCordoned', 'NodeUncordoned', 'ConditionRaised', 'ConditionCleared', 'TopologyEdgeCreated', 'TopologyEdgeDeleted', 'TermStarted', 'VotersChanged', 'SuccessorNamed', 'MajorityRequired')),
     '--after': ('Start after this log index', 'number'),
     '--exec': ('Pipe each event to COMMAND instead of printing it', ''),
     '--reconnect-timeout': ('How long to retry after losing the connection to the node', 'time'),

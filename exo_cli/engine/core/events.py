@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
@@ -204,7 +205,7 @@ class NodeGatheredInfo(FrozenModel):
 class NodeTimedOut(FrozenModel):
     """A node missed its heartbeat deadline or left. Its node entry, downloads and edges are removed.
 
-    `reason` is `silent`, `stopped` (it had announced its shutdown) or `left`.
+    `reason` is `silent`, `stopped` (it had announced its shutdown), `left`, or `impaired` (by a logged condition).
     """
 
     type: Literal["NodeTimedOut"] = "NodeTimedOut"
@@ -237,6 +238,28 @@ class NodeUncordoned(FrozenModel):
 
     type: Literal["NodeUncordoned"] = "NodeUncordoned"
     node_id: Identifier
+
+
+class ConditionRaised(FrozenModel):
+    """A node observed an impairment; see `core.health`."""
+
+    type: Literal["ConditionRaised"] = "ConditionRaised"
+    condition: Condition
+
+    @property
+    def node_id(self) -> str:
+        return self.condition.node_id
+
+
+class ConditionCleared(FrozenModel):
+    """An impairment ended, or the node that observed it was lost."""
+
+    type: Literal["ConditionCleared"] = "ConditionCleared"
+    condition: Condition
+
+    @property
+    def node_id(self) -> str:
+        return self.condition.node_id
 
 
 class TopologyEdgeCreated(FrozenModel):
@@ -300,6 +323,8 @@ Event = Annotated[
     | NodeRefused
     | NodeCordoned
     | NodeUncordoned
+    | ConditionRaised
+    | ConditionCleared
     | TopologyEdgeCreated
     | TopologyEdgeDeleted
     | TermStarted

@@ -10,6 +10,8 @@ from typing import Any, Final
 
 from exo_cli.engine.core.desired_state import placement_instances
 from exo_cli.engine.core.events import (
+    ConditionCleared,
+    ConditionRaised,
     DeleteReason,
     Event,
     InstanceCreated,
@@ -365,6 +367,15 @@ def _on_node_uncordoned(state: State, event: NodeUncordoned, index: int, at: dat
     state.cordons.pop(event.node_id, None)
 
 
+def _on_condition_raised(state: State, event: ConditionRaised, index: int, at: datetime | None) -> None:
+    others = (condition for condition in state.conditions if condition.key != event.condition.key)
+    state.conditions = (*others, event.condition)
+
+
+def _on_condition_cleared(state: State, event: ConditionCleared, index: int, at: datetime | None) -> None:
+    state.conditions = tuple(condition for condition in state.conditions if condition.key != event.condition.key)
+
+
 def _on_edge_created(state: State, event: TopologyEdgeCreated, index: int, at: datetime | None) -> None:
     state.edges[edge_key(event.edge.source, event.edge.sink, event.edge.address)] = event.edge
 
@@ -409,6 +420,8 @@ _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None]
     NodeRefused: lambda *_: None,
     NodeCordoned: _on_node_cordoned,
     NodeUncordoned: _on_node_uncordoned,
+    ConditionRaised: _on_condition_raised,
+    ConditionCleared: _on_condition_cleared,
     TopologyEdgeCreated: _on_edge_created,
     TopologyEdgeDeleted: _on_edge_deleted,
     TermStarted: _on_term_started,

@@ -13,6 +13,7 @@ from typing import TypeVar, cast, dataclass_transform
 from pydantic import ConfigDict, Field, TypeAdapter
 
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
@@ -142,7 +143,8 @@ class State:
     `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
 
-    `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`.
+    `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`
+    may name nodes that are no longer members; see `core.health`.
     """
 
     index: int = -1
@@ -166,11 +168,12 @@ class State:
     is_strict: bool = False
     pending_placements: dict[str, PendingPlacement] = field(default_factory=dict[str, PendingPlacement])
     ended_placements: dict[str, DeleteReason] = field(default_factory=dict[str, DeleteReason])
+    conditions: tuple[Condition, ...] = ()
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
         clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
-        clone.successor, clone.is_strict = self.successor, self.is_strict
+        clone.successor, clone.is_strict, clone.conditions = self.successor, self.is_strict, self.conditions
         for name in _DICT_FIELDS:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
@@ -247,7 +250,7 @@ _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "ending
 # Excluded from the hash while empty, so that older logs keep their hashes.
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 # Omitted while empty, so that format 1 snapshots are reproduced exactly.
-_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements"})
+_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements", "conditions"})
 
 
 def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:

@@ -8,10 +8,12 @@ from pathlib import Path
 
 import trio
 
+from exo_cli.engine.core.consensus.conditions import name_hosts
 from exo_cli.engine.core.consensus.effects import Now, Tick
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
@@ -46,6 +48,7 @@ from exo_cli.engine.node.bootstrap import (
     runner_command,
     runner_environment,
 )
+from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.discovery import Discovery
 from exo_cli.engine.node.dispatcher import RequestDispatcher
 from exo_cli.engine.node.downloads import DownloadManager
@@ -116,6 +119,7 @@ class Node:
             if options.share
             else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         )
+        self.condition_board = ConditionBoard(self.node_id)
         self._stop = ShutdownTrigger()
         self._facts_probe = FactsProbe(self.name, options, paths, lambda: self.secret, self._stop.requested)
 
@@ -224,6 +228,7 @@ class Node:
     async def _tick(self) -> None:
         while True:
             self.replica.context.open_streams = self.open_streams
+            await self.condition_board.flush(self.event_loop.enqueue)
             await self.event_loop.enqueue(Tick())
             await self.requests.clean_up()
             self.executor.limit_caches()
@@ -290,6 +295,14 @@ class Node:
     @property
     def runner_memory(self) -> dict[str, Memory]:
         return self.executor.runner_memory
+
+    def list_conditions(self) -> list[Condition]:
+        """Return the impairments that this node or its peers observe."""
+        known = self.replica.list_conditions(trio.current_time())
+        # A disk that hangs blocks the event loop, so the replica never hears of it.
+        keys = {condition.key for condition in known}
+        local = (condition for condition in self.condition_board.conditions if condition.key not in keys)
+        return [*known, *(name_hosts(condition, self.state) for condition in local)]
 
     def request_stop(self) -> None:
         """Start a graceful shutdown; `run_node` returns when it completes."""

@@ -1,6 +1,7 @@
 """JSON views of nodes and cluster health, as seen by the local node. Scripts depend on their keys."""
 
 import os
+import shlex
 from collections import Counter
 from collections.abc import Iterator
 
@@ -9,6 +10,7 @@ import trio
 from exo_cli import __version__
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.health import CONDITION_TYPES, Condition, describe_condition, suggest_remedy
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol import rpc
@@ -147,7 +149,8 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     """
     state, link = node.state, master_link_item(node)
     nodes, instances = node_items(node), instance_items(state)
-    problems = [*_node_problems(node, link, nodes), *_instance_problems(state, instances)]
+    problems = [*map(_condition_item, node.list_conditions()), *_node_problems(node, link, nodes)]
+    problems += _instance_problems(state, instances)
     broken_links = list(link_problem_items(state))
     problems += [_problem_item(item["id"], item["what"]) for item in broken_links if not item["fallback"]]
     heartbeats = node.replica.membership.peers
@@ -188,6 +191,19 @@ def _active_download_items(node: RpcContext) -> list[rpc.Download]:
         for download in needed_downloads(node.state, node_id).values()
         if download.kind in _ACTIVE_DOWNLOAD_KINDS
     ]
+
+
+def _condition_item(condition: Condition) -> rpc.Fault:
+    remedy = suggest_remedy(condition)
+    return {
+        "id": condition.node_id,
+        "what": describe_condition(condition),
+        "fatal": CONDITION_TYPES[condition.kind].needs_action,
+        "kind": condition.kind.value,
+        "host": condition.host or condition.node_id,
+        "remedy": shlex.join(["exo", *remedy.arguments]),
+        "advice": remedy.advice,
+    }
 
 
 def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]) -> Iterator[rpc.Fault]:

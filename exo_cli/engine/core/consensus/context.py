@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from exo_cli.engine.core.consensus.conditions import ConditionTracker
 from exo_cli.engine.core.consensus.effects import (
     Effects,
     Now,
@@ -50,6 +51,7 @@ class ReplicaContext:
         self.tentative = state.copy()
         self.log = ReplicaLog(node_id, state.term, state.index)
         self.membership = FailureDetector()
+        self.conditions = ConditionTracker(node_id, self.membership)
         member_addresses = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
         own_addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
         previous_address = next((own_address for own_address in own_addresses[:1] if own_address not in seeds), "")
@@ -98,6 +100,10 @@ class ReplicaContext:
     def protocol_version(self) -> int:
         """The protocol that this replica follows. It is older than the current one only when rerunning a recording."""
         return self.facts.protocol or 1
+
+    def is_disabled(self, node_id: str, now: float) -> bool:
+        """Return whether a node has a condition for which it counts as lost."""
+        return self.conditions.is_disabled(node_id, self.state, now)
 
     def set_facts(self, facts: NodeFacts) -> None:
         self.facts = self.follower.facts = facts

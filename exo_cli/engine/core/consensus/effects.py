@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Literal
 
 from exo_cli.engine.core.events import DownloadProgress, Record
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, LogRepair, Message, Vote
@@ -104,6 +105,13 @@ class FactsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class ConditionsChanged:
+    """These are all the conditions that this node's monitors now report."""
+
+    conditions: tuple[Condition, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class AddressChanged:
     """This node is now reachable at another address."""
 
@@ -160,6 +168,7 @@ Input = (
     | RunnerChanged
     | DownloadChanged
     | FactsChanged
+    | ConditionsChanged
     | AddressChanged
     | TaskAdmitted
     | TaskCancelled

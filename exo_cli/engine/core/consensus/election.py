@@ -92,6 +92,10 @@ class Election:
         context = self._context
         context.last_master_contact += slept_seconds
         last_tick, self._last_tick = self._last_tick or now, now
+        if self._is_unfit_to_lead(now.seconds):
+            if context.is_master:
+                self._transitions.step_down("", now, effects)
+            return
         if context.is_master:
             was_suspended = has_slept(last_tick, now) if context.protocol_version >= 2 else slept_seconds > LOST_SECONDS
             self._check_quorum(now, effects, was_suspended=was_suspended)
@@ -111,6 +115,15 @@ class Election:
             self._start_epoch(now, effects, "a majority of voters is unreachable")
         elif context.node_id in state.voters and elapsed > self._election_timeout_seconds() and can_campaign:
             self._campaign(now, effects, pre_vote=True)
+
+    def _is_unfit_to_lead(self, now: float) -> bool:
+        """Return whether this node is disabled, and another member could be master instead."""
+        return self._context.is_disabled(self._context.node_id, now) and bool(self._list_working_peers(now))
+
+    def _list_working_peers(self, now: float) -> list[str]:
+        context = self._context
+        peers = (peer for peer in context.state.nodes if peer != context.node_id)
+        return [peer for peer in peers if context.membership.is_alive(peer, now) and not context.is_disabled(peer, now)]
 
     def _election_timeout_seconds(self) -> float:
         state = self._context.state
@@ -220,7 +233,7 @@ class Election:
         context, members = self._context, self._context.membership
         can_vote = {peer: node.facts.votes is not False for peer, node in context.state.nodes.items()}
         own_priority = (context.state.term, context.state.index, can_vote[context.node_id], context.node_id)
-        live_peers = [peer for peer in context.state.nodes if peer != context.node_id and members.is_alive(peer, now)]
+        live_peers = self._list_working_peers(now)
         epoch = term_epoch(context.state.term)
         same_epoch = {context.node_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
         live_voters = same_epoch & set(context.state.voters)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.state import State
 
 HEARTBEAT_INTERVAL_SECONDS = 0.5
@@ -16,7 +17,7 @@ class PeerStatus:
 
     `alive_since` is the start of uninterrupted contact. `term` and `head` give the end of the peer's log.
     `follower_count` includes the peer itself, and is 0 unless it is a master. `busy_instances` (those with running
-    requests) and `unreachable_peers` are None until the first heartbeat.
+    requests), `unreachable_peers` and `conditions` are None until the first heartbeat.
     """
 
     incarnation: int
@@ -30,6 +31,7 @@ class PeerStatus:
     open_streams: int = 0
     busy_instances: frozenset[str] | None = None
     unreachable_peers: frozenset[str] | None = None
+    conditions: tuple[Condition, ...] | None = None
 
 
 class FailureDetector:

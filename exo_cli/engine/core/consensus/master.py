@@ -14,6 +14,7 @@ from exo_cli.engine.core.consensus.proposals import PendingProposals, PendingReq
 from exo_cli.engine.core.consensus.reports import failure_journal_entries
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import By, Record
+from exo_cli.engine.core.health import Impact, impact_of
 from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
     Command,
@@ -270,6 +271,7 @@ class MasterRole:
             if node_id in context.tentative.nodes and node_id != context.node_id:
                 report = ReportNodeLost(node_id=node_id, may_return=context.protocol_version >= 4)
                 self._decide_internal_command(report, f"silent-{node_id}-{context.state.index}", now, effects)
+        self._log_conditions(now, effects)
         self._unload_idle_instances(now, effects)
         for move in list(self._drainer.due_commands(context.tentative, self._busy_instances, now.seconds, now.at)):
             name = f"move-{move.instance_id}-{context.tentative.index}"
@@ -279,6 +281,19 @@ class MasterRole:
         for name, since in self._unsettled_since.items():
             if now.seconds - since > SETTLE_SECONDS:
                 self._decide_internal_command(overdue[name], f"settle-{name}-{context.state.index}", now, effects)
+
+    def _log_conditions(self, now: Now, effects: Effects) -> None:
+        """Log the conditions that began or ended, and remove the members that they disable as if they were lost."""
+        context = self._context
+        if not context.term_started or context.is_disabled(context.node_id, now.seconds):
+            return
+        if events := list(context.conditions.take_events(context.tentative, now.seconds)):
+            context.propose(events, By(node=context.node_id), now, effects)
+        for condition in context.tentative.conditions:
+            if impact_of(condition) is Impact.DISABLE and condition.node_id in context.tentative.nodes:
+                report = ReportNodeLost(node_id=condition.node_id, reason="impaired", may_return=True)
+                command_id = f"impaired-{condition.node_id}-{context.tentative.index}"
+                self._decide_internal_command(report, command_id, now, effects)
 
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
         if self._context.protocol_version < 2 or not self._context.term_started:

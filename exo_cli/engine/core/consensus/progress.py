@@ -46,6 +46,7 @@ class ProgressTracker:
             since=context.master_since_term,
             busy=self.reported_busy_instances[:MAX_REPORTED_BUSY] or None,
             misses=tuple(unreachable[:MAX_REPORTED_UNREACHABLE]),
+            conditions=context.conditions.own,
         )
         effects.messages.append(Publish("gossip", heartbeat))
 

@@ -13,6 +13,7 @@ from exo_cli.engine.core.consensus.effects import (
     Appended,
     AppendFailed,
     CommandSubmitted,
+    ConditionsChanged,
     DownloadChanged,
     Effects,
     FactsChanged,
@@ -42,6 +43,7 @@ from exo_cli.engine.core.consensus.proposals import PendingProposals
 from exo_cli.engine.core.consensus.roaming import AddressAnnouncer
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
@@ -131,6 +133,10 @@ class Replica:
     def blocking_voters(self, now: float) -> list[str]:
         return self.context.blocking_voters(now)
 
+    def list_conditions(self, now: float) -> list[Condition]:
+        """Return the impairments that this node or its peers observe."""
+        return self.context.conditions.list_current(self.state, now)
+
     def start(self, now: Now) -> Effects:
         """Become master if this node is alone and has no seeds. Otherwise, subscribe to the known peers."""
         effects = Effects()
@@ -175,6 +181,8 @@ class Replica:
                 self.context.set_facts(self.announcer.with_current_address(event.facts))
                 if self.is_member and is_significant_change(self.master_role.reported_facts, self.facts):
                     self.master_role.report_node(now, effects)
+            case ConditionsChanged():
+                self.context.conditions.set_reported(event.conditions, self.state, now)
             case AddressChanged():
                 self.announcer.change_address(event.address, now, effects)
             case TaskAdmitted():
@@ -205,6 +213,8 @@ class Replica:
     def _tick(self, now: Now, effects: Effects) -> None:
         slept_seconds = self.membership.compensate_for_suspend(now.seconds)
         self.follower.term, self.follower.follower_count = self.election.term, self.progress.follower_count(now.seconds)
+        if self.context.protocol_version >= 5:
+            self.context.conditions.check_followers(self.state, now, is_master=self.is_master)
         self.election.tick(now, slept_seconds, effects)
         self.merger.tick(now, effects)
         self.announcer.tick(now, effects)

@@ -12,6 +12,7 @@ from pydantic import Field, ValidationError
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Frame
 from exo_cli.engine.core.errors import format_validation_error
+from exo_cli.engine.core.health import MAX_CONDITIONS, Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
 from exo_cli.engine.core.protocol.commands import Submission
@@ -220,6 +221,7 @@ class PeerHeartbeat(FrozenModel):
         since: The term in which the sender became master.
         busy: The instances with running requests for which the sender is rank 0, or None if there are none.
         misses: The nodes that the sender receives no heartbeats from, or that have lost contact with the master.
+        conditions: The impairments that the sender observes.
     """
 
     type: Literal["Pulse"] = "Pulse"
@@ -232,6 +234,7 @@ class PeerHeartbeat(FrozenModel):
     since: int = -1
     busy: tuple[Identifier, ...] | None = Field(default=None, max_length=MAX_REPORTED_BUSY)
     misses: tuple[Identifier, ...] = Field(default=(), max_length=MAX_REPORTED_UNREACHABLE)
+    conditions: tuple[Condition, ...] = Field(default=(), max_length=MAX_CONDITIONS, exclude_if=lambda value: not value)
 
 
 class ControlRequest(FrozenModel):

@@ -10,6 +10,8 @@ from datetime import UTC, datetime
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.events import (
     By,
+    ConditionCleared,
+    ConditionRaised,
     DeleteReason,
     Event,
     InstanceCreated,
@@ -38,6 +40,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
     VotersChanged,
 )
+from exo_cli.engine.core.health import describe_condition
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol.device_json import reservation_items
@@ -52,7 +55,15 @@ MAX_HISTORY_ROWS = 1000
 
 EntityKey = tuple[str, str]
 _ClusterEvent = (
-    NodeRefused | NodeCordoned | NodeUncordoned | TermStarted | VotersChanged | SuccessorNamed | MajorityRequired
+    ConditionRaised
+    | ConditionCleared
+    | NodeRefused
+    | NodeCordoned
+    | NodeUncordoned
+    | TermStarted
+    | VotersChanged
+    | SuccessorNamed
+    | MajorityRequired
 )
 UNKNOWN_AUTHOR = By(node="unknown")
 UNKNOWN_TIME = datetime(1970, 1, 1, tzinfo=UTC)
@@ -112,7 +123,16 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield "download", progress.name
             yield "node", progress.node_id
             yield "model", progress.model_id
-        case NodeJoined() | NodeGatheredInfo() | NodeRefused() | NodeCordoned() | NodeUncordoned() | SuccessorNamed():
+        case (
+            NodeJoined()
+            | NodeGatheredInfo()
+            | NodeRefused()
+            | NodeCordoned()
+            | NodeUncordoned()
+            | SuccessorNamed()
+            | ConditionRaised()
+            | ConditionCleared()
+        ):
             yield "node", event.node_id
         case NodeTimedOut():
             yield "node", event.node_id
@@ -235,6 +255,10 @@ def _describe_cluster_event(event: _ClusterEvent) -> str:
         case NodeCordoned(ends_after_seconds=seconds):
             deadline_note = "" if seconds is None else f", with a deadline of {seconds:g} s"
             return f"node {event.node_id} cordoned: draining its instances{deadline_note}"
+        case ConditionRaised():
+            return f"condition raised: {describe_condition(event.condition)}"
+        case ConditionCleared():
+            return f"condition cleared: {describe_condition(event.condition)}"
         case NodeRefused():
             return f"node {event.node_id} refused: it uses protocol {event.protocol}, not {event.own_protocol}"
         case NodeUncordoned():

@@ -21,7 +21,7 @@ from exo_cli.engine.core.strategies import STRATEGIES
 # The alias prefix for each ID field.
 _ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
-    "nodes": "n", "origin": "n",
+    "nodes": "n", "origin": "n", "observer_id": "n", "peer_id": "n",
     "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i",
     "runner_id": "r",
     "task_id": "t", "cancelled_task_id": "t",
@@ -45,6 +45,7 @@ _KNOWN_LITERALS: Final = (
     "silent",
     "left",
     "stopped",
+    "impaired",
     "created",
     "deleted",
     "changed",

@@ -139,13 +139,18 @@ class Link(TypedDict):
 class Fault(TypedDict):
     """A cluster health problem, described by `what`. A fatal problem does not resolve on its own.
 
-    `starting` marks an instance that is not ready yet but has had no error.
+    `starting` marks an instance that is not ready yet but has had no error. A condition of a node, link or runner has
+    its `kind`, the `host` that it concerns, a `remedy` command, and `advice` on what to do before or by running that.
     """
 
     id: str
     what: str
     fatal: bool
     starting: NotRequired[bool]
+    kind: NotRequired[str]
+    host: NotRequired[str]
+    remedy: NotRequired[str]
+    advice: NotRequired[str]
 
 
 class BrokenLink(TypedDict):

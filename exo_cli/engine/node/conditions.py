@@ -1,0 +1,48 @@
+"""The conditions that this node's monitors currently report."""
+
+from collections.abc import Awaitable, Callable
+
+from exo_cli.engine.core.consensus.effects import ConditionsChanged, Input
+from exo_cli.engine.core.health import MAX_DETAIL_CHARS, Condition, ConditionKind
+
+
+class ConditionBoard:
+    """Collects conditions from the monitors, each of which replaces its own, and passes changes to the replica."""
+
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
+        self._by_monitor: dict[str, tuple[Condition, ...]] = {}
+        self._sent: tuple[Condition, ...] = ()
+
+    @property
+    def conditions(self) -> tuple[Condition, ...]:
+        return tuple(condition for conditions in self._by_monitor.values() for condition in conditions)
+
+    def build(
+        self,
+        kind: ConditionKind,
+        detail: str = "",
+        *,
+        node_id: str | None = None,
+        peer_id: str | None = None,
+        subject: str = "",
+    ) -> Condition:
+        """Build a condition that this node observes, by default in itself."""
+        return Condition(
+            kind=kind,
+            node_id=node_id or self._node_id,
+            observer_id=self._node_id,
+            peer_id=peer_id,
+            subject=subject,
+            detail=" ".join(detail.split())[:MAX_DETAIL_CHARS],
+        )
+
+    def report(self, monitor: str, *conditions: Condition) -> None:
+        """Replace a monitor's conditions. Call it with none when they have ended."""
+        self._by_monitor[monitor] = conditions
+
+    async def flush(self, enqueue: Callable[[Input], Awaitable[None]]) -> None:
+        """Send the conditions to the replica if they have changed."""
+        if (conditions := self.conditions) != self._sent:
+            self._sent = conditions
+            await enqueue(ConditionsChanged(conditions))
