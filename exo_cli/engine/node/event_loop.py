@@ -161,7 +161,7 @@ class EventLoop:
         self._state_machine = recorder or replica
         self.replica, self.log, self.diagnostics, self.transport = replica, log, diagnostics, transport
         self.network = PeerNetwork(replica, transport)
-        self.write_error = ""
+        self.write_error, self.write_failed_at = "", float("-inf")
         self._pending_reset: SegmentHeader | None = None
         self._pending_repair: LogRepair | None = None
         self._next_rotation = float("-inf")
@@ -283,7 +283,7 @@ class EventLoop:
         except OSError as error:
             if not self.write_error:
                 _LOG.error("cannot write the event log, this node is read-only: %s", error)
-            self.write_error = str(error)
+            self.write_error, self.write_failed_at = str(error), trio.current_time()
             return False
         if self.write_error:
             _LOG.warning("the event log is writable again")

@@ -56,6 +56,7 @@ from exo_cli.engine.node.event_loop import Diagnostics, EventLoop
 from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.node.facts import FactsProbe, FactsReporter
 from exo_cli.engine.node.link_prober import LinkProber
+from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
 from exo_cli.engine.node.recorder import Recorder
@@ -222,6 +223,7 @@ class Node:
         if self.options.solo:
             nursery.start_soon(self._stop.watch_clients, self.control)
         else:
+            nursery.start_soon(LogMonitor(self.paths.log, event_loop, self.condition_board).run)
             follows_address = has_dynamic_address(self.options, self.secret)
             nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=follows_address).run)
 

@@ -1,0 +1,63 @@
+"""Detection of a full, read-only or hung disk under the event log, even while nothing is appended."""
+
+import os
+import tempfile
+from pathlib import Path
+
+import trio
+
+from exo_cli.engine.core.health import ConditionKind
+from exo_cli.engine.node.conditions import ConditionBoard
+from exo_cli.engine.node.event_loop import EventLoop
+
+PROBE_INTERVAL_SECONDS = 5.0
+HUNG_AFTER_INTERVALS = 3
+PROBE_BYTES = 16 << 10
+RECOVERY_PROBE_BYTES = 1 << 20
+"""A full disk must have this much room again, so that the condition does not flap."""
+WRITE_ERROR_SECONDS = 10.0
+"""How long a failed append counts although the probe succeeds. A node that is behind retries much more often."""
+_MONITOR = "log"
+
+
+def probe_directory(directory: Path, size_bytes: int) -> str:
+    """Write a temporary file, and return why that failed or "". It is never synced, so it need not reach the disk."""
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.write(os.urandom(size_bytes))  # A compressing file system would store zeros in no space.
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
+
+
+class LogMonitor:
+    """Reports `LOG_UNWRITABLE` while writes to the log's directory fail or hang."""
+
+    def __init__(self, directory: Path, event_loop: EventLoop, board: ConditionBoard) -> None:
+        self._directory, self._event_loop, self._board = directory, event_loop, board
+        self._problem = ""
+
+    async def run(self) -> None:
+        while True:
+            await trio.sleep(PROBE_INTERVAL_SECONDS)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._report_hang)
+                size_bytes = RECOVERY_PROBE_BYTES if self._problem else PROBE_BYTES
+                error = await trio.to_thread.run_sync(
+                    probe_directory, self._directory, size_bytes, abandon_on_cancel=True
+                )
+                nursery.cancel_scope.cancel()
+            is_recent = trio.current_time() - self._event_loop.write_failed_at <= WRITE_ERROR_SECONDS
+            self._report(error or (self._event_loop.write_error if is_recent else ""))
+
+    async def _report_hang(self) -> None:
+        # Separate sleeps count a suspension of this process as one interval.
+        for _ in range(HUNG_AFTER_INTERVALS):
+            await trio.sleep(PROBE_INTERVAL_SECONDS)
+        self._report("the disk does not respond")
+
+    def _report(self, problem: str) -> None:
+        self._problem = problem
+        detail = f"{problem} ({self._directory})"
+        conditions = [self._board.build(ConditionKind.LOG_UNWRITABLE, detail)] if problem else []
+        self._board.report(_MONITOR, *conditions)
