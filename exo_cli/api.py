@@ -190,7 +190,7 @@ class Host(OutputPrinter):
         warnings = item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning")
         for warning in filter(None, warnings):
             self.console.info(f"warning: {views.format_cell(warning)}")
-        for line in views.format_gpu_warnings(item):
+        for line in views.format_hardware_warnings(item):
             self.console.info(line)
         self.console.info(views.format_placement(self.with_names(item)))
         return item

@@ -100,7 +100,7 @@ class ChangeApplier:
     def _place(self, change: InstanceChange) -> rpc.Instance:
         request = rpc.place(**change.to_node_request, **self._host.command_metadata())
         item = call_place(self._client, request, self._host.console.info)["item"]
-        for line in views.format_gpu_warnings(item):
+        for line in views.format_hardware_warnings(item):
             self._host.console.info(line)
         return item
 

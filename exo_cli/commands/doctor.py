@@ -500,8 +500,9 @@ def check_cluster_health(client: Client) -> Iterator[CheckResult]:
     reported = {link["what"] for link in links}
     problems = [problem for problem in summary.get("faults") or () if problem.get("what") not in reported]
     for problem in problems:
-        status = FAILED if problem.get("fatal") else WARNING
-        yield CheckResult("cluster", status, f"{problem.get('id')} {problem.get('what')}", "exo runners why")
+        status = FAILED if problem.get("fatal") or "kind" in problem else WARNING
+        detail = "; ".join(filter(None, (views.format_fault(problem), problem.get("advice"))))
+        yield CheckResult("cluster", status, detail, problem.get("remedy", "exo runners why"))
     if not problems:
         yield CheckResult("cluster", OK, "no pending operations")
 

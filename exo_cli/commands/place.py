@@ -182,7 +182,7 @@ def _print_warnings(host: Host, item: rpc.Instance) -> None:
         host.console.info(f"warning: cannot measure the speed of {views.format_cell(names)} (busy, or see its log)")
     for warning in filter(None, (item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning"))):
         host.console.info(f"warning: {views.format_cell(warning)}")
-    for line in views.format_gpu_warnings(item):
+    for line in views.format_hardware_warnings(item):
         host.console.info(line)
     if item.get("warning"):
         host.console.info(views.format_model_warning(item))

@@ -1,5 +1,6 @@
 """`exo status`: summarize the cluster, and with `--check` report its health in the exit code."""
 
+import time
 from collections.abc import Iterator
 from typing import Annotated
 
@@ -15,6 +16,7 @@ from exo_cli.ui.table import Role, Table
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 STATUS = views.RenamedKind("Status", "cluster", "cluster_id", ())
+POLL_SECONDS = 1.0
 
 
 @app.command()
@@ -23,12 +25,16 @@ def status(
     check: Annotated[
         bool, typer.Option("--check", help="Exit with 8 if anything is pending or unresponsive, 7 if failed.")
     ] = False,
+    wait: Annotated[
+        float | None,
+        typer.Option(metavar="TIME", help="Like --check, but wait up to TIME (e.g. 2m) for a healthy cluster."),
+    ] = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
     """Show a summary of the cluster: nodes, master, instances, requests and downloads."""
     host = Host.of(ctx)
-    reply = host.call(rpc.status())
+    reply = _poll_until_healthy(host, wait or 0.0)
     item = reply["item"]
     if host.allows_summary:
         summary = _label_summary(item) if host.console.on_terminal else item
@@ -36,8 +42,23 @@ def status(
         host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(STATUS, reply)
-    if check and item.get("health") != "ok":
+    if (check or wait is not None) and item.get("health") != "ok":
         _raise_unhealthy(item)
+
+
+def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rpc.Status]:
+    """Return the first healthy status, or the last one before the timeout. Name each problem that is waited for."""
+    deadline, announced = time.monotonic() + timeout_seconds, set[tuple[str, str | None]]()
+    while True:
+        reply = host.call(rpc.status())
+        remaining_seconds = deadline - time.monotonic()
+        if reply["item"].get("health") == "ok" or remaining_seconds <= 0:
+            return reply
+        for fault in reply["item"].get("faults") or ():
+            if (key := (fault["id"], fault.get("kind"))) not in announced:
+                announced.add(key)
+                host.console.info(f"waiting: {views.format_fault(fault)}")
+        time.sleep(min(POLL_SECONDS, remaining_seconds))
 
 
 def _label_summary(item: rpc.Status) -> rpc.Status:
@@ -82,13 +103,15 @@ def _format_state_counts(total: int, states: dict[str, int] | None) -> str:
 
 
 def _format_problems(item: rpc.Status) -> list[str]:
-    problems = item.get("faults") or []
-    return [f"{views.format_cell(problem.get('id'))} {views.format_cell(problem.get('what'))}" for problem in problems]
+    return [views.format_fault(problem) for problem in item.get("faults") or ()]
 
 
 def _raise_unhealthy(item: rpc.Status) -> None:
     """Raise an error that lists the cluster's problems, with the exit code of the most severe."""
-    message = "\n  ".join(["cluster is not healthy:", *_format_problems(item)])
+    faults = item.get("faults") or ()
+    advice = dict.fromkeys(f"to fix: {views.format_cell(fault['advice'])}" for fault in faults if "advice" in fault)
+    message = "\n  ".join(["cluster is not healthy:", *_format_problems(item), *advice])
+    hints = dict.fromkeys(fault["remedy"] for fault in faults if "remedy" in fault) or ["exo runners why"]
     if item.get("health") == "failed":
-        raise BadStateError(message, "exo runners why")
-    raise FailedError(message, "exo runners why", code="pending", exit_code=ExitCode.PENDING)
+        raise BadStateError(message, *hints)
+    raise FailedError(message, *hints, code="pending", exit_code=ExitCode.PENDING)

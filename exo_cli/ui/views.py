@@ -440,11 +440,18 @@ def format_model_warning(item: rpc.Instance | rpc.Model | rpc.GenerationEvent) -
     return f"warning: {item.get('model')} {item.get('warning')}"
 
 
-def format_gpu_warnings(item: rpc.Instance) -> Iterator[str]:
-    """Format the warnings about GPUs that a placement leaves idle, each with its hints."""
+def format_hardware_warnings(item: rpc.Instance) -> Iterator[str]:
+    """Format the warnings about a placement's impaired nodes, and about the GPUs that it leaves idle."""
+    yield from (f"warning: {format_cell(condition)}" for condition in item.get("health_warnings") or ())
     for warning in item.get("gpu_warnings") or ():
         yield f"warning: {warning['message']}"
         yield from (f"hint: {hint}" for hint in warning["hints"])
+
+
+def format_fault(fault: rpc.Fault) -> str:
+    """Format a health problem. The text of a condition already names its host."""
+    what = format_cell(fault.get("what"))
+    return what if "kind" in fault else f"{format_cell(fault.get('id'))} {what}"
 
 
 def format_force_warning(item: rpc.Instance) -> str:

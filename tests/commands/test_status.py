@@ -76,3 +76,35 @@ def test_check_exit_code_reflects_worst_fault(exo, node, health, faults, code, o
 
 def test_status_exits_5_without_a_node(exo):
     assert exo("status", "--check").code == 5
+
+
+FULL_DISK = {
+    "id": "n-b",
+    "what": "lap cannot write its event log",
+    "fatal": True,
+    "kind": "log_unwritable",
+    "remedy": "exo status --wait 2m",
+    "advice": "free the disk of lap",
+}
+
+
+@pytest.mark.parametrize("options", [["--check"], ["--wait", "0"]])
+def test_check_gives_the_remedy_of_a_condition(exo, node, options):
+    node(status=reply_with({"revision": 7, "item": HEALTHY | {"health": "failed", "faults": [FULL_DISK]}}))
+    outcome = exo("status", *options)
+    assert outcome.code == 7
+    assert outcome.err.splitlines() == [
+        "error: cluster is not healthy:",
+        "  lap cannot write its event log",
+        "  to fix: free the disk of lap",
+        "hint: exo status --wait 2m",
+    ]
+
+
+def test_wait_names_each_problem_once_and_returns_when_healthy(exo, node, monkeypatch):
+    monkeypatch.setattr("exo_cli.commands.status.POLL_SECONDS", 0.0)
+    failed = HEALTHY | {"health": "failed", "faults": [FULL_DISK]}
+    items = iter([failed, failed, HEALTHY])
+    node(status=lambda *arguments: reply_with({"revision": 7, "item": next(items)})(*arguments))
+    outcome = exo("status", "--wait", "1m")
+    assert (outcome.code, outcome.err) == (0, "waiting: lap cannot write its event log\n")

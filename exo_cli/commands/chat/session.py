@@ -111,7 +111,7 @@ def _place_and_wait(host: Host, client: Client, conversation: Conversation, mode
     conversation.requested_model, conversation.model = model, str(instance.get("preset") or instance["model"])
     for instance_id in instance.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
-    for line in views.format_gpu_warnings(instance):
+    for line in views.format_hardware_warnings(instance):
         host.console.info(line)
     if instance.get("context_tokens"):
         host.console.info(views.format_placement(host.with_names(instance)))

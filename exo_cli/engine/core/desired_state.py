@@ -3,9 +3,11 @@
 A placement is carried by its instance (by two during a drain), or is in `State.pending_placements`, or has ended.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from exo_cli.engine.core.events import DeleteReason, PendingReason
+from exo_cli.engine.core.health import Impact, describe_condition, impact_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.state import PendingPlacement, State
@@ -67,7 +69,7 @@ def desired_instances(state: State) -> list[Instance]:
 def describe_pending(state: State, pending: PendingPlacement) -> str:
     """Explain in one line why a placement has no instance."""
     nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
-    absent = ", ".join(name for node_id, name in nodes if node_id not in state.nodes)
+    absent = {node_id: name for node_id, name in nodes if node_id not in state.nodes}
     reason = describe_pending_reason(pending.reason, pending.missing_bytes)
     if pending.reason is PendingReason.INSUFFICIENT_MEMORY and (placement := pending.instance.placement):
         if not placement.default_context_tokens:
@@ -77,7 +79,15 @@ def describe_pending(state: State, pending: PendingPlacement) -> str:
     if not absent or pending.reason is PendingReason.REJOINING:
         return reason
     pause = f"; paused for up to {PAUSE_SECONDS:g} s in case it returns" if pending.is_paused else ""
-    return f"lost {absent}; {reason}{pause}"
+    return f"{_describe_absence(state, absent)}; {reason}{pause}"
+
+
+def _describe_absence(state: State, names_by_id: Mapping[str, str]) -> str:
+    """Name the absent nodes, or the logged condition that explains why one is absent."""
+    conditions = (condition for condition in state.conditions if impact_of(condition) is Impact.DISABLE)
+    causes = {each.node_id: describe_condition(each) for each in conditions if each.node_id in names_by_id}
+    lost = ", ".join(name for node_id, name in names_by_id.items() if node_id not in causes)
+    return "; ".join([*([f"lost {lost}"] if lost else []), *causes.values()])
 
 
 def describe_pending_reason(reason: PendingReason, missing_bytes: int) -> str:

@@ -90,7 +90,7 @@ class ConditionType:
     impact: Impact
     summary: str
     advice: str
-    command: tuple[str, ...] = ("status", "--check")
+    command: tuple[str, ...] = ("status", "--wait", "2m")
     needs_action: bool = True
 
 

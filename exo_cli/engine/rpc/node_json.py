@@ -207,8 +207,6 @@ def _condition_item(condition: Condition) -> rpc.Fault:
 
 
 def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]) -> Iterator[rpc.Fault]:
-    if node.log_write_error:
-        yield _problem_item(node.node_id, f"cannot write its log: {node.log_write_error}", fatal=True)
     if (quorum_error := no_quorum_error(node)) is not None:
         yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif link["phase"] not in {"master", "following"}:

@@ -34,6 +34,7 @@ from exo_cli.engine.core.placement.feasibility import (
     sort_by_capacity,
     split_layers,
 )
+from exo_cli.engine.core.placement.impairments import avoid_impairments
 from exo_cli.engine.core.placement.offload import count_offloadable_bytes
 from exo_cli.engine.core.placement.plan import Plan, build_plan
 from exo_cli.engine.core.placement.tensor_shares import split_shares
@@ -49,6 +50,10 @@ _MIN_GPU_FRACTION = 0.9
 
 def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help."""
+    return avoid_impairments(state, command, _choose_among_nodes)
+
+
+def _choose_among_nodes(state: State, command: PlaceInstance) -> Plan | Rejection:
     plan = _choose_for_text(state, command)
     if isinstance(plan, Plan) and not plan.missing_bytes and plan.shards_without_disk:
         other = _choose_for_text(state, command, counts_disk=True)

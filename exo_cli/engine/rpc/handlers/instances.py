@@ -24,6 +24,7 @@ from exo_cli.engine.core.errors import (
     rejection_to_error,
 )
 from exo_cli.engine.core.events import By, DeleteReason
+from exo_cli.engine.core.health import describe_condition
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance, split_counts
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -37,6 +38,7 @@ from exo_cli.engine.core.placement.explain import (
     explain_speed,
     place_params,
 )
+from exo_cli.engine.core.placement.impairments import list_impairments
 from exo_cli.engine.core.placement_options import (
     DRAFT_KEYWORDS,
     InstanceOptions,
@@ -165,6 +167,8 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
         item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
     if warnings := list(list_gpu_warnings(state, instance)):
         item["gpu_warnings"] = warnings
+    if impairments := list_impairments(state, instance.node_ids):
+        item["health_warnings"] = [describe_condition(condition) for condition in impairments]
     if mapped_bytes := sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload):
         size = format_bytes(mapped_bytes)
         item["mmap_warning"] = f"{size} of experts do not fit in memory; reading them from disk is much slower"

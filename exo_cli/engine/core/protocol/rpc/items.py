@@ -404,6 +404,7 @@ class Instance(Outcome, Warned, total=False):
     prefix_warning: str
     conversion_warning: str
     gpu_warnings: list[GpuWarning]
+    health_warnings: list[str]
     reservations: list[Reservation]
     format_note: str
     mmap_warning: str
