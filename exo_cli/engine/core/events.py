@@ -12,7 +12,7 @@ from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
-from exo_cli.engine.core.tasks import Task, TaskStatus
+from exo_cli.engine.core.tasks import RequestTiming, Task, TaskStatus
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
 
@@ -131,6 +131,7 @@ class TaskStatusUpdated(FrozenModel):
     seconds: float | None = None
     finish_reason: str | None = None
     error_message: str | None = None
+    timing: RequestTiming | None = omitted_if_unset(None)
 
 
 class TaskDeleted(FrozenModel):

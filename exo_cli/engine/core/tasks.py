@@ -13,7 +13,7 @@ from pydantic import Field
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.sampling import Sampling
@@ -54,6 +54,25 @@ class Migration(FrozenModel):
     attempt: int = Field(ge=1)
 
 
+class RequestTiming(FrozenModel):
+    """Where a finished task's time went, in order, and the size of its prompt. Zeros are not stored.
+
+    Attributes:
+        load_seconds: The wait for a ready instance, which had to be placed, loaded or resumed.
+        queue_seconds: From admission until the engine began the prompt.
+        prefill_seconds: Until the first token, or the end of a task that generates none.
+        decode_seconds: From the first token to the last.
+        cached_tokens: The part of `prompt_tokens` that came from the prefix cache.
+    """
+
+    load_seconds: float = omitted_if_unset(0.0)
+    queue_seconds: float = omitted_if_unset(0.0)
+    prefill_seconds: float = omitted_if_unset(0.0)
+    decode_seconds: float = omitted_if_unset(0.0)
+    prompt_tokens: int = omitted_if_unset(0)
+    cached_tokens: int = omitted_if_unset(0)
+
+
 def _is_none(value: object) -> bool:
     return value is None
 
@@ -71,6 +90,7 @@ class _GenerationBase(FrozenModel):
     sampling: Sampling | None = None
     error_message: str | None = None
     migration: Migration | None = Field(default=None, exclude_if=_is_none)
+    timing: RequestTiming | None = omitted_if_unset(None)
 
 
 class TextGeneration(_GenerationBase):

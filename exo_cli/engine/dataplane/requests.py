@@ -30,6 +30,7 @@ from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, Migration, TaskStatus
 from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests
 from exo_cli.engine.dataplane.streams import Stream, StreamRegistry, coalesce_frames, collect_frames
+from exo_cli.engine.dataplane.timing import measure_request
 from exo_cli.engine.runner.protocol import Done, Step, StepImage, StepText
 
 _STATUS_BY_FINISH_REASON: dict[FinishReason, TaskStatus] = {
@@ -64,6 +65,7 @@ class RequestManager:
         self.streams = StreamRegistry()
         self.params: dict[str, GenerationParams] = {}
         self._tasks: dict[str, GenerationTask] = {}
+        self._admitted_streams: dict[str, Stream] = {}  # The registry drops a stream when its client leaves.
         self._abandoned: set[str] = set()
         self._admitted_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
         self.on_abort: Callable[[GenerationTask], None] = lambda _task: None
@@ -80,8 +82,9 @@ class RequestManager:
         params: GenerationParams,
         client: str | None,
         migration: Migration | None = None,
+        load_seconds: float = 0.0,
     ) -> Stream:
-        """Admit a request as rank 0 and return its output stream.
+        """Admit a request as rank 0 and return its output stream. It has waited `load_seconds` for the instance.
 
         Raises:
             BadStateError: The instance is not ready, or its rank 0 is not on this node.
@@ -94,17 +97,17 @@ class RequestManager:
             )
         self._admitted_ids.append(task_id)
         stream = self.streams.open(task_id, instance_id)
-        stream.started_at = trio.current_time()
+        stream.started_at, stream.load_seconds = trio.current_time(), load_seconds
         kind = GENERATION_TYPES_BY_KIND[params.kind]
         task = kind(
             task_id=task_id, instance_id=instance_id, client=client, sampling=params.sampling, migration=migration
         )
-        self.params[task_id], self._tasks[task_id] = params, task
+        self.params[task_id], self._tasks[task_id], self._admitted_streams[task_id] = params, task, stream
         try:
             await self._submit_input(TaskAdmitted(task, is_owner=True))
         except trio.Cancelled:
             # The replica never received the task, so roll back the admission.
-            del self.params[task_id], self._tasks[task_id]
+            del self.params[task_id], self._tasks[task_id], self._admitted_streams[task_id]
             self.streams.close(task_id)
             raise
         return stream
@@ -211,17 +214,19 @@ class RequestManager:
             )
         if task is None:
             return
+        stream = self._admitted_streams.pop(done.task_id, None)
         is_deleted = done.code == "instance_deleted" and not self._state().was_deleted_automatically(task.instance_id)
         status = TaskStatus.CANCELLED if is_deleted else _STATUS_BY_FINISH_REASON[done.reason]
         finished_task = task.model_copy(
             update={
                 "task_status": status,
-                "tokens": usage.tokens,
+                "tokens": usage.tokens or (stream.tokens if stream else 0),
                 "prompt_tokens": usage.prompt_tokens or None,
                 "seconds": round(usage.seconds, 3),
                 "finish_reason": done.reason,
                 "error_message": (logged_error or "")[:500] or None,
                 "digest": done.digest,
+                "timing": measure_request(stream, done, trio.current_time()) if stream else None,
             }
         )
         await self._submit_input(TaskEnded(finished_task))
@@ -270,7 +275,9 @@ class RequestManager:
                 pass
             case StartGeneration():
                 try:
-                    stream = await self.admit(body.task_id, body.instance_id, body.params, body.client, body.migration)
+                    stream = await self.admit(
+                        body.task_id, body.instance_id, body.params, body.client, body.migration, body.load_seconds
+                    )
                     stream.polled_at = trio.current_time()
                 except BadStateError as error:
                     return ErrorResponse(code=error.code, reason=error.message, exit_code=int(error.exit_code))

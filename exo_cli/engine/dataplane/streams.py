@@ -115,6 +115,7 @@ class Stream:
     finished_at: float | None = None
     polled_at: float | None = None
     started_at: float = 0.0
+    load_seconds: float = 0.0
     first_token_at: float | None = None
     canceled_at: float | None = None
     tokens: int = 0

@@ -159,7 +159,7 @@ class GenerationResult:
     """The final output of a task.
 
     `error` and `code` are set when `reason` is "error". `stopped_by` is the stop string that matched. `embeddings`
-    answers an embedding request.
+    answers an embedding request. `queue_seconds` is the part of `usage.seconds` before the engine began the prefill.
     """
 
     reason: FinishReason
@@ -169,6 +169,7 @@ class GenerationResult:
     code: str | None = None
     stopped_by: str | None = None
     embeddings: Embeddings | None = None
+    queue_seconds: float = 0.0
 
 
 EngineOutput = TextDelta | ToolCall | Image | ImageProgress | GenerationResult | Exception

@@ -165,6 +165,7 @@ class Done(FrozenModel):
     seed: int | None = None
     digest: str | None = None
     stopped_by: str | None = None
+    queue_seconds: float = Field(default=0.0, exclude_if=lambda value: not value)
     embeddings: Embeddings | None = Field(default=None, exclude_if=lambda value: value is None)
 
 

@@ -384,6 +384,7 @@ class Worker:
                 seed=result.seed,
                 digest=digest or None,
                 stopped_by=result.stopped_by,
+                queue_seconds=result.queue_seconds,
                 embeddings=result.embeddings,
             )
         )

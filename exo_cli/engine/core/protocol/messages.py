@@ -262,6 +262,7 @@ class StartGeneration(FrozenModel):
     params: GenerationParams
     client: str | None = Field(default=None, max_length=64)
     migration: Migration | None = Field(default=None, exclude_if=lambda value: value is None)
+    load_seconds: float = Field(default=0.0, ge=0, allow_inf_nan=False, exclude_if=lambda value: not value)
 
 
 class AdmitTask(FrozenModel):

@@ -249,13 +249,14 @@ def _decide_task_report(state: State, report: ReportTask) -> Decision:
                     seconds=task.seconds,
                     finish_reason=task.finish_reason,
                     error_message=task.error_message,
+                    timing=task.timing,
                 )
             )
         events.append(TaskDeleted(task_id=task_id))
     return tuple(events)
 
 
-_EMPTY_RESULT_FIELDS = {"tokens": None, "seconds": None, "finish_reason": None, "error_message": None}
+_EMPTY_RESULT_FIELDS = dict.fromkeys(("tokens", "seconds", "finish_reason", "error_message", "timing"))
 
 
 def orphan_cleanup_commands(state: State) -> Iterator[tuple[str, Command]]:

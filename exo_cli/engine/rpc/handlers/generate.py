@@ -134,12 +134,15 @@ class _Generation:
         if self._min_context is not None and not isinstance(cast("object", self._min_context), int):
             raise UsageError("placement.context_tokens must be an integer")
         self._migration: Migration | None = None
+        self._load_seconds = 0.0
         self._interruption: ExoError | None = None
         self._sequence = itertools.count()
 
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
         """Stream the response and return its result."""
+        started_at = trio.current_time()
         route, request = await self._route(), self._request
+        self._load_seconds = trio.current_time() - started_at
         if not (self._truncates and isinstance(request, ChatParams)):
             return await self._run_attempts(route)
         while True:
@@ -249,7 +252,9 @@ class _Generation:
         request, is_finished = self._omit_unreadable_images(response.start_attempt(instance.engine), instance), False
         try:
             if route.address is None:
-                await requests.admit(task_id, instance.instance_id, request, self._client, self._migration)
+                await requests.admit(
+                    task_id, instance.instance_id, request, self._client, self._migration, self._load_seconds
+                )
             else:
                 open_message = StartGeneration(
                     task_id=task_id,
@@ -257,8 +262,10 @@ class _Generation:
                     params=request,
                     client=self._client,
                     migration=self._migration,
+                    load_seconds=self._load_seconds,
                 )
                 await requests.remote.open(route.address, open_message)
+            self._load_seconds = 0.0  # A later attempt's wait is its migration's pause.
             started: rpc.GenerationEvent = {
                 "type": "started",
                 "task_id": task_id,

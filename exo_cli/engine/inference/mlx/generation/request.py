@@ -35,7 +35,7 @@ class Request:
     """A generation request.
 
     `cache_id` identifies its detached KV cache, and is 0 while it waits or decodes. `num_computed_tokens` counts the
-    positions in its KV cache.
+    positions in its KV cache. `scheduled_at` is when its prefill first began.
     """
 
     def __init__(
@@ -95,6 +95,8 @@ class Request:
         self.finish_reason: FinishReason | None = None
         self._reports_tokens = params.checkpoint is not None
         self._replayed = self._replay(params.checkpoint.tokens, tokenizer, context_tokens) if params.checkpoint else []
+        self._queued_at = time.perf_counter()
+        self.scheduled_at: float | None = None
 
     @property
     def tokens(self) -> list[int]:
@@ -193,7 +195,10 @@ class Request:
             seconds=time.perf_counter() - self._start_time,
         )
         reason = "stop" if self._parser.is_finished else reason
-        yield GenerationResult(reason, usage, self._seed, stopped_by=self._parser.stopped_by)
+        queue_seconds = (self.scheduled_at or self._start_time + usage.seconds) - self._queued_at
+        yield GenerationResult(
+            reason, usage, self._seed, stopped_by=self._parser.stopped_by, queue_seconds=queue_seconds
+        )
 
     def _update_grammar(self) -> None:
         if (constraint := self._parser.constraint) is not self._constraint:

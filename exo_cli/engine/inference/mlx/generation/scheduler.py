@@ -258,7 +258,7 @@ class Scheduler:
 
     def _schedule_prefill(self) -> list[Request]:
         """Select the next prefill batch, or none if decode has already waited for a chunk's worth of tokens."""
-        decoding, chunk_tokens = self._decoding, self._chunk_tokens
+        decoding, chunk_tokens, now = self._decoding, self._chunk_tokens, time.perf_counter()
         has_budget = not decoding or self._prefill_tokens_since_decode < chunk_tokens
         # A batch is a single pass, during which the stages of a pipeline take turns.
         batch_tokens = min(chunk_tokens, self._config.chunk_tokens // self._model_runner.num_microbatches)
@@ -266,6 +266,8 @@ class Scheduler:
             select_prefill_batch(self._prefill_queue, decoding, self._cache_manager, batch_tokens) if has_budget else []
         )
         self._prefill_tokens_since_decode = self._prefill_tokens_since_decode if prefill_batch else 0
+        for request in prefill_batch:
+            request.scheduled_at = request.scheduled_at or now
         return prefill_batch
 
     def _prefill(self, prefill_batch: list[Request]) -> SampledTokens | None:

@@ -1,0 +1,34 @@
+"""The division of a request's time into phases, on the node that admitted it."""
+
+from exo_cli.engine.core.tasks import RequestTiming
+from exo_cli.engine.dataplane.streams import Stream
+from exo_cli.engine.runner.protocol import Done
+
+
+def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
+    """Divide the time since admission among queue, prefill and decode.
+
+    The engine times its own part, and the rest was spent waiting for it. If the engine reported nothing, as after a
+    crash, the stream's first token is the only boundary, and any wait before it counts as prefill.
+    """
+    usage, elapsed = done.usage, now - stream.started_at
+    prompt = usage if usage.prompt_tokens else stream.prefill or usage
+    if usage.seconds:
+        decode = 0.0 if usage.first_token_seconds is None else usage.seconds - usage.first_token_seconds
+        prefill = usage.seconds - decode - done.queue_seconds
+    else:
+        decode = 0.0 if stream.first_token_at is None else now - stream.first_token_at
+        was_queued = done.reason == "cancelled" and stream.first_token_at is None and stream.prefill is None
+        prefill = 0.0 if was_queued else elapsed - decode
+    return RequestTiming(
+        load_seconds=_round(stream.load_seconds),
+        queue_seconds=_round(elapsed - prefill - decode),
+        prefill_seconds=_round(prefill),
+        decode_seconds=_round(decode),
+        prompt_tokens=prompt.prompt_tokens,
+        cached_tokens=prompt.cached_tokens,
+    )
+
+
+def _round(seconds: float) -> float:
+    return max(0.0, round(seconds, 3))
