@@ -1,8 +1,8 @@
 """Placement: choose a model's nodes and layer split, deterministically and in polynomial time.
 
 Reading order: `memory` (costs), `pools` (budgets and reservations), `feasibility` (candidate nodes), `plan`,
-`selection` (the best plan and evictions), `offload` (llama.cpp on one machine's GPUs and RAM), `throughput` and
-`fastest` (`--strategy auto`), `explain` (reports and suggestions).
+`selection` (the best plan and evictions), `replicas` (anti-affinity), `offload` (llama.cpp on one machine's GPUs and
+RAM), `throughput` and `fastest` (`--strategy auto`), `explain` (reports and suggestions).
 """
 
 from dataclasses import replace

@@ -1,13 +1,14 @@
 """Selection of the best placement plan and of the instances to evict for it.
 
 The context is the longest that fits, up to a default. Plans are then ranked by fewest nodes, most files downloaded,
-much faster links, fewest stranded nodes and most free memory. The search is polynomial in nodes and layers.
+much faster links, fewest stranded nodes and most free memory. Before all that, an additional replica avoids the
+hosts of the others. The search is polynomial in nodes and layers.
 """
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from itertools import accumulate, pairwise
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
@@ -37,6 +38,7 @@ from exo_cli.engine.core.placement.feasibility import (
 from exo_cli.engine.core.placement.impairments import avoid_impairments
 from exo_cli.engine.core.placement.offload import count_offloadable_bytes
 from exo_cli.engine.core.placement.plan import Plan, build_plan
+from exo_cli.engine.core.placement.replicas import spread_replicas
 from exo_cli.engine.core.placement.tensor_shares import split_shares
 from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -45,12 +47,12 @@ from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 _FASTER_LINK_RATIO = 4
 """Separates a cable from Wi-Fi, and is well above the measurement error."""
-_MIN_GPU_FRACTION = 0.9
+MIN_GPU_FRACTION = 0.9
 
 
 def choose_plan(state: State, command: PlaceInstance) -> Plan | Rejection:
     """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help."""
-    return avoid_impairments(state, command, _choose_among_nodes)
+    return avoid_impairments(state, command, partial(spread_replicas, choose=_choose_among_nodes))
 
 
 def _choose_among_nodes(state: State, command: PlaceInstance) -> Plan | Rejection:
@@ -303,7 +305,7 @@ def select_evictions(
     min_gpu_bytes = 0.0
     if is_offloaded(command.engine, command.model_card):
         best = choose_plan(without_instances(state, candidates), command)
-        min_gpu_bytes = _MIN_GPU_FRACTION * sum(best.shards[0].gpu_weight_bytes) if isinstance(best, Plan) else 0
+        min_gpu_bytes = MIN_GPU_FRACTION * sum(best.shards[0].gpu_weight_bytes) if isinstance(best, Plan) else 0
 
     def fits(evicted: Sequence[Instance]) -> bool:
         plan = choose_plan(without_instances(state, evicted), command)
@@ -311,6 +313,13 @@ def select_evictions(
             isinstance(plan, Plan) and not plan.missing_bytes and sum(plan.shards[0].gpu_weight_bytes) >= min_gpu_bytes
         )
 
+    return find_minimal_evictions(candidates, fits)
+
+
+def find_minimal_evictions(
+    candidates: Sequence[Instance], fits: Callable[[Sequence[Instance]], bool]
+) -> tuple[Instance, ...] | None:
+    """Return a minimal set of candidates for which `fits` holds, preferring earlier ones, or None if there is none."""
     # Evicting more never hurts, so bisect for the shortest sufficient prefix.
     count = bisect_left(range(len(candidates) + 1), True, key=lambda count: fits(candidates[:count]))
     if count > len(candidates):

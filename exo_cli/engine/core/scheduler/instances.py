@@ -18,7 +18,7 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
 )
 from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
-from exo_cli.engine.core.instance import Instance, Placement, display_value, split_counts
+from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import (
     Plan,
@@ -30,6 +30,7 @@ from exo_cli.engine.core.placement import (
 )
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import is_expired, least_recently_used, prefer_not_draining
+from exo_cli.engine.core.placement.replicas import satisfies_command
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
@@ -58,33 +59,12 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
 
     The lost instances of matching pending placements come last.
     """
-    placed = [instance for instance in state.instances.values() if _satisfies_command(instance, command)]
+    placed = [instance for instance in state.instances.values() if satisfies_command(instance, command)]
     lost = (follow_hosts(state, pending) for pending in state.pending_placements.values())
     return [
         *prefer_not_draining(state, placed),
-        *(instance for instance in lost if _satisfies_command(instance, command)),
+        *(instance for instance in lost if satisfies_command(instance, command)),
     ]
-
-
-def _satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
-    return (
-        instance.model_card.model_id == command.model_card.model_id
-        and instance.engine == command.engine
-        and (command.adapter is not None or instance.adapter is None)
-        and all(
-            display_value(value) == display_value(instance.effective_options.get(key))
-            for key, value in option_values(command, InstanceOptions).items()
-        )
-        and len(instance.shards) >= command.min_nodes
-        and command.strategy in (None, AUTO_STRATEGY, instance.strategy)
-        and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
-        and (command.layers is None or _has_split(instance, dict(zip(command.nodes, command.layers, strict=False))))
-        and (command.is_default_context or (command.context_tokens or 0) <= instance.context_tokens)
-    )
-
-
-def _has_split(instance: Instance, counts: dict[str, int]) -> bool:
-    return counts == dict(zip(instance.node_ids, split_counts(instance.strategy, instance.shards), strict=True))
 
 
 def select_context(state: State, command: PlaceInstance) -> PlaceInstance:

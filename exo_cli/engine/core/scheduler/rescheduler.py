@@ -32,6 +32,7 @@ from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.disk import downloaded_fraction, has_full_disk
 from exo_cli.engine.core.placement.feasibility import CONTEXT_STEP, find_broken_links
 from exo_cli.engine.core.placement.impairments import list_impairments
+from exo_cli.engine.core.placement.replicas import Sharing, measure_sharing
 from exo_cli.engine.core.placement.throughput import ring_hops
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
@@ -220,7 +221,7 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
         feasible = [plan for plan in feasible if has_multimodal(state.nodes[plan.node_ids[0]].facts)] or feasible
     if feasible:
         former_shards = [shard for shards in layouts for shard in shards]
-        best = min(feasible, key=lambda plan: _rank_replacement(state, plan, former_shards))
+        best = min(feasible, key=lambda plan: _rank_replacement(state, lost, plan, former_shards))
         reason, missing_bytes = PendingReason.DOWNLOAD_DEFERRED, _estimate_download_bytes(state, best, former_shards)
         if allow_download or missing_bytes <= LARGE_DOWNLOAD_BYTES:
             return best
@@ -231,11 +232,14 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
     return PlacementBlocked(placement_id=placement.placement_id, reason=reason, missing_bytes=missing_bytes)
 
 
-def _rank_replacement(state: State, plan: Plan, former_shards: Sequence[Shard]) -> tuple[bool, bool, bool, int]:
-    """Order plans from best to worst. Avoiding an impaired node is worth a small download, but not a large one."""
+def _rank_replacement(
+    state: State, lost: Instance, plan: Plan, former_shards: Sequence[Shard]
+) -> tuple[bool, bool, bool, Sharing, int]:
+    """Order plans from best to worst. Avoiding an impaired node or a replica's host is worth only a small download."""
     download_bytes = _estimate_download_bytes(state, plan, former_shards)
     is_impaired = bool(list_impairments(state, plan.node_ids))
-    return _lacks_disk(plan, former_shards), download_bytes > LARGE_DOWNLOAD_BYTES, is_impaired, download_bytes
+    sharing = measure_sharing(state, replacement_command(lost), plan.node_ids)
+    return _lacks_disk(plan, former_shards), download_bytes > LARGE_DOWNLOAD_BYTES, is_impaired, sharing, download_bytes
 
 
 def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard], node_ids: Sequence[str]) -> Plan | Rejection:
