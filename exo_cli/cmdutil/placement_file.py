@@ -4,16 +4,16 @@ Each listed model gets exactly the specified replicas; its other instances are d
 unless pruning is enabled.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, cast
 
 import typer
 
-from exo_cli.api import BadDataError, Client, UsageError, normalize_model_name
+from exo_cli.api import BadDataError, Client, InfeasibleError, UsageError, normalize_model_name
 from exo_cli.cmdutil.option_flags import parse_option_text
 from exo_cli.config.input_files import load_toml
-from exo_cli.engine.client.placement import call_place, require_option_support
+from exo_cli.engine.client.placement import call_place, get_node_protocol, require_option_support
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
@@ -22,6 +22,7 @@ from exo_cli.schemas import documents
 from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
+_ROLLOUT_PROTOCOL, _ROLLOUT_TIMEOUT_SECONDS = 5, 300
 FILE_OPTIONS = {
     option.flag.removeprefix("--"): (param, option)
     for param, option in options_of(PlacementOptions).items()
@@ -51,7 +52,8 @@ class ModelSpec:
 class InstanceChange:
     """Planned action on an instance: `created`, `changed`, `deleted` or `unchanged`.
 
-    `params` are the action's RPC parameters. An instance to be created has no ID yet.
+    `to_node_request` has the action's RPC parameters. An instance to be created has no ID yet, and `delete_first` lists
+    the deletions that must precede it.
     """
 
     action: str
@@ -59,6 +61,7 @@ class InstanceChange:
     instance_id: str | None = None
     reason: str | None = None
     to_node_request: JsonObject = field(default_factory=dict[str, Any])
+    delete_first: list["InstanceChange"] = field(default_factory=list["InstanceChange"])
 
     @property
     def item(self) -> documents.Change:
@@ -129,13 +132,67 @@ def _file_error(message: str) -> BadDataError:
     return BadDataError(f"--file: {message}", _HELP_HINT)
 
 
-def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> list[InstanceChange]:
+def plan_changes(
+    client: Client, specs: Sequence[ModelSpec], *, prune: bool, warn: Callable[[str], None] = lambda _: None
+) -> list[InstanceChange]:
     """Compare the specs with the cluster and return the action for each instance, including unchanged ones.
 
     Raises:
         BadDataError: a spec is invalid or a model is listed twice.
-        ExoError: a model is unknown, or cannot be placed even after deletions.
+        InfeasibleError: the models do not fit together, even after all deletions.
+        ExoError: a model is unknown or cannot be loaded.
     """
+    changes = _diff_instances(client, specs, prune=prune)
+    if not schedule_deletions(client, changes):
+        warn("warning: the running node is too old to check that the models fit; nothing is deleted to make room")
+    for creation in changes:
+        for deletion in creation.delete_first:
+            deletion.reason = f"{deletion.reason}; deleted first to make room for {creation.model}"
+    return changes
+
+
+def schedule_deletions(client: Client, changes: Sequence[InstanceChange]) -> bool:
+    """Have the node simulate the outstanding creations, and set their `delete_first`. Return False if it cannot.
+
+    Raises:
+        InfeasibleError: they do not fit even after all deletions.
+    """
+    creations = [change for change in changes if change.instance_id is None]
+    deletions = {str(change.instance_id): change for change in changes if change.action == "deleted"}
+    if not creations:
+        return True
+    if get_node_protocol(client) < _ROLLOUT_PROTOCOL:
+        return False
+    request = rpc.plan_rollout(create=[change.to_node_request for change in creations], delete=list(deletions))
+    try:
+        steps = client.call(request, deadline_seconds=_ROLLOUT_TIMEOUT_SECONDS)["items"]
+    except InfeasibleError as error:
+        if not isinstance(position := error.details.get("position"), int):
+            raise
+        raise _explain_infeasible(error, creations[position], changes) from None
+    for creation, step in zip(creations, steps, strict=True):
+        creation.delete_first = [deletions[instance_id] for instance_id in step["delete_first"]]
+    return True
+
+
+def _explain_infeasible(
+    error: InfeasibleError, failed: InstanceChange, changes: Sequence[InstanceChange]
+) -> InfeasibleError:
+    """Name the replica that does not fit. A suggested `exo place` command would not apply the file."""
+    replicas = [change for change in changes if change.model == failed.model and change.action != "deleted"]
+    number = 1 + next(index for index, change in enumerate(replicas) if change is failed)
+    subject = f"replica {number} of {len(replicas)}" if len(replicas) > 1 else "a model"
+    scope = ", even after its deletions" if any(change.action == "deleted" for change in changes) else ""
+    hints = [hint for hint in error.hints if not hint.startswith("exo place")]
+    return InfeasibleError(
+        f"cannot apply the file{scope}: no room for {subject}: {error.message}",
+        *(hints or ["exo node list  # then lower replicas or context in the file"]),
+        code=error.code,
+        details=error.details,
+    )
+
+
+def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> list[InstanceChange]:
     # A draining instance and its replacement are one placement, represented by the later one.
     placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
     all_instances = {item["instance_id"]: item for item in placements.values()}
@@ -157,7 +214,9 @@ def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> 
         model_ids = list_model_ids(spec.params["model"])
         names |= {other: spec.name for other in model_ids if model in model_ids and other not in names}
         instances = {key: item for key, item in all_instances.items() if names.get(item["model"]) == spec.name}
-        changes += _plan_model_changes(spec, model, instances, [key for key in matching_ids if key in instances])
+        # Its format depends on what is placed, so it must not change when that is deleted.
+        pinned = replace(spec, params={**spec.params, "model": model}) if instances and model in model_ids else spec
+        changes += _plan_model_changes(pinned, model, instances, [key for key in matching_ids if key in instances])
     if prune:
         unlisted = {key: item for key, item in all_instances.items() if item["model"] not in names}
         changes += [InstanceChange("deleted", item["model"], key, "not in the file") for key, item in unlisted.items()]
@@ -169,7 +228,8 @@ def _plan_model_changes(
 ) -> Iterator[InstanceChange]:
     reschedule = spec.params.get("reschedule")
     matching_ids = [key for key in fitting_ids if reschedule in (None, instances[key].get("reschedule", reschedule))]
-    retained_ids = sorted(matching_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")[
+    working_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
+    retained_ids = sorted(working_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")[
         : spec.replicas
     ]
     seconds = spec.params.get("keep_alive_seconds")
@@ -186,5 +246,6 @@ def _plan_model_changes(
         yield InstanceChange("created", model, None, f"{index} of {spec.replicas} replicas exist", params)
     for instance_id in instances:
         if instance_id not in retained_ids:
-            reason = f"exceeds replicas = {spec.replicas}" if instance_id in matching_ids else "does not match the file"
+            reason = "has failed" if instance_id in matching_ids else "does not match the file"
+            reason = f"exceeds replicas = {spec.replicas}" if instance_id in working_ids else reason
             yield InstanceChange("deleted", instances[instance_id]["model"], instance_id, reason)

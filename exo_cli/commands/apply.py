@@ -15,6 +15,7 @@ from exo_cli.cmdutil.placement_file import (
     PruneOption,
     load_model_specs,
     plan_changes,
+    schedule_deletions,
 )
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -30,7 +31,8 @@ Reports each instance as created, changed, unchanged or deleted. Applying the sa
 The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1) and these exo
 place options: {", ".join(FILE_OPTIONS)}.
 
-Old instances are deleted once the new ones are ready, or first if there is not enough memory for both.
+The whole file is planned first. If it does not fit, nothing changes and the exit code is 9, also with --dry-run. An old
+instance is deleted once the new ones are ready, or earlier if one of them needs its memory.
 """
 
 
@@ -53,7 +55,7 @@ def apply(
     """Apply a placement file to the cluster."""
     host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
-        changes = plan_changes(client, specs, prune=prune)
+        changes = plan_changes(client, specs, prune=prune, warn=host.console.info)
         if not dry_run:
             ChangeApplier(host, client, changes, timeout, wait=wait).run()
     if dry_run or host.format in MACHINE_FORMATS:
@@ -61,41 +63,52 @@ def apply(
 
 
 class ChangeApplier:
-    """Executes planned changes: creations and updates first, then deletions."""
+    """Executes planned changes: creations and updates, then the deletions that no creation had to wait for."""
 
     def __init__(
         self, host: Host, client: Client, changes: list[InstanceChange], timeout: float | None, *, wait: bool
     ) -> None:
         """Prepare the changes. `timeout` limits all waits together; without it, each ends when progress stops."""
-        self._host, self._client, self._changes, self._wait = host, client, changes, wait
+        self._host, self._client, self._wait = host, client, wait
+        self._desired = [change for change in changes if change.action != "deleted"]
         self._deadline = None if timeout is None else time.monotonic() + timeout
         self._pending_deletes = [change for change in changes if change.action == "deleted"]
+        self._starting_ids: list[str] = []
 
     def run(self) -> None:
         """Apply all changes. Stop at the first failure, skipping the remaining deletions."""
-        desired = [change for change in self._changes if change.action != "deleted"]
-        for change in desired:
+        for change in self._desired:
             if change.instance_id is None:
                 change.instance_id = self._place_or_free_memory(change)["instance_id"]
+                self._starting_ids.append(change.instance_id)
             elif change.to_node_request:
                 params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
                 self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
             self._print_change(change)
-        for change in desired:
-            if self._wait:
-                self._host.wait_until_ready(
-                    self._client, {"instance_id": str(change.instance_id)}, self._remaining_seconds()
-                )
-        self._delete_pending()
+        self._wait_until_ready([str(change.instance_id) for change in self._desired])
+        self._delete(self._pending_deletes)
 
     def _place_or_free_memory(self, change: InstanceChange) -> rpc.Instance:
+        if change.delete_first:
+            self._free_memory(change)
         try:
             return self._place(change)
-        except InfeasibleError:
-            if not self._pending_deletes:
+        except InfeasibleError:  # The cluster has changed since the plan.
+            if not self._pending_deletes or not self._free_memory(change):
                 raise
-        self._delete_pending()
         return self._place(change)
+
+    def _free_memory(self, change: InstanceChange) -> bool:
+        """Delete what a creation needs, once the earlier ones work and the rest still fit. Return whether it did."""
+        self._wait_until_ready(self._starting_ids)
+        self._starting_ids = []
+        schedule_deletions(self._client, [*self._desired, *self._pending_deletes])
+        self._delete(change.delete_first)
+        return bool(change.delete_first)
+
+    def _wait_until_ready(self, instance_ids: list[str]) -> None:
+        for instance_id in instance_ids if self._wait else ():
+            self._host.wait_until_ready(self._client, {"instance_id": instance_id}, self._remaining_seconds())
 
     def _place(self, change: InstanceChange) -> rpc.Instance:
         request = rpc.place(**change.to_node_request, **self._host.command_metadata())
@@ -104,8 +117,8 @@ class ChangeApplier:
             self._host.console.info(line)
         return item
 
-    def _delete_pending(self) -> None:
-        deletes, self._pending_deletes = self._pending_deletes, []
+    def _delete(self, deletes: list[InstanceChange]) -> None:
+        self._pending_deletes = [change for change in self._pending_deletes if change not in deletes]
         for change in deletes:
             with suppress(NotFoundError):  # already deleted
                 self._client.call(rpc.delete(instance_id=change.instance_id, **self._host.command_metadata()))

@@ -17,10 +17,11 @@ def diff(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Show what exo apply would change. Exits with 10 if there are differences."""
+    """Show what exo apply would change. Exits with 10 if there are differences, or 9 if they do not fit."""
     host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
-        changes = [change for change in plan_changes(client, specs, prune=prune) if change.action != "unchanged"]
+        planned = plan_changes(client, specs, prune=prune, warn=host.console.info)
+    changes = [change for change in planned if change.action != "unchanged"]
     host.show_list(CHANGE, {"items": [change.item for change in changes]}, "no changes")
     if changes:
         raise typer.Exit(ExitCode.DIFFERS)

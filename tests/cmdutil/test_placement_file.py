@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.store.catalogue import load_catalog
-from tests.support.fake_rpc_server import reply_with
+from tests.support.fake_rpc_server import HELLO, reply_with
 
 
 @pytest.mark.parametrize(
@@ -46,31 +46,80 @@ def test_duplicate_model_under_alias_is_rejected(exo, node):
     assert "a and org/a are the same model" in outcome.err
 
 
-def test_prune_deletes_first_when_capacity_is_insufficient(exo, node):
-    deleted_ids = []
+@pytest.fixture
+def full_node(node):
+    """Start a node with `old` and `other`, where `big` fits only after a deletion. Return the deleted IDs."""
 
-    def place(params):
-        if params.get("dry_run"):
-            return {"item": {"model": "big", "fitting": []}}
-        if not deleted_ids:
-            raise InfeasibleError("not enough memory", "exo models fit")
-        return {"item": make_instance_item("i-2", "big")}
-        yield {}
+    def start(*plans, protocol=5):
+        deleted_ids, remaining = [], list(plans)
 
-    def delete(params):
-        deleted_ids.append(params["instance_id"])
-        return {"item": {}}
-        yield {}
+        def place(params):
+            if params.get("dry_run"):
+                return {"item": {"model": "big", "fitting": []}}
+            if not deleted_ids:
+                raise InfeasibleError("not enough memory", "exo models fit")
+            return {"item": make_instance_item("i-3", "big")}
+            yield {}
 
+        def plan_rollout(_params):
+            if (plan := remaining.pop(0)) is None:
+                raise InfeasibleError("big needs 1 GiB", "exo place big --force", details={"position": 0})
+            return {"items": [{"delete_first": plan}]}
+            yield {}
+
+        def delete(params):
+            deleted_ids.append(params["instance_id"])
+            return {"item": {}}
+            yield {}
+
+        node(
+            instances=reply_with({"items": [make_instance_item("i-1", "old"), make_instance_item("i-2", "other")]}),
+            place=place,
+            plan_rollout=plan_rollout,
+            delete=delete,
+            wait=reply_with({"item": make_instance_item("i-3", "big")}),
+        ).hello = HELLO | {"protocol": protocol}
+        return deleted_ids
+
+    return start
+
+
+@pytest.mark.parametrize("first_plan", [["i-2"], []], ids=["as-planned", "memory-taken-meanwhile"])
+def test_only_the_instances_in_the_way_are_deleted_first(exo, full_node, first_plan):
+    full_node(first_plan, ["i-2"])
+    outcome = exo("apply", "--prune", "-f", "-", stdin="[models.big]")
+    assert outcome.out == "deleted i-2 other\ncreated i-3 big\ndeleted i-1 old\n"
+
+
+@pytest.mark.parametrize("command", [("apply",), ("apply", "--dry-run"), ("diff",)])
+def test_file_that_does_not_fit_exits_9_and_deletes_nothing(exo, full_node, command):
+    deleted_ids = full_node(None)
+    outcome = exo(*command, "--prune", "-f", "-", stdin="[models.big]\nreplicas = 2")
+    assert (outcome.code, outcome.out, deleted_ids) == (9, "", [])
+    assert "no room for replica 1 of 2: big needs 1 GiB" in outcome.err
+    assert "--force" not in outcome.err
+
+
+def test_plan_is_checked_again_before_an_early_deletion(exo, full_node):
+    deleted_ids = full_node(["i-2"], None)
+    assert (exo("apply", "--prune", "-f", "-", stdin="[models.big]").code, deleted_ids) == (9, [])
+
+
+def test_node_that_cannot_plan_deletes_nothing_early(exo, full_node):
+    deleted_ids = full_node(protocol=4)
+    outcome = exo("apply", "--prune", "-f", "-", stdin="[models.big]")
+    assert (outcome.code, deleted_ids) == (9, [])
+    assert "too old to check" in outcome.err
+
+
+def test_failed_instance_is_replaced(exo, node):
     node(
-        instances=reply_with({"items": [make_instance_item("i-1", "old")]}),
-        place=place,
-        delete=delete,
-        wait=reply_with({"item": make_instance_item("i-2", "big")}),
+        instances=reply_with({"items": [make_instance_item("i-1", "a") | {"status": "failed"}]}),
+        place=reply_with({"item": {"model": "a", "fitting": ["i-1"]}}),
+        plan_rollout=reply_with({"items": [{"delete_first": ["i-1"]}]}),
     )
-    text = "[models.big]"
-    assert exo("apply", "-f", "-", stdin=text).code == 9
-    assert exo("apply", "--prune", "-f", "-", stdin=text).out == "deleted i-1 old\ncreated i-2 big\n"
+    created, deleted = json.loads(exo("diff", "-o", "json", "-f", "-", stdin="[models.a]").out)["items"]
+    assert (created["action"], deleted["why"]) == ("created", "has failed; deleted first to make room for a")
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
@@ -82,7 +131,11 @@ def test_catalog_name_replaces_its_other_format_unless_that_is_listed(exo, node,
         return {"item": {"model": entry.repository if is_mlx else entry.gguf, "fitting": ["i-1"] if is_mlx else []}}
         yield {}
 
-    node(instances=reply_with({"items": [make_instance_item("i-1", entry.repository)]}), place=place)
+    node(
+        instances=reply_with({"items": [make_instance_item("i-1", entry.repository)]}),
+        place=place,
+        plan_rollout=reply_with({"items": [{"delete_first": []}]}),
+    )
     text = "[models.smollm2]\nengine = 'llamacpp'\n" + is_listed * f"[models.'{entry.repository}']"
     items = json.loads(exo("apply", "--dry-run", "-o", "json", "-f", "-", stdin=text).out)["items"]
     assert [(item["action"], item["model"]) for item in items] == [

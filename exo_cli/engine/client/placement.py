@@ -37,13 +37,14 @@ def require_option_support(client: Client, params: Mapping[str, object]) -> None
         if (
             option.since_protocol > 1
             and option.is_set(params.get(key))
-            and _node_protocol(client) < option.since_protocol
+            and get_node_protocol(client) < option.since_protocol
         ):
             hint = "exo node stop && exo node start"
             raise UsageError(f"{option.flag}: the running node is too old for this option", hint)
 
 
-def _node_protocol(client: Client) -> int:
+def get_node_protocol(client: Client) -> int:
+    """Return the protocol version of the node that a client is connected to."""
     if protocol := client.hello.get("protocol"):
         return protocol
     # Remote and older nodes do not greet with it, but the state has it.

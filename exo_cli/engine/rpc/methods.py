@@ -7,11 +7,13 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
 from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers, MembershipHandlers
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
+from exo_cli.engine.rpc.handlers.finished_tasks import FinishedTaskHandlers
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.model_info import ModelInfoHandlers
 from exo_cli.engine.rpc.handlers.models import model_methods
+from exo_cli.engine.rpc.handlers.rollout import RolloutHandlers
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
 from exo_cli.engine.rpc.handlers.self_test import SelfTestHandlers
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
@@ -47,6 +49,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.runner_logs, logs.runner_logs),
         **bind(rpc.log_page, logs.local_lines),
         **bind(rpc.place, instances.place),
+        **bind(rpc.plan_rollout, RolloutHandlers(node, instances).plan),
         **bind(rpc.delete, instances.delete),
         **bind(rpc.forget, instances.forget_runner),
         **bind(rpc.set_keep_alive, instances.set_keep_alive),
@@ -57,6 +60,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.bench, BenchmarkHandlers(node, generation).bench),
         **bind(rpc.tasks, tasks.list_all),
         **bind(rpc.local_tasks, tasks.list_local),
+        **bind(rpc.finished_tasks, FinishedTaskHandlers(node).list_finished),
         **bind(rpc.task, tasks.show),
         **bind(rpc.cancel_task, tasks.cancel),
         **bind(rpc.topology, topology.topology),

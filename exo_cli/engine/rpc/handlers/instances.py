@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import trio
 from pydantic import ValidationError
@@ -274,6 +274,16 @@ def memory_shortfall_bytes(state: State, command: PlaceInstance) -> int:
     return plan.missing_bytes if isinstance(plan, Plan) else 0
 
 
+class ResolvedPlacement(NamedTuple):
+    """A `place` request as a command. `params` include those of its `preset`, and `notes` are for the response."""
+
+    name: str
+    command: PlaceInstance
+    params: rpc.PlaceParams
+    preset: Preset | None
+    notes: rpc.Instance
+
+
 class InstanceHandlers:
     """Handlers that change instances by submitting commands to the master."""
 
@@ -309,12 +319,8 @@ class InstanceHandlers:
             )
         return result
 
-    async def place(self, params: rpc.PlaceParams, _emit: object) -> rpc.Placement:
-        """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
-
-        A preset is resolved locally to its model and context size, so peers need not know it. A keep-alive also
-        updates an existing instance.
-        """
+    async def resolve_placement(self, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Resolve the names and defaults of a `place` request, and check that its models can be loaded."""
         name = await resolve_model_source(self._node, params.get("model") or "")
         if preset := await find_preset(self._node, name):
             name = preset.model
@@ -340,30 +346,40 @@ class InstanceHandlers:
             default_keep_alive = default_keep_alive if was_unloaded else last_deletion.keep_alive_seconds
         command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
         draft = await self._resolve_draft(params.get("draft"), engine, card)
-        has_secret = self._node.secret is not None
         requested = resolve_command(
             state,
             command.model_copy(update={"draft": draft, "adapter": adapter}),
             facts,
             await self._read_facts(draft, engine) if isinstance(draft, ModelCard) else ModelFacts(),
-            has_secret=has_secret,
+            has_secret=self._node.secret is not None,
             capability=params.get("capability"),
         )
         requested = await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
         unmeasured = await self._measure_nodes(requested, params)
+        notes: rpc.Instance = {**warning}
+        if note:
+            notes["format_note"] = note
+        if unmeasured:
+            notes["unmeasured_nodes"] = unmeasured
+        is_converted = requested.engine == "mlx" and facts.headers
+        if is_converted and (loss := describe_conversion_loss(card.model_id, facts.headers)):
+            notes["conversion_warning"] = loss
+        return ResolvedPlacement(name, requested, params, preset, notes)
+
+    async def place(self, params: rpc.PlaceParams, _emit: object) -> rpc.Placement:
+        """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
+
+        A preset is resolved locally to its model and context size, so peers need not know it. A keep-alive also
+        updates an existing instance.
+        """
+        name, requested, params, preset, notes = await self.resolve_placement(params)
+        has_secret, unmeasured = self._node.secret is not None, notes.get("unmeasured_nodes")
         command = select_context(state := self._node.state, requested)
         if name.startswith("/") and (existing := find_existing_instance(state, command)):
-            await trio.to_thread.run_sync(check_same_files, card, existing)
+            await trio.to_thread.run_sync(check_same_files, requested.model_card, existing)
 
         def respond(item: rpc.Instance) -> rpc.Placement:
-            if note:
-                item["format_note"] = note
-            if unmeasured:
-                item["unmeasured_nodes"] = unmeasured
-            is_converted = requested.engine == "mlx" and facts.headers
-            if is_converted and (loss := describe_conversion_loss(card.model_id, facts.headers)):
-                item["conversion_warning"] = loss
-            return {"revision": self._node.state.index, "item": {**item, **warning}}
+            return {"revision": self._node.state.index, "item": {**item, **notes}}
 
         if params.get("dry_run"):
             if params.get("all"):

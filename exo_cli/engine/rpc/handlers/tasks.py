@@ -3,10 +3,12 @@
 Each node knows only the tasks it admitted, so listings query all nodes. They contain counts and timings, never text.
 """
 
+import shlex
 from typing import cast
 
 import trio
 
+from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.dataplane.streams import Stream
@@ -42,7 +44,12 @@ class TaskHandlers:
     async def show(self, params: rpc.TaskParams, _emit: object) -> rpc.ItemResult[rpc.Task]:
         """Return the task whose ID equals or uniquely starts with `task_id`."""
         listing = await self.list_all({}, _emit)
-        item = resolve_item(params.get("task_id", ""), listing["items"], ("task_id",), "task", "exo tasks")
+        query = params.get("task_id", "")
+        try:
+            item = resolve_item(query, listing["items"], ("task_id",), "task", "exo tasks")
+        except NotFoundError as error:
+            error.hints = (*error.hints, f"exo replay --why {shlex.quote(query)}  # if it has finished")
+            raise
         return {**cast("rpc.Revision", listing), "item": item}
 
     async def cancel(self, params: rpc.TaskParams, _emit: object) -> rpc.ItemResult[rpc.Task]:

@@ -553,6 +553,36 @@ class Task(TypedDict):
     node: NotRequired[str]
 
 
+class FinishedTask(TypedDict):
+    """A finished request, without its text. `seconds` is the sum of its phases: load, queue, prefill and decode.
+
+    `load_seconds` is the wait for a ready instance. The phases are null if the request ended with its instance or node.
+    A task that `resumes` an interrupted one starts with a pause.
+    """
+
+    task_id: str
+    kind: str
+    status: str
+    finish_reason: str | None
+    error: str | None
+    model: str | None
+    instance_id: str
+    hosts: list[str]
+    client: str | None
+    finished_at: str | None
+    seconds: float | None
+    load_seconds: float | None
+    queue_seconds: float | None
+    prefill_seconds: float | None
+    decode_seconds: float | None
+    prompt_tokens: int | None
+    cached_tokens: int | None
+    tokens: int | None
+    tokens_per_second: float | None
+    resumes: NotRequired[str]
+    pause_seconds: NotRequired[float]
+
+
 class RankTime(TypedDict):
     """One rank's time. Waiting includes transfers. Both times are null if they cannot be told apart."""
 

@@ -213,6 +213,7 @@ class PlaceParams(CommandMetadata, total=False):
     draft: str | None
     adapter: str | None
     evict: bool
+    force: bool
     again: bool
     retry_hashing: bool
     capability: str
@@ -226,6 +227,19 @@ class Placement(Revision, total=False):
     item: items.Instance
     items: list[items.PlanOption]
     unmeasured_nodes: list[str]
+
+
+class RolloutParams(TypedDict, total=False):
+    """The parameters of `place` for each instance to `create`, in order, and the IDs of those to `delete`."""
+
+    create: list[JsonObject]
+    delete: list[str]
+
+
+class RolloutStep(TypedDict):
+    """The instances that must be deleted before one is created."""
+
+    delete_first: list[str]
 
 
 class InstanceParams(CommandMetadata, total=False):
@@ -256,6 +270,7 @@ runners = Method("runners", RunnersParams, ListResult[items.Runner], Never)
 instances = Method("instances", ModelParams, InstanceList, Never)
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
 place = Method("place", PlaceParams, Placement, Never)
+plan_rollout = Method("plan_rollout", RolloutParams, ListResult[RolloutStep], Never)
 delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
 set_keep_alive = Method("keep", InstanceParams, ItemResult[items.Instance], Never)
 restart = Method("restart", InstanceParams, ItemResult[items.Instance | items.Runner], Never)
@@ -420,12 +435,21 @@ class TaskParams(TypedDict, total=False):
     task_id: str
 
 
+class FinishedTasksParams(TypedDict, total=False):
+    """How many of the latest requests to list."""
+
+    last: int
+
+
+DEFAULT_FINISHED_TASKS, MAX_FINISHED_TASKS = 20, 1000
+
 chat = Method("chat", ChatRequest, ItemResult[items.Generation], GenerationEvent)
 image = Method("image", ImageRequest, ItemResult[items.Generation], GenerationEvent)
 embed = Method("embed", EmbeddingRequest, ItemResult[items.Generation], GenerationEvent)
 bench = Method("bench", BenchParams, ListResult[items.Benchmark], ProgressEvent)
 tasks = Method("tasks", Empty, ListResult[items.Task], Never)
 local_tasks = Method("own_tasks", Empty, ListResult[items.Task], Never)
+finished_tasks = Method("finished_tasks", FinishedTasksParams, ListResult[items.FinishedTask], Never)
 task = Method("task", TaskParams, ItemResult[items.Task], Never)
 cancel_task = Method("cancel_task", TaskParams, ItemResult[items.Task], Never)
 

@@ -1,0 +1,59 @@
+"""The JSON view of a finished request, from the events that logged it."""
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from exo_cli.engine.core.events import TaskStatusUpdated
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.tasks import GenerationTask
+
+
+def find_model_and_nodes(state: State, instance_id: str) -> tuple[str | None, tuple[str, ...]]:
+    """Return the model and the node IDs of a current or recently deleted instance, or None and no nodes."""
+    if (instance := state.instances.get(instance_id)) is not None:
+        return instance.served_card.model_id, instance.node_ids
+    tombstone = state.endings.get(instance_id)
+    return (tombstone.model_id, tombstone.node_ids) if tombstone else (None, ())
+
+
+def finished_task_item(
+    task: GenerationTask, end: TaskStatusUpdated, at: datetime | None, model: str | None, hosts: Sequence[str]
+) -> rpc.FinishedTask:
+    """Describe a task as it was created, with the event that ended it `at` that time."""
+    timing, migration = end.timing, task.migration
+    item: rpc.FinishedTask = {
+        "task_id": task.task_id,
+        "kind": task.type,
+        "status": end.task_status.value,
+        "finish_reason": end.finish_reason,
+        "error": end.error_message,
+        "model": model,
+        "instance_id": task.instance_id,
+        "hosts": list(hosts),
+        "client": task.client,
+        "finished_at": format_rfc3339(at),
+        "seconds": end.seconds or None,
+        "load_seconds": timing.load_seconds if timing else None,
+        "queue_seconds": timing.queue_seconds if timing else None,
+        "prefill_seconds": timing.prefill_seconds if timing else None,
+        "decode_seconds": timing.decode_seconds if timing else None,
+        "prompt_tokens": timing.prompt_tokens if timing else task.prompt_tokens,
+        "cached_tokens": timing.cached_tokens if timing else None,
+        "tokens": end.tokens,
+        "tokens_per_second": None,
+    }
+    if migration is not None:
+        item["resumes"], item["pause_seconds"] = migration.task_id, migration.pause_seconds
+    if timing is not None:
+        phases = (timing.load_seconds, timing.queue_seconds, timing.prefill_seconds, timing.decode_seconds)
+        item["seconds"] = round(sum(phases) + item.get("pause_seconds", 0), 3)
+        if timing.decode_seconds and (n_steps := count_decode_steps(task, end)):
+            item["tokens_per_second"] = round(n_steps / timing.decode_seconds, 1)
+    return item
+
+
+def count_decode_steps(task: GenerationTask, end: TaskStatusUpdated) -> int:
+    """Count the tokens of the decode phase. Prefill yields the first one, and those that a migration carried over."""
+    return max(0, (end.tokens or 0) - (task.migration.tokens if task.migration else 0) - 1)

@@ -1,0 +1,71 @@
+"""The RPC handler that lists finished requests, by reading this node's event log backwards."""
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.events import InstanceCreated, Record, TaskCreated, TaskStatusUpdated
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.task_json import find_model_and_nodes, finished_task_item
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask
+from exo_cli.engine.rpc.context import RpcContext
+
+_WINDOW_RECORDS = 256
+
+
+class FinishedTaskHandlers:
+    """Lists the requests of the whole cluster that have left the state."""
+
+    def __init__(self, node: RpcContext) -> None:
+        self._node = node
+
+    async def list_finished(self, params: rpc.FinishedTasksParams, _emit: object) -> rpc.ListResult[rpc.FinishedTask]:
+        """List the `last` finished requests, oldest first. A `note` says if older records are compressed or gone."""
+        limit, state = params.get("last", rpc.DEFAULT_FINISHED_TASKS), self._node.state.copy()
+        if not 1 <= limit <= rpc.MAX_FINISHED_TASKS:
+            raise UsageError(f"last must be between 1 and {rpc.MAX_FINISHED_TASKS}", "exo tasks --help")
+        ends, tasks = dict[str, tuple[TaskStatusUpdated, Record]](), dict[str, GenerationTask]()
+        forgotten_ids = set[str]()
+        async with aclosing(self._read_backwards(state.index)) as records:
+            async for record in records:
+                match event := record.event:
+                    case TaskStatusUpdated() if event.task_status not in ACTIVE_TASK_STATUSES and len(ends) < limit:
+                        ends.setdefault(event.task_id, (event, record))
+                    case TaskCreated(task=task) if event.task_id in ends and isinstance(task, GenerationTask):
+                        tasks[event.task_id] = task
+                        if find_model_and_nodes(state, task.instance_id)[0] is None:
+                            forgotten_ids.add(task.instance_id)
+                    case InstanceCreated(instance=instance) if instance.instance_id in forgotten_ids:
+                        forgotten_ids.remove(instance.instance_id)
+                        state.instances[instance.instance_id] = instance
+                    case _:
+                        pass
+                if len(tasks) == limit and not forgotten_ids:
+                    break
+        items = list[rpc.FinishedTask]()
+        for task_id, (end, record) in reversed(ends.items()):
+            if task_id in tasks:
+                model, node_ids = find_model_and_nodes(state, tasks[task_id].instance_id)
+                hosts = [state.nodes[key].facts.name if key in state.nodes else key for key in node_ids]
+                items.append(finished_task_item(tasks[task_id], end, record.at, model, hosts))
+        response: rpc.ListResult[rpc.FinishedTask] = {"revision": state.index, "items": items}
+        if len(items) < limit and (first_index := self._node.event_log.first_index):
+            response["note"] = (
+                f"requests before record {first_index} are not listed: this node has archived or never had them"
+            )
+        return response
+
+    async def _read_backwards(self, last_index: int) -> AsyncGenerator[Record, None]:
+        while last_index >= self._node.event_log.first_index:
+            start = max(self._node.event_log.first_index, last_index + 1 - _WINDOW_RECORDS)
+            window = list[Record]()
+            try:
+                while start + len(window) <= last_index and (
+                    batch := await self._node.read_records(start + len(window))
+                ):
+                    window += batch
+            except NotFoundError:  # The log has rotated meanwhile.
+                return
+            for record in reversed(window[: last_index + 1 - start]):
+                yield record
+            last_index = start - 1

@@ -1,0 +1,82 @@
+"""The RPC handler that plans all changes of `exo apply` together, without making any."""
+
+import json
+from collections.abc import Sequence
+from typing import cast
+
+import trio
+
+from exo_cli.engine.core.desired_state import placement_id_of, placement_instances
+from exo_cli.engine.core.errors import InfeasibleError, rejection_to_error
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+
+
+class RolloutHandlers:
+    """Resolves placement requests as `place` does, and simulates them in order."""
+
+    def __init__(self, node: RpcContext, instances: InstanceHandlers) -> None:
+        self._node, self._instances = node, instances
+
+    async def plan(self, params: rpc.RolloutParams, _emit: object) -> rpc.ListResult[rpc.RolloutStep]:
+        """Return a step for each of `create`, with those of `delete` that cannot wait until it is ready.
+
+        Raises:
+            InfeasibleError: one does not fit; `position` in the details is its index in `create`.
+        """
+        commands = await self._resolve_commands(cast("list[rpc.PlaceParams]", params.get("create", [])))
+        state = self._node.state.copy()
+        requested = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
+        obsolete = [instance for key in requested for instance in placement_instances(state, key)]
+        # Hundreds of replicas take seconds, which must not delay heartbeats.
+        steps = await trio.to_thread.run_sync(plan_rollout, state, commands, obsolete)
+        if isinstance(steps, RolloutFailure):
+            error = rejection_to_error(steps.rejection)
+            error.details["position"] = steps.position
+            raise error
+        if any(step.evicted for step in steps):
+            await self._check_disks(steps)
+        # The rescheduler would give the freed memory to an obsolete placement that is pending.
+        pending = [instance_id for key, instance_id in requested.items() if key in state.pending_placements]
+        items = list[rpc.RolloutStep]()
+        for step in steps:
+            evicted = list(dict.fromkeys(requested[instance.placement_id] for instance in step.evicted))
+            if evicted:
+                evicted, pending = [*pending, *evicted], []
+            items.append({"delete_first": evicted})
+        return {"revision": state.index, "items": items}
+
+    async def _resolve_commands(self, requests: Sequence[rpc.PlaceParams]) -> list[PlaceInstance]:
+        """Resolve each distinct request once. Forcing it makes the load check run although memory is short for now."""
+        keys = [json.dumps(request, sort_keys=True) for request in requests]
+        commands = dict[str, PlaceInstance]()
+        for key, request in dict(zip(keys, requests, strict=True)).items():
+            forced: rpc.PlaceParams = {**request, "force": True}
+            resolved = await self._instances.resolve_placement(forced)
+            commands[key] = resolved.command.model_copy(update={"force": False})
+        return [commands[key] for key in keys]
+
+    async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:
+        """Refuse a download that cannot fit. `place` just tries it, but here working models would be gone by then."""
+        doubtful = [(position, shard) for position, step in enumerate(steps) for shard in step.plan.shards_without_disk]
+        if not doubtful:
+            return
+        copies = (await ClusterModelHandlers(self._node).cluster_models({}, None))["items"]
+        for position, shard in doubtful:
+            problem = steps[position].plan.problem
+            card, facts = problem.card, problem.state.nodes[shard.node_id].facts
+            own = (each for each in copies if (each.get("node_id"), each["model"]) == (shard.node_id, card.model_id))
+            stored_bytes = max((each.get("on_disk_bytes") or 0 for each in own), default=0)
+            missing_bytes = card.storage_bytes * len(shard.layers) // card.n_layers - stored_bytes
+            if missing_bytes > (facts.free_disk_bytes or 0):
+                raise InfeasibleError(
+                    f"{facts.name} must download {format_bytes(missing_bytes)} of {card.model_id}, "
+                    f"but has {format_bytes(facts.free_disk_bytes)} of free disk space",
+                    "exo models list --cluster",
+                    details={"position": position},
+                )
