@@ -21,7 +21,7 @@ COMMANDS = (
     CommandEntry("diff", "Show what exo apply would change", "exo_cli.commands.diff:app"),
     CommandEntry("wait", "Wait for resources to reach a condition", "exo_cli.commands.wait:app"),
     CommandEntry("runners", "List and manage runner processes", "exo_cli.commands.runners:app"),
-    CommandEntry("tasks", "List and cancel running requests", "exo_cli.commands.tasks:app"),
+    CommandEntry("tasks", "List running or finished requests, and cancel them", "exo_cli.commands.tasks:app"),
     CommandEntry("models", "Find, download and manage models", "exo_cli.commands.models:app"),
     CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
     CommandEntry("launch", "Run a coding agent with a model on the cluster", "exo_serve.launch:app"),

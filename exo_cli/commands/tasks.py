@@ -1,4 +1,4 @@
-"""`exo tasks`: list, show and cancel running requests."""
+"""`exo tasks`: list running and finished requests; show and cancel running ones."""
 
 from typing import Annotated
 
@@ -9,42 +9,76 @@ from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, Wat
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
+from exo_cli.ui.requests import FINISHED_TASK
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
 TaskArgument = Annotated[str, typer.Argument(metavar="TASK", help="Task ID or ID prefix.")]
+FinishedOption = Annotated[
+    bool, typer.Option("--finished", help="List finished requests with their times and token counts.")
+]
+LastOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        min=1,
+        max=rpc.MAX_FINISHED_TASKS,
+        help="List the last N finished requests.",
+        show_default=str(rpc.DEFAULT_FINISHED_TASKS),
+    ),
+]
 
 
 @app.callback()
 def tasks(
     ctx: typer.Context,
+    finished: FinishedOption = False,
+    last: LastOption = None,
     watch: WatchOption = False,
     reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
     output: OutputOption = None,
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """List the running requests on all nodes."""
+    """List the running or finished requests on all nodes.
+
+    A finished request has four phases: load (waiting for a ready instance), queue, prefill and decode. exo replay --why
+    TASK compares them with the model's usual times.
+    """
     if ctx.invoked_subcommand is None:
-        _print_tasks(Host.of(ctx), watch, reconnect_timeout)
+        _print_tasks(Host.of(ctx), watch, reconnect_timeout, finished=finished, last=last)
     elif watch:
         raise UsageError(f"--watch cannot be used with {ctx.invoked_subcommand}", "exo tasks --watch")
+    elif finished or last:
+        raise UsageError(f"--finished and --last cannot precede {ctx.invoked_subcommand}", "exo tasks --finished")
 
 
 @app.command("list")
 def list_tasks(
     ctx: typer.Context,
+    finished: FinishedOption = False,
+    last: LastOption = None,
     watch: WatchOption = False,
     reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
     output: OutputOption = None,
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """List running requests (same as exo tasks)."""
-    _print_tasks(Host.of(ctx), watch, reconnect_timeout)
+    """List running or finished requests (same as exo tasks)."""
+    _print_tasks(Host.of(ctx), watch, reconnect_timeout, finished=finished, last=last)
 
 
-def _print_tasks(host: Host, watching: bool, reconnect_seconds: float) -> None:
+def _print_tasks(host: Host, watching: bool, reconnect_seconds: float, *, finished: bool, last: int | None) -> None:
+    if finished or last:
+        if watching:
+            raise UsageError(
+                "--watch cannot be used with --finished or --last", "exo events --follow --type TaskStatusUpdated"
+            )
+        listing = host.call(rpc.finished_tasks(last=last or rpc.DEFAULT_FINISHED_TASKS), deadline_seconds=60)
+        if note := listing.get("note"):
+            host.console.info(note)
+        host.show_list(FINISHED_TASK, listing, "no finished tasks")
+        return
     if watching:
         watch_resource(host, views.TASK, "tasks", reconnect_seconds)
     reply = host.call(rpc.tasks())

@@ -55,7 +55,7 @@ class ReplayOptions:
         typer.Option(
             "--why",
             metavar="ID",
-            help="Show why a model, host, instance or runner is not serving, by name or ID.",
+            help="Show why a model, host, instance or runner is not serving, or where a task's time went.",
         ),
     ] = None
     node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Limit --why to runners on this node.")] = (

@@ -16,8 +16,9 @@ from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.ui import replay as ui_replay
 from exo_cli.ui import replay_incidents, views
 from exo_cli.ui.console import sanitize
+from exo_cli.ui.requests import format_request_report
 
-_QUERY_RESULTS: Final = ("history", "why", "causes", "statistics")
+_QUERY_RESULTS: Final = ("history", "why", "causes", "request", "statistics")
 
 
 def run_report(args: ReplayArgs) -> int:
@@ -112,7 +113,9 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     item = names.substitute_prose(item)
     if "history" in item:
         print_history(args, item["history"])
-    if "why" in item:
+    if "request" in item:
+        args.print_lines(format_request_report(item["request"], names.substitute))
+    elif "why" in item:
         lines = list(replay_incidents.format_causes(item["causes"]))
         for reason in item["why"]:
             reason["node_id"] = names.format_host(reason["node_id"])

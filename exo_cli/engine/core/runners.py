@@ -58,7 +58,10 @@ class RunnerReady(FrozenModel):
 
 
 class RunnerRunning(FrozenModel):
-    """The runner is serving at least one request. Reported after one second of activity."""
+    """The runner is serving at least one request. Reported after one second of activity.
+
+    Since format 5, only rank 0 logs it, so that a request's cost in the log does not grow with the number of ranks.
+    """
 
     type: Literal["RunnerRunning"] = "RunnerRunning"
 

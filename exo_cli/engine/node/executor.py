@@ -256,7 +256,8 @@ class ActionExecutor:
         if isinstance(status, RunnerFailed | RunnerShutdown):
             # Release the runner ID and port before reporting the exit: the next action may reuse them.
             self._release(process)
-        await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+        if status.type != "RunnerRunning" or local.shard.rank == 0:
+            await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
 
     def _choose_ring_host(self, local: LocalRunner) -> str:
         """Return this node's IP on the best link from the previous rank, else its advertised host."""

@@ -1,5 +1,6 @@
 """Replay queries: entity histories, filtered events, statistics, timelines and planner explanations."""
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -17,7 +18,8 @@ from exo_cli.engine.core.replay.history import (
     describe_final_state,
     iter_related_entities,
 )
-from exo_cli.engine.core.replay.reports import EventRow, FoldResult, History, Incident, Replay, Timeline
+from exo_cli.engine.core.replay.reports import EventRow, FoldResult, History, Incident, Replay, RequestReport, Timeline
+from exo_cli.engine.core.replay.slow_requests import RequestAnalyzer
 from exo_cli.engine.core.replay.statistics import LogStatistics
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import State
@@ -32,6 +34,7 @@ from exo_cli.engine.store.catalogue import shorten_model_name
 from exo_cli.engine.system.files import quote_path
 
 FILTER_KEYS = ("type", "id", "node", "client", "term")
+_TASK_ID = re.compile(r"t(-|\d+$)")  # A redacted log numbers its tasks.
 
 
 @dataclass
@@ -58,6 +61,7 @@ class ReplayQuery:
     _history: EntityHistory | None = field(default=None, init=False)
     _last_match_before_range: int | None = field(default=None, init=False)
     _statistics: LogStatistics | None = field(default=None, init=False)
+    _requests: RequestAnalyzer | None = field(default=None, init=False)
     _timeline: TimelineBuilder = field(default_factory=TimelineBuilder, init=False)
     _filter_values: dict[str, set[str]] = field(default_factory=dict[str, set[str]], init=False)
 
@@ -78,6 +82,9 @@ class ReplayQuery:
         if self.explain is not None:
             self._history = EntityHistory(self.explain)
             fold.add_observer(self._collect_history)
+        if self.why is not None and self._may_name_task:
+            self._requests = RequestAnalyzer(self.why)
+            fold.add_observer(self._requests.observe)
         if self.stats:
             self._statistics = LogStatistics()
             fold.add_observer(self._collect_statistics)
@@ -160,8 +167,12 @@ class ReplayQuery:
         return at is None and self.explain is None and not self._needs_every_event
 
     @property
+    def _may_name_task(self) -> bool:
+        return bool(_TASK_ID.match(self.why or ""))
+
+    @property
     def _needs_every_event(self) -> bool:
-        return self.stats or self.timeline or self.on_event is not None or self.last is not None
+        return self._may_name_task or self.stats or self.timeline or self.on_event is not None or self.last is not None
 
     def load_history(self, sidecar: Sidecar, fold: LogFold) -> None:
         """Load the entity history from a sidecar instead of observing every event."""
@@ -199,7 +210,9 @@ class ReplayQuery:
             results["history"] = _build_history(self._history, fold, results, (path, *self.peer_logs), self.first or 0)
         if self.why is not None:
             results["causes"], results["why"] = explain_causes(fold, self.why, self.node or "", incidents)
-            if not results["causes"]:
+            if not results["causes"] and self._requests is not None:
+                results["request"] = _build_request_report(self._requests, self.names, path)
+            elif not results["causes"]:
                 location = f" on node {self.node!a}" if self.node else ""
                 message = f"no placed or recently deleted instance matches {self.why!a}{location}"
                 raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", self.why))
@@ -264,6 +277,17 @@ def _parse_filter(text: str) -> tuple[str, str]:
             "exo replay LOG --filter type=RunnerStatusUpdated",
         )
     return key, value
+
+
+def _build_request_report(analyzer: RequestAnalyzer, names: Names, path: str) -> RequestReport:
+    query = analyzer.id_prefix
+    if not analyzer.matches:
+        message = f"no task or instance matches {query!a}"
+        raise make_lookup_error(message, path, "--filter", "type=TaskStatusUpdated", query=("--why", query))
+    if len(analyzer.matches) > 1:
+        lines = "".join(f"\n  {task_id}" for task_id in analyzer.matches)
+        raise UsageError(f"{query!a} is ambiguous{lines}", "exo tasks --finished", code="ambiguous")
+    return analyzer.build_report(names.format_host)
 
 
 def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: Sequence[str], first: int) -> History:

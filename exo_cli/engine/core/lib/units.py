@@ -33,6 +33,13 @@ def format_elapsed(seconds: float) -> str:
     return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
 
 
+def format_latency(seconds: float | None) -> str:
+    """Format a measured duration that may be short, e.g. `12 ms` or `4.2 s`. Return `-` for None."""
+    if seconds is None:
+        return "-"
+    return f"{1000 * seconds:.0f} ms" if seconds < 0.9995 else format_elapsed(seconds)
+
+
 def format_bytes(value: object) -> str:
     """Format a byte count in binary units, e.g. `3.2 GiB`. Return `-` for a non-numeric value."""
     if not isinstance(value, int | float):

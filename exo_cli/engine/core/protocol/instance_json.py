@@ -65,6 +65,9 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
         error = next(filter(None, errors), None)
     previous_error = failures.last_error if failures is not None and failures.runner_id == runner_id else None
     is_serving = runner is not None and runner.status.type in SERVING
+    leader = state.runners.get(instance.runner_ids[0]) if instance and is_serving else None
+    if leader is not None and leader.status.type == "RunnerRunning":  # It stands for all ranks.
+        runner = leader
     item: rpc.Runner = {
         "runner_id": runner_id,
         "instance_id": instance.instance_id if instance else instance_id_from_runner_id(runner_id),

@@ -8,7 +8,7 @@ from typing import Any, Generic, NotRequired, TypedDict, TypeVar
 
 from exo_cli.engine.core.invariants.findings import FindingJson, FindingRange
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.protocol.rpc import Reason
+from exo_cli.engine.core.protocol.rpc import FinishedTask, Reason
 
 _ItemT = TypeVar("_ItemT")
 
@@ -109,6 +109,36 @@ class Cause(TypedDict):
     incidents: list[Incident]
 
 
+class Phase(TypedDict):
+    """A part of a request's time: pause, load, queue, prefill or decode. The usual time is for its token counts."""
+
+    phase: str
+    seconds: float
+    usual_seconds: float | None
+    detail: str
+
+
+class Overlap(TypedDict):
+    """A condition, node_lost, pause, load, runner_failed or request that shared `seconds` with a request."""
+
+    kind: str
+    what: str
+    at: str | None
+    seconds: float
+
+
+class RequestReport(TypedDict):
+    """Where a request's time went. `overlaps` has at most 100 of the `overlapping_requests`."""
+
+    task: FinishedTask
+    why: str
+    phases: list[Phase]
+    compared_requests: int
+    overlaps: list[Overlap]
+    overlapping_requests: int
+    resumed_as: str | None
+
+
 class History(TypedDict):
     """The records about one entity. The `records_omitted` before `resume_index` are missing from a long history."""
 
@@ -192,6 +222,7 @@ class Replay(FoldResult):
     history: NotRequired[History]
     causes: NotRequired[list[Cause]]
     why: NotRequired[list[Reason]]
+    request: NotRequired[RequestReport]
     statistics: NotRequired[Statistics]
     records: NotRequired[list[EventRow]]
 

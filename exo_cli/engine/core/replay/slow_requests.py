@@ -1,0 +1,226 @@
+"""Explain a request's latency: its phases, their usual durations for its model, and what overlapped it."""
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from statistics import median
+
+from exo_cli.engine.core.events import TaskCreated, TaskStatusUpdated
+from exo_cli.engine.core.lib.units import format_count, format_latency
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.protocol.task_json import count_decode_steps, find_model_and_nodes, finished_task_item
+from exo_cli.engine.core.replay.history import IndexedEvent
+from exo_cli.engine.core.replay.overlaps import Span, SpanTracker
+from exo_cli.engine.core.replay.reports import Overlap, Phase, RequestReport
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, RequestTiming, TaskStatus
+
+BASELINE_REQUESTS = 200
+"""How many completed requests define a model's usual times: the latest before the one in question, then later ones."""
+_SIMILAR_PROMPTS = 9
+_MAX_MATCHES, _MAX_LISTED_REQUESTS = 20, 100
+# A request is slow if it exceeds its usual time by both.
+_SLOW_RATIO, _SLOW_SECONDS = 1.3, 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class LoggedRequest:
+    """A task and its place. `end` is None while it runs. `neighbor_ids` are all nodes on its hosts."""
+
+    task: GenerationTask
+    model: str | None
+    node_ids: tuple[str, ...]
+    admitted_at: datetime
+    neighbor_ids: frozenset[str] = frozenset()
+    end: TaskStatusUpdated | None = None
+    ended_at: datetime | None = None
+
+    @property
+    def started_at(self) -> datetime:
+        """When its client began to wait for it."""
+        load_seconds = self.end.timing.load_seconds if self.end and self.end.timing else 0
+        return _subtract(
+            self.admitted_at, load_seconds + (self.task.migration.pause_seconds if self.task.migration else 0)
+        )
+
+    def to_span(self) -> Span:
+        what = f"{self.task.task_id} on {self.model or self.task.instance_id}"
+        if self.end and (timing := self.end.timing):
+            what += f", {format_count(timing.prompt_tokens - timing.cached_tokens, 'token')} to prefill"
+        return Span("request", self.task.task_id, what, self.node_ids, self.admitted_at, self.ended_at)
+
+
+def _subtract(at: datetime, seconds: float) -> datetime:
+    try:
+        return at - timedelta(seconds=seconds)
+    except (OverflowError, ValueError):  # a damaged log
+        return at
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    timing: RequestTiming
+    n_steps: int
+
+    @property
+    def n_prefilled(self) -> int:
+        return max(1, self.timing.prompt_tokens - self.timing.cached_tokens)
+
+
+class RequestAnalyzer:
+    """Observes a log, in bounded memory, for the request whose ID starts with `id_prefix`."""
+
+    def __init__(self, id_prefix: str) -> None:
+        self.id_prefix = id_prefix
+        self.matches: dict[str, LoggedRequest] = {}
+        self._running: dict[str, LoggedRequest] = {}
+        self._spans = SpanTracker()
+        self._samples = defaultdict[tuple[str | None, str], deque[_Sample]](lambda: deque(maxlen=BASELINE_REQUESTS))
+        self._successor_id: str | None = None
+        self._last_at = datetime.min
+
+    def observe(self, state: State, entry: IndexedEvent, _size: int) -> None:
+        """Process an event, given the state before it. Upstream logs have no times, and so no requests."""
+        event, at = entry.event, entry.at
+        if at is None:
+            return
+        self._last_at = at
+        if isinstance(event, TaskCreated) and isinstance(event.task, GenerationTask):
+            self._admit(state, event.task, at)
+        elif isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES:
+            task = state.tasks.get(event.task_id)
+            if isinstance(task, GenerationTask) and task.task_status in ACTIVE_TASK_STATUSES:
+                if event.task_id not in self._running:  # It began before the log's first snapshot.
+                    self._admit(state, task, at)
+                self._finish(event, at)
+        else:
+            self._spans.observe(state, event, at)
+
+    def _is_subject(self, task_id: str) -> bool:
+        """Return whether a task is the one in question. A full ID takes precedence over those it is a prefix of."""
+        return task_id == self.id_prefix or (task_id.startswith(self.id_prefix) and self.id_prefix not in self.matches)
+
+    def _admit(self, state: State, task: GenerationTask, at: datetime) -> None:
+        request = LoggedRequest(task, *find_model_and_nodes(state, task.instance_id), at)
+        if task.task_id == self.id_prefix:
+            self.matches.clear()
+            self._spans.period = None
+        if self._is_subject(task.task_id) and len(self.matches) < _MAX_MATCHES:
+            request = self.matches[task.task_id] = replace(
+                request, neighbor_ids=_find_neighbors(state, request.node_ids)
+            )
+        if task.migration and task.migration.task_id in self.matches:
+            self._successor_id = task.task_id
+        self._running[task.task_id] = request
+        self._spans.begin(request.to_span())
+
+    def _finish(self, end: TaskStatusUpdated, at: datetime) -> None:
+        request, timing = self._running.pop(end.task_id), end.timing
+        # A task is first logged after a second, or when it ends.
+        seconds = timing.queue_seconds + timing.prefill_seconds + timing.decode_seconds if timing else end.seconds or 0
+        request = replace(request, admitted_at=min(request.admitted_at, _subtract(at, seconds)), end=end, ended_at=at)
+        self._spans.add(request.to_span())
+        if end.task_id in self.matches:
+            self.matches[end.task_id] = request
+            self._spans.period = request.started_at, at
+        elif end.task_status is TaskStatus.COMPLETE and timing and _is_typical(request.task, end):
+            samples = self._samples[request.model, request.task.type]
+            if self._spans.period is None or len(samples) < BASELINE_REQUESTS:
+                samples.append(_Sample(timing, count_decode_steps(request.task, end)))
+
+    def build_report(self, format_host: Callable[[str], str]) -> RequestReport:
+        """Describe the one request in `matches`."""
+        [request] = self.matches.values()
+        task = request.task
+        end = request.end or TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.RUNNING)
+        samples = self._samples[request.model, task.type]
+        phases = _compare_phases(task, end, samples)
+        start, stop = request.started_at, request.ended_at or self._last_at
+        overlaps, n_requests = list[Overlap](), 0
+        spans = self._spans.find_overlaps(request.neighbor_ids, start, stop)
+        for span, seconds in sorted(spans, key=lambda pair: (pair[0].kind == "request", -pair[1])):
+            if span.kind == "request" and span.subject in (task.task_id, task.migration and task.migration.task_id):
+                continue
+            n_requests += span.kind == "request"
+            if n_requests <= _MAX_LISTED_REQUESTS:
+                at = format_rfc3339(span.start)
+                overlaps.append({"kind": span.kind, "what": span.what, "at": at, "seconds": round(seconds, 3)})
+        return {
+            "task": finished_task_item(
+                task, end, request.ended_at, request.model, [*map(format_host, request.node_ids)]
+            ),
+            "why": _summarize(phases) if end.timing else _explain_missing_timing(end, (stop - start).total_seconds()),
+            "phases": phases,
+            "compared_requests": len(samples),
+            "overlaps": overlaps,
+            "overlapping_requests": n_requests,
+            "resumed_as": self._successor_id,
+        }
+
+
+def _find_neighbors(state: State, node_ids: Sequence[str]) -> frozenset[str]:
+    hosts = {node_id: node.facts.host.host_id for node_id, node in state.nodes.items() if node.facts.host}
+    own_hosts = {hosts.get(node_id) for node_id in node_ids}
+    return frozenset({*node_ids, *(node_id for node_id, host_id in hosts.items() if host_id in own_hosts)})
+
+
+def _is_typical(task: GenerationTask, end: TaskStatusUpdated) -> bool:
+    """Exclude the tasks that only count a prompt's tokens, and those that also prefill an earlier attempt's output."""
+    return task.migration is None and (task.type != "TextGeneration" or bool(end.tokens))
+
+
+def _compare_phases(task: GenerationTask, end: TaskStatusUpdated, samples: Sequence[_Sample]) -> list[Phase]:
+    """Return each phase with its median among the samples, scaled to this request's token counts."""
+    phases = list[Phase]()
+
+    def add(name: str, seconds: float, others: Sequence[float], detail: str) -> None:
+        usual = round(median(others), 3) if others else None
+        phases.append({"phase": name, "seconds": seconds, "usual_seconds": usual, "detail": detail})
+
+    if migration := task.migration:
+        detail = f"resumed {migration.task_id} after {format_count(migration.tokens, 'token')}"
+        add("pause", migration.pause_seconds, [0.0], f"{detail} ({migration.cause.replace('_', ' ')})")
+    if (timing := end.timing) is None:
+        return phases
+    own = _Sample(timing, count_decode_steps(task, end))
+    add("load", timing.load_seconds, [each.timing.load_seconds for each in samples], "waiting for a ready instance")
+    add("queue", timing.queue_seconds, [each.timing.queue_seconds for each in samples], "waiting for the engine")
+    # The time per token depends on the prompt's length, so only the most similar prompts are compared.
+    similar = sorted(samples, key=lambda each: abs(math.log(each.n_prefilled / own.n_prefilled)))[:_SIMILAR_PROMPTS]
+    scaled = [each.timing.prefill_seconds * own.n_prefilled / each.n_prefilled for each in similar]
+    detail = f"{format_count(timing.prompt_tokens, 'prompt token')}, {timing.cached_tokens} cached"
+    if samples:
+        hit_rate = median(each.timing.cached_tokens / max(1, each.timing.prompt_tokens) for each in samples)
+        detail += f" (usually {hit_rate:.0%})"
+    add("prefill", timing.prefill_seconds, scaled, detail)
+    step_seconds = [each.timing.decode_seconds / each.n_steps for each in samples if each.n_steps]
+    detail = format_count(end.tokens or 0, "token")
+    if own.n_steps and timing.decode_seconds:
+        detail += f" at {own.n_steps / timing.decode_seconds:.1f}/s"
+        detail += f" (usually {1 / usual:.1f}/s)" if step_seconds and (usual := median(step_seconds)) else ""
+    add("decode", timing.decode_seconds, [seconds * own.n_steps for seconds in step_seconds], detail)
+    return phases
+
+
+def _summarize(phases: Sequence[Phase]) -> str:
+    def usual_seconds(phase: Phase) -> float:
+        return phase["seconds"] if phase["usual_seconds"] is None else phase["usual_seconds"]
+
+    total, usual = sum(phase["seconds"] for phase in phases), sum(map(usual_seconds, phases))
+    longest = max(phases, key=lambda phase: phase["seconds"])["phase"]
+    if all(phase["usual_seconds"] is None for phase in phases if phase["phase"] != "pause"):
+        return f"took {format_latency(total)}, mostly {longest}; the log has no other request of this model to compare"
+    if total <= max(_SLOW_RATIO * usual, usual + _SLOW_SECONDS):
+        return f"took {format_latency(total)}, mostly {longest}; {format_latency(usual)} is usual for its size"
+    worst = max(phases, key=lambda phase: phase["seconds"] - usual_seconds(phase))
+    excess = format_latency(worst["seconds"] - usual_seconds(worst))
+    return f"took {format_latency(total)} instead of the usual {format_latency(usual)}; {worst['phase']} added {excess}"
+
+
+def _explain_missing_timing(end: TaskStatusUpdated, seconds: float) -> str:
+    if end.task_status is TaskStatus.RUNNING:
+        return f"had run for at least {format_latency(seconds)} when the log ends"
+    cause = "it predates log format 5" if end.finish_reason else "it ended with its instance or node"
+    return f"took at least {format_latency(seconds)}; its phases were not logged, because {cause}"

@@ -1,0 +1,85 @@
+"""Format finished requests: the table of `exo tasks --finished`, and the report of `exo replay --why TASK`."""
+
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from exo_cli.engine.core.lib.units import format_count, format_latency
+from exo_cli.ui.console import sanitize
+from exo_cli.ui.table import Role
+from exo_cli.ui.views import Column, Item, Kind, field_formatter
+
+if TYPE_CHECKING:
+    from exo_cli.engine.core.replay.reports import RequestReport
+
+MAX_REQUESTS_LISTED = 5
+
+
+def _latency_formatter(key: str) -> Callable[[Item], str]:
+    return lambda item: format_latency(item.get(key))
+
+
+def _format_local_time(at: str | None, pattern: str) -> str:
+    try:
+        return datetime.fromisoformat(at or "").astimezone().strftime(pattern)
+    except (ValueError, OverflowError):
+        return at or "-"
+
+
+FINISHED_TASK = Kind(
+    "FinishedTask",
+    "task",
+    "task_id",
+    (
+        Column("TASK", field_formatter("task_id")),
+        Column("ENDED", lambda item: _format_local_time(item.get("finished_at"), "%H:%M:%S"), role=Role.OPTIONAL),
+        Column("STATUS", field_formatter("status")),
+        Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
+        Column("LOAD", _latency_formatter("load_seconds")),
+        Column("QUEUE", _latency_formatter("queue_seconds")),
+        Column("PREFILL", _latency_formatter("prefill_seconds")),
+        Column("DECODE", _latency_formatter("decode_seconds")),
+        Column("PROMPT", field_formatter("prompt_tokens")),
+        Column("CACHED", field_formatter("cached_tokens")),
+        Column("TOKENS", field_formatter("tokens")),
+        Column("TOKENS/S", field_formatter("tokens_per_second"), wide=True),
+        Column("TOTAL", _latency_formatter("seconds"), wide=True),
+        Column("DATE", lambda item: _format_local_time(item.get("finished_at"), "%Y-%m-%d"), wide=True),
+        Column("HOSTS", field_formatter("hosts"), wide=True),
+        Column("CLIENT", field_formatter("client"), wide=True),
+        Column("INSTANCE", field_formatter("instance_id"), wide=True),
+    ),
+)
+
+
+def format_request_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
+    """State where a request's time went, then list its phases and what overlapped it. `name` replaces IDs in a text."""
+    return map(sanitize, _format_report(report, name))
+
+
+def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
+    task = report["task"]
+    subject = " on ".join(filter(None, (name(task["model"] or ""), ", ".join(task["hosts"])))) or task["instance_id"]
+    yield f"{task['task_id']} ({subject}) {report['why']}"
+    if task["finished_at"]:
+        outcome = ": ".join(filter(None, (task["status"].lower(), name(task["error"] or ""))))
+        yield f"ended {_format_local_time(task['finished_at'], '%Y-%m-%d %H:%M:%S')}, {outcome}"
+    if report["resumed_as"]:
+        yield f"the request continued as {report['resumed_as']}"
+    if report["phases"]:
+        yield ""
+        yield f"  {'PHASE':<8}{'TIME':>11}{'USUAL':>11}"
+        for phase in report["phases"]:
+            seconds, usual = format_latency(phase["seconds"]), format_latency(phase["usual_seconds"])
+            yield f"  {phase['phase']:<8}{seconds:>11}{usual:>11}  {phase['detail']}"
+        if n_compared := report["compared_requests"]:
+            yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"
+    yield ""
+    yield "meanwhile, on its hosts:" if report["overlaps"] else "the log has nothing else on its hosts at that time"
+    requests = [overlap for overlap in report["overlaps"] if overlap["kind"] == "request"]
+    others = [overlap for overlap in report["overlaps"] if overlap["kind"] != "request"]
+    for overlap in (*others, *requests[:MAX_REQUESTS_LISTED]):
+        duration = f" (for {format_latency(overlap['seconds'])})" if overlap["seconds"] else ""
+        yield f"  {overlap['kind'].replace('_', ' ')}: {overlap['what']}{duration}"
+    if (n_omitted := report["overlapping_requests"] - MAX_REQUESTS_LISTED) > 0:
+        yield f"  and {format_count(n_omitted, 'more request')}"
