@@ -353,6 +353,16 @@ def check_locks(host: Host, *, node_responds: bool) -> Iterator[CheckResult]:
         yield CheckResult("socket", WARNING, f"{socket} was left by a node that was killed", "exo node start --detach")
 
 
+def check_orphaned_runners(host: Host) -> Iterator[CheckResult]:
+    """Report the runner processes of this home if it has no node. A running node reports them as conditions."""
+    from exo_cli.engine.system.runner_processes import list_marked_processes, read_home_id
+
+    if _find_lock_holder(host.paths.lock) is None:
+        for orphan in list_marked_processes(read_home_id(host.paths)):
+            detail = f"{orphan} of runner {orphan.runner_id} has outlived its node"
+            yield CheckResult("runners", FAILED, detail, f"kill -9 {orphan.process.pid}")
+
+
 def _find_lock_holder(lock: Path) -> int | None:
     """Return the PID of the process holding a lock file, or None if it is not locked."""
     try:
@@ -480,12 +490,15 @@ def check_local_network(client: Client) -> Iterator[CheckResult]:
 
 
 def check_versions(client: Client) -> Iterator[CheckResult]:
-    """Check that all nodes run the same exo version."""
+    """Check that all nodes run the same exo version and build."""
     nodes = client.call(rpc.nodes())["items"]
     distinct = {str(member["version"]) for member in nodes}
     if len(distinct) > 1:
         listing = ", ".join(f"{member['name']} {member['version']}" for member in nodes)
         yield CheckResult("versions", FAILED, f"version mismatch: {listing}", upgrade_command())
+    elif len({member.get("build") for member in nodes}) > 1:
+        listing = ", ".join(f"{member['name']} {member.get('build')}" for member in nodes)
+        yield CheckResult("versions", WARNING, f"different builds of one version: {listing}", upgrade_command())
     else:
         yield CheckResult("versions", OK, f"{format_count(len(nodes), 'node')}, exo {', '.join(distinct)}")
 
@@ -620,5 +633,6 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
             yield from run_check("faults", partial(check_cluster_health, client))
         yield from run_check("socket", partial(check_locks, host, node_responds=True))
         yield from run_check("ports", partial(check_ports, node_running=True))
+    yield from run_check("runners", partial(check_orphaned_runners, host))
     yield from run_check("network", check_wsl_network)
     yield from run_check("network", partial(check_peers, host))

@@ -17,8 +17,8 @@ _MIN_WRAPPED_WIDTH = 10
 _EMPTY = frozenset({"", "-"})
 _STATUSES_BY_COLOR = {
     "green": ("ok", "ready", "alive", "complete", "RunnerReady", "RunnerRunning"),
-    "yellow": ("warning", "pending", "suspect", "partial", "unsupported", "(pending)", "(restarting)"),
-    "red": ("failed", "(failed)", "RunnerFailed"),
+    "yellow": ("warning", "pending", "suspect", "partial", "unsupported", "(pending)", "(paused)", "(restarting)"),
+    "red": ("failed", "(failed)", "(missing)", "(untracked)", "RunnerFailed"),
 }
 _STATUS_COLORS = {status: color for color, statuses in _STATUSES_BY_COLOR.items() for status in statuses}
 

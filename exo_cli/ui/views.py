@@ -203,6 +203,8 @@ def _format_rank(item: rpc.Runner) -> str:
 
 def format_runner_status(item: rpc.Runner) -> str:
     """Format a runner's status, or a placeholder if it has no process that reports one."""
+    if process := item.get("process"):
+        return f"({process})"
     if item.get("status") is None:
         if item.get("pending_reason"):
             return "(pending)"
@@ -227,6 +229,7 @@ NODE = HardwareKind(
         Column("BACKENDS", field_formatter("backends"), role=Role.OPTIONAL),
         Column("VERSION", field_formatter("version"), wide=True),
         Column("ADDRESSES", field_formatter("addresses"), wide=True, elastic=True),
+        Column("BUILD", field_formatter("build"), wide=True),
     ),
 )
 RUNNER = Kind(

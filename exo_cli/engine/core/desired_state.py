@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from exo_cli.engine.core.events import DeleteReason, PendingReason
-from exo_cli.engine.core.health import Impact, describe_condition, impact_of
+from exo_cli.engine.core.health import ConditionKind, Impact, describe_condition, impact_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.state import PendingPlacement, State
@@ -84,7 +84,11 @@ def describe_pending(state: State, pending: PendingPlacement) -> str:
 
 def _describe_absence(state: State, names_by_id: Mapping[str, str]) -> str:
     """Name the absent nodes, or the logged condition that explains why one is absent."""
-    conditions = (condition for condition in state.conditions if impact_of(condition) is Impact.DISABLE)
+    conditions = (
+        condition
+        for condition in state.conditions
+        if impact_of(condition) is Impact.DISABLE or condition.kind is ConditionKind.VERSION_MISMATCH
+    )
     causes = {each.node_id: describe_condition(each) for each in conditions if each.node_id in names_by_id}
     lost = ", ".join(name for node_id, name in names_by_id.items() if node_id not in causes)
     return "; ".join([*([f"lost {lost}"] if lost else []), *causes.values()])

@@ -30,6 +30,7 @@ class ConditionKind(StrEnum):
     MEMORY_PRESSURE = "memory_pressure"
     CPU_THROTTLED = "cpu_throttled"
     PACKAGE_CHANGED = "package_changed"
+    VERSION_MISMATCH = "version_mismatch"
     # A link from `peer_id` to `node_id`
     LINK_REFUSED = "link_refused"
     LINK_MTU = "link_mtu"
@@ -78,7 +79,7 @@ class Impact(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ConditionType:
-    """What a kind of condition means. The texts are templates with the fields `host`, `peer` and `subject`.
+    """What a kind of condition means. The texts are templates of `host`, `node` (its ID), `peer` and `subject`.
 
     Attributes:
         summary: A clause that names the host and the cause.
@@ -120,7 +121,12 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
         Impact.AVOID,
         "the exo package on {host} has changed since its node started",
         "restart the node on {host}",
-        ("node", "restart"),
+        ("node", "restart", "{node}"),
+    ),
+    ConditionKind.VERSION_MISMATCH: ConditionType(
+        Impact.NONE,
+        "{host} runs another version of exo",
+        "install the same version on {host} and the other machines, and run exo node restart on each that changed",
     ),
     ConditionKind.LINK_REFUSED: ConditionType(
         Impact.AVOID,
@@ -159,7 +165,7 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
         Impact.NONE,
         "runner {subject} has a process on {host} but is not in the state",
         "restart the node on {host}, which ends the process",
-        ("node", "restart"),
+        ("node", "restart", "{node}"),
     ),
     ConditionKind.RUNNER_MISSING: ConditionType(
         Impact.NONE,
@@ -198,4 +204,4 @@ def suggest_remedy(condition: Condition) -> Remedy:
 
 def _fill_template(template: str, condition: Condition) -> str:
     host, peer = condition.host or condition.node_id, condition.peer_host or condition.peer_id
-    return template.format(host=host, peer=peer, subject=condition.subject)
+    return template.format(host=host, node=condition.node_id, peer=peer, subject=condition.subject)

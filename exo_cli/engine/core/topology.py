@@ -84,6 +84,7 @@ class NodeFacts(FrozenModel):
         saves_prefixes: Whether it runs with `--save-prefixes`.
         host: Its machine and that machine's RAM. Null before protocol 5, whose nodes also list no `devices`.
         devices: The GPUs that it may use, including any for which no engine is installed.
+        build: A hash of the source that it runs, which can change while `version` does not.
     """
 
     name: str = Field(max_length=128)
@@ -116,6 +117,7 @@ class NodeFacts(FrozenModel):
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
     host: Host | None = omitted_if_unset(None)
     devices: tuple[Device, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=lambda value: not value)
+    build: str | None = Field(default=None, max_length=64, exclude_if=lambda value: value is None)
 
     @property
     def all_addresses(self) -> tuple[str, ...]:

@@ -33,6 +33,7 @@ from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, NodeOptions, parse_device_option
 from exo_cli.engine.system.paths import Paths
 from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.runner_processes import HOME_ID_ENV, read_home_id
 
 SOLO_ADDRESS = "127.0.0.1:1"
 _VOTE_FILE = "vote"
@@ -224,6 +225,7 @@ def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
         "EXO_RUNNER_CACHE": str(paths.converted),
         **paths.kernel_cache_environment(),
         MAX_MEMORY_ENV: "1" if is_capped else "",
+        HOME_ID_ENV: read_home_id(paths) or "",
     }
 
 

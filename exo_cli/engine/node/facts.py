@@ -15,6 +15,7 @@ from exo_cli.engine.net.interfaces import list_endpoints
 from exo_cli.engine.node.bootstrap import has_dynamic_address
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.speed_probe import SpeedProbe
+from exo_cli.engine.system.build import running_package
 from exo_cli.engine.system.device_inventory import discover_devices
 from exo_cli.engine.system.hardware import free_disk_bytes, probe_node
 from exo_cli.engine.system.memory_monitor import MemoryMonitor, RunnerProcess
@@ -59,7 +60,7 @@ class FactsProbe:
         updates: dict[str, object] = {"endpoints": await self.list_endpoints(address), "speed": self.speed_probe.speed}
         with suppress(OSError):
             updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_disk_bytes, self._paths.models)
-        updates["is_stopping"] = self._stopping.is_set()
+        updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return facts.model_copy(update=updates)
 
     async def list_endpoints(self, address: str) -> tuple[Endpoint, ...]:

@@ -59,20 +59,24 @@ from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
+from exo_cli.engine.node.process_monitor import ProcessMonitor, kill_orphaned_runners
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.node.shutdown import ShutdownTrigger, shut_down
+from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versions
 from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.rpc.node_json import hello_item, local_node_item
 from exo_cli.engine.rpc.server import ControlServer, RpcRelay
 from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
+from exo_cli.engine.system.build import running_package
 from exo_cli.engine.system.cluster_files import read_secret
 from exo_cli.engine.system.hardware import threads_per_runner
 from exo_cli.engine.system.log_files import NodeLogFile
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.runner_processes import read_home_id
 
 TICK_SECONDS = 0.25
 
@@ -111,6 +115,7 @@ class Node:
 
     def __init__(self, options: NodeOptions, paths: Paths, on_ready: Callable[[rpc.Node], None] | None) -> None:
         self.options, self.paths, self._on_ready = options, paths, on_ready
+        self._package = running_package()
         self.node_id = load_or_create_node_id(paths)
         self.secret = None if options.solo else read_secret(paths.secret)
         self.name = options.name or platform.node() or self.node_id
@@ -134,6 +139,7 @@ class Node:
     async def main(self, stack: ExitStack) -> None:
         """Open the log and transport, serve until a stop is requested, then shut down in order."""
         self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
+        await kill_orphaned_runners(read_home_id(self.paths))
         directory = None if self.options.solo else self.paths.log
         log, state = open_log(directory, self.node_id, fsync=self.options.fsync)
         stack.callback(self._close_log, log)
@@ -171,8 +177,10 @@ class Node:
                 writes_to_disk=isinstance(log, DiskLog),
                 recorder=recorder,
             )
-            self._create_data_plane(ProcessHost(self.runner_log_dir, environment=environment, command=command))
+            host = ProcessHost(self.runner_log_dir, environment=environment, command=command, package=self._package)
+            self._create_data_plane(host)
             await self._start_services()
+            self._start_process_monitors()
             if self._on_ready is not None:
                 self._on_ready(local_node_item(self))
             await self._stop.requested.wait()
@@ -227,6 +235,16 @@ class Node:
             follows_address = has_dynamic_address(self.options, self.secret)
             nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=follows_address).run)
 
+    def _start_process_monitors(self) -> None:
+        nursery, board = self._nursery, self.condition_board
+        nursery.start_soon(ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run)
+        nursery.start_soon(watch_package, self._package, board)
+        nursery.start_soon(watch_peer_versions, board, lambda: self.refused_protocols, self._list_member_names)
+
+    def _list_member_names(self) -> dict[str, str]:
+        """Map the IDs of current and lost members to their names."""
+        return self.discovery.known_peers.lost_names | {key: node.facts.name for key, node in self.state.nodes.items()}
+
     async def _tick(self) -> None:
         while True:
             self.replica.context.open_streams = self.open_streams
@@ -265,7 +283,7 @@ class Node:
     @property
     def refused_protocols(self) -> dict[str, int]:
         """The protocol version of each node that cannot join because of it."""
-        return {node_id: refusal.protocol for node_id, refusal in self.event_loop.network.refusals.items()}
+        return self.event_loop.network.refused_protocols
 
     @property
     def dropped(self) -> dict[str, int]:
@@ -297,6 +315,10 @@ class Node:
     @property
     def runner_memory(self) -> dict[str, Memory]:
         return self.executor.runner_memory
+
+    @property
+    def runner_pids(self) -> dict[str, int]:
+        return self.executor.pids
 
     def list_conditions(self) -> list[Condition]:
         """Return the impairments that this node or its peers observe."""

@@ -23,6 +23,8 @@ from exo_cli.engine.net.contract import TopicMessage, Transport
 
 _RESELECT_SECONDS = 0.1
 _MAX_REFUSALS = 64
+_REFUSAL_SECONDS = 90.0
+"""How long a refused peer counts as running. A master probes one lost address at least every 10 seconds."""
 
 
 class PeerNetwork:
@@ -32,6 +34,13 @@ class PeerNetwork:
         self._replica, self._transport = replica, transport
         self._routes, self._sequence = RouteTable(), count()
         self.refusals: dict[str, ReportRefusal] = {}
+        self._refused_at: dict[str, float] = {}
+
+    @property
+    def refused_protocols(self) -> dict[str, int]:
+        """The protocol version of each peer that was recently refused for it."""
+        since = trio.current_time() - _REFUSAL_SECONDS
+        return {key: refusal.protocol for key, refusal in self.refusals.items() if self._refused_at[key] > since}
 
     def publish(self, publish: Publish) -> None:
         envelope = copy_with(self._replica.build_envelope(publish.message), {"sequence": next(self._sequence)})
@@ -57,11 +66,12 @@ class PeerNetwork:
         return envelope if self._routes.accept(envelope, message[0], message.address, trio.current_time()) else None
 
     def record_refusal(self, node_id: str, protocol: int) -> None:
-        if len(self.refusals) < _MAX_REFUSALS:
+        if node_id in self.refusals or len(self.refusals) < _MAX_REFUSALS:
             with suppress(ValidationError):
                 self.refusals[node_id] = ReportRefusal(
                     node_id=node_id, protocol=protocol, own_protocol=PROTOCOL_VERSION
                 )
+                self._refused_at[node_id] = trio.current_time()
 
     def _decode(self, payload: bytes) -> Envelope:
         try:
@@ -72,6 +82,7 @@ class PeerNetwork:
             raise
         if envelope.sequence is not None:  # a newer node answers requests in this node's version
             self.refusals.pop(envelope.source, None)
+            self._refused_at.pop(envelope.source, None)
         return envelope
 
     async def request_at(self, address: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:

@@ -104,6 +104,7 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
         "cores": facts.cores,
         "platform": facts.platform,
         "version": facts.version,
+        "build": facts.build,
     }
     if facts.host is not None:
         devices = device_items(state, node_id) if node_id in state.nodes else list(map(device_item, facts.devices))

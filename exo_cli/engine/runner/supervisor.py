@@ -1,7 +1,8 @@
 """The node's side of runner processes: spawn them, exchange commands and reports, and shut them down.
 
 Each runner is exec'd in its own session, so Ctrl-C stops the node and the node stops its runners. If the node is
-killed, a runner exits on stdin EOF. Runner output is untrusted: lines, tails and log files are bounded.
+killed, a runner exits on stdin EOF, or else the next node kills it (`system/runner_processes.py`). Runner output is
+untrusted: lines, tails and log files are bounded.
 
 Reports are delivered one at a time and in order. The last is the only terminal status and follows the reaping of the
 process. `ProcessHost.run` never leaks a process, zombie or file descriptor.
@@ -39,8 +40,10 @@ from exo_cli.engine.runner.protocol import (
     encode_command,
 )
 from exo_cli.engine.runner.watchdog import StallTimeouts, Watchdog
+from exo_cli.engine.system.build import Package
 from exo_cli.engine.system.installation import backend_install_command
 from exo_cli.engine.system.log_files import RotatingFile
+from exo_cli.engine.system.runner_processes import RUNNER_ID_ENV
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -180,9 +183,13 @@ class ProcessHost:
         command: "Sequence[str]" = RUNNER_ARGV,
         shutdown_timeouts: ShutdownTimeouts | None = None,
         stall_timeouts: StallTimeouts | None = None,
+        package: Package | None = None,
     ) -> None:
-        """Runners write `<runner id>.log` into `log_dir`; `environment` is added to this process's own."""
-        self._log_dir = log_dir
+        """Runners write `<runner id>.log` into `log_dir`; `environment` is added to this process's own.
+
+        No runner starts once `package` has changed, because it would be of another build than this process.
+        """
+        self._log_dir, self._package = log_dir, package
         self._environment = dict(environment or {})
         self._command = tuple(command)
         self._shutdown_timeouts = shutdown_timeouts or ShutdownTimeouts()
@@ -195,8 +202,13 @@ class ProcessHost:
         on_report: "Callable[[Report], Awaitable[None]]",
     ) -> None:
         """Spawn a runner, forward its reports until it is reaped, then report its final status."""
+        if self._package and (change := await trio.to_thread.run_sync(self._package.describe_change)):
+            reason = f"the exo package has changed, so the node must restart: {change}"
+            status = RunnerFailed(error_message=reason, exit_code=int(ExitCode.CONFLICT), is_permanent=True)
+            await on_report(StatusReport(status=status))
+            return
         try:
-            process = await self._spawn(assign.threads)
+            process = await self._spawn(assign)
         except OSError as error:
             reason = f"cannot start {self._command[0]}: {error.strerror or error}"
             await on_report(StatusReport(status=RunnerFailed(error_message=reason)))
@@ -206,9 +218,9 @@ class ProcessHost:
         await runner.supervise(assign, on_start, on_report)
         await on_report(StatusReport(status=runner.final_status()))
 
-    async def _spawn(self, threads: int) -> trio.Process:
+    async def _spawn(self, assign: Assign) -> trio.Process:
         # BLAS threads busy-wait, so the assigned count overrides the environment.
-        counts = dict.fromkeys(_THREAD_VARIABLES, str(threads))
+        counts = dict.fromkeys(_THREAD_VARIABLES, str(assign.threads))
         return await trio.lowlevel.open_process(
             self._command,
             stdin=subprocess.PIPE,
@@ -216,7 +228,7 @@ class ProcessHost:
             stderr=subprocess.PIPE,
             close_fds=True,
             start_new_session=True,
-            env={**os.environ, **self._environment, **counts},
+            env={**os.environ, **self._environment, **counts, RUNNER_ID_ENV: assign.runner_id},
         )
 
 

@@ -9,6 +9,8 @@ from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple, get_args
 
 from exo_cli.engine.core.events import (
+    ConditionCleared,
+    ConditionRaised,
     Event,
     InstanceCreated,
     InstanceDeleted,
@@ -27,6 +29,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
+from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.invariants.convergence import (
     CONVERGENCE_RULES,
     INDEX_UPDATERS,
@@ -131,6 +134,11 @@ def _get_edge_keys(event: TopologyEdgeCreated | TopologyEdgeDeleted) -> tuple[Ke
     return (("node", event.edge.source), ("node", event.edge.sink))
 
 
+def _get_condition_keys(event: ConditionRaised | ConditionCleared) -> tuple[Key, ...]:
+    is_process = event.condition.kind in {ConditionKind.RUNNER_UNTRACKED, ConditionKind.RUNNER_MISSING}
+    return (("runner", event.condition.subject),) if is_process else ()
+
+
 REFERENCED_ENTITIES: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
     RunnerStatusUpdated: lambda event: (("runner", event.runner_id),),
     TaskCreated: _get_task_keys,
@@ -147,6 +155,8 @@ REFERENCED_ENTITIES: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
     NodeUncordoned: _get_node_keys,
     TopologyEdgeCreated: _get_edge_keys,
     TopologyEdgeDeleted: _get_edge_keys,
+    ConditionRaised: _get_condition_keys,
+    ConditionCleared: _get_condition_keys,
 }
 
 
@@ -370,12 +380,11 @@ class InvariantChecker:
     def _report_violation(self, state: State, violation: _Violation) -> None:
         violation.reported = True
         rule = violation.rule
-        why = rule.explain(
-            ViolationContext(
-                state, violation.id, violation.event, violation.since_index, self._traces.get_removal_index
-            )
+        context = ViolationContext(
+            state, violation.id, violation.event, violation.since_index, self._traces.get_removal_index
         )
-        remedy = rule.remedy.replace("{id}", shlex.quote(violation.id))
+        why = rule.explain(context)
+        remedy = rule.remedy(context) if callable(rule.remedy) else rule.remedy.replace("{id}", shlex.quote(context.id))
         self.findings.add(
             Finding(rule.kind, violation.id, violation.since_index, why, remedy, look=rule.inspect_command)
         )

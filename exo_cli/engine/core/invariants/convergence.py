@@ -4,11 +4,14 @@ Explanations describe what happened, because a finding may be resolved by the ti
 own start index, which is displayed next to them.
 """
 
+import shlex
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from exo_cli.engine.core.events import (
+    ConditionCleared,
+    ConditionRaised,
     Event,
     InstanceCreated,
     InstanceDeleted,
@@ -23,6 +26,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
+from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition, suggest_remedy
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.findings import Key
@@ -240,7 +244,7 @@ class ConvergenceRule(NamedTuple):
     all_ids: Callable[[State], Iterable[str]]
     holds: Callable[[State, str], bool]
     explain: Callable[[ViolationContext], str]
-    remedy: str
+    remedy: str | Callable[[ViolationContext], str]
     is_immediate: Callable[[State, Event], bool] = lambda _state, _event: False
     inspect_command: str | None = None
     report_at_end: bool = True
@@ -384,6 +388,30 @@ def _is_task_for_unknown_instance(state: State, event: Event) -> bool:
     return event.task.instance_id not in state.instances and event.task.instance_id not in state.past_instances
 
 
+def _build_process_rule(kind: str, condition_kind: ConditionKind) -> ConvergenceRule:
+    """Build the rule that no node reports a runner's process as differing from the state. Nodes debounce reports."""
+
+    def find_conditions(state: State) -> dict[str, Condition]:
+        return {condition.subject: condition for condition in state.conditions if condition.kind is condition_kind}
+
+    def get_subject(_index: ReverseIndex, _state: State, event: ConditionRaised | ConditionCleared) -> Iterable[str]:
+        return (event.condition.subject,) if event.condition.kind is condition_kind else ()
+
+    def format_remedy(context: ViolationContext) -> str:
+        return shlex.join(["exo", *suggest_remedy(find_conditions(context.state)[context.id]).arguments])
+
+    return ConvergenceRule(
+        kind=kind,
+        entity_type="runner",
+        affected_ids={ConditionRaised: get_subject, ConditionCleared: get_subject},
+        all_ids=find_conditions,
+        holds=lambda state, runner_id: runner_id not in find_conditions(state),
+        is_immediate=lambda _state, _event: True,
+        explain=lambda context: describe_condition(find_conditions(context.state)[context.id]),
+        remedy=format_remedy,
+    )
+
+
 RESTART_NODE_REMEDY = "restart that node: its stale state is removed when it leaves"
 
 CONVERGENCE_RULES = (
@@ -456,4 +484,6 @@ CONVERGENCE_RULES = (
         remedy=RESTART_NODE_REMEDY,
         inspect_command="exo node list",
     ),
+    _build_process_rule("untracked_runner", ConditionKind.RUNNER_UNTRACKED),
+    _build_process_rule("missing_runner", ConditionKind.RUNNER_MISSING),
 )

@@ -1,10 +1,12 @@
 """Stable JSON views of runners and instances. Sizes are in bytes, durations in seconds and times in RFC 3339."""
 
+from collections.abc import Iterable
 from datetime import datetime
 from typing import cast
 
 from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
+from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance, display_value
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
@@ -52,6 +54,35 @@ def pending_runner_items(state: State) -> list[rpc.Runner]:
         }
         for pending in state.pending_placements.values()
     ]
+
+
+def paused_runner_items(state: State) -> list[rpc.Runner]:
+    """Return the processes that pauses retain: those on members that have not restarted since."""
+    return [
+        {
+            **runner_item(state, shard.runner_id, pending.instance),
+            "since": format_rfc3339(pending.since),
+            "process": "paused",
+        }
+        for pending in state.pending_placements.values()
+        for shard, incarnation in zip(pending.instance.shards, pending.incarnations, strict=False)
+        if (node := state.nodes.get(shard.node_id)) and node.incarnation == incarnation
+        if shard.runner_id not in state.runners
+    ]
+
+
+def add_process_findings(items: list[rpc.Runner], conditions: Iterable[Condition]) -> None:
+    """Mark the runners that have no process, and append the processes that are not in the state."""
+    for condition in conditions:
+        error = describe_condition(condition)
+        if condition.kind is ConditionKind.RUNNER_UNTRACKED:
+            item = runner_item(State(), condition.subject, None)
+            since = format_rfc3339(condition.since)
+            items.append({**item, "node_id": condition.node_id, "since": since, "error": error, "process": "untracked"})
+        elif condition.kind is ConditionKind.RUNNER_MISSING:
+            for item in items:
+                if item["runner_id"] == condition.subject and item["status"]:
+                    item["error"], item["process"] = error, "missing"
 
 
 def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.Runner:

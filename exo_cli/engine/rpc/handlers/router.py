@@ -364,6 +364,8 @@ def failure_hints(state: State, instance: Instance) -> list[str]:
             return ["exo models search  # find a supported model", logs]
         case ExitCode.UNAVAILABLE:
             return ["exo doctor  # on the runner's machine", restart]
+        case ExitCode.CONFLICT:
+            return [f"exo node restart {state.node_of_runner(failures.runner_id)}"]
         case ExitCode.AUTH:
             return [f"exo node start {TRUST_REMOTE_CODE_FLAG}  # on the runner's machine", restart]
         case _:

@@ -12,8 +12,10 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import (
+    add_process_findings,
     instance_items,
     instance_status,
+    paused_runner_items,
     pending_runner_items,
     runner_items,
 )
@@ -79,13 +81,16 @@ def _record_item(record: Record) -> JsonObject:
 
 def runner_items_with_logs(node: RpcContext, state: State | None = None) -> list[rpc.Runner]:
     """List the runners and pending placements in `state` (default: the current one). Local runners have `log_path`."""
+    conditions = node.list_conditions() if state is None else state.conditions
     directory, state = node.runner_log_dir, state or node.state
+    items = [*runner_items(state), *pending_runner_items(state), *paused_runner_items(state)]
+    add_process_findings(items, conditions)
     return [
         {
             **item,
             "log_path": str(log_path(directory, item["runner_id"])) if item["node_id"] == node.node_id else None,
         }
-        for item in [*runner_items(state), *pending_runner_items(state)]
+        for item in items
     ]
 
 
@@ -127,26 +132,37 @@ class StatusHandlers:
         return {"revision": self._node.state.index, "item": item}
 
     async def runners(self, params: rpc.RunnersParams, _emit: object) -> rpc.ListResult[rpc.Runner]:
-        """List the runners, including orphaned ones. Other nodes are asked for `memory` only on request."""
+        """List the runners, including orphaned ones. Other nodes are asked for `memory`, or to confirm a pause."""
         # A runner leaves the state when its process exits; one that never started is derived from its instance.
         items = runner_items_with_logs(self._node)
         for item in items:
             memory = self._node.runner_memory.get(item["runner_id"])
             item["memory"] = cast("rpc.Memory", memory.model_dump(exclude={"type"})) if memory else None
-        revision = self._node.state.index
-        if params.get("remote_memory"):
-            await self._add_remote_memory(items)
-        return {"revision": revision, "items": items}
+            if item.get("process") != "untracked" and (pid := self._node.runner_pids.get(item["runner_id"])):
+                item["pid"] = pid
+        revision, answered = self._node.state.index, {self._node.node_id}
+        if not params.get("local"):
+            wanted = [item for item in items if params.get("remote_memory") or item.get("process") == "paused"]
+            answered |= await self._add_remote_processes(wanted)
 
-    async def _add_remote_memory(self, items: list[rpc.Runner]) -> None:
-        hosts = {item["node_id"] for item in items} - {self._node.node_id}
+        def has_exited(item: rpc.Runner) -> bool:  # During a pause, an exit is not logged.
+            return item.get("process") == "paused" and item["node_id"] in answered and "pid" not in item
+
+        return {"revision": revision, "items": [item for item in items if not has_exited(item)]}
+
+    async def _add_remote_processes(self, items: list[rpc.Runner]) -> set[str]:
+        """Add the `pid` and `memory` of other nodes' runners, and return the IDs of the nodes that answered."""
+        if not (hosts := {item["node_id"] for item in items} - {self._node.node_id}):
+            return set()
         peers = [node for node in node_items(self._node) if node["node_id"] in hosts and node["state"] == "alive"]
+        by_node: dict[str, list[rpc.Runner]] = {}
         with trio.move_on_after(_REMOTE_MEMORY_SECONDS):
-            by_node = await gather_items(self._node, peers, rpc.runners(), self.runners, rpc.Runner)
-            for item in items:
-                for remote in by_node.get(item["node_id"] or "", ()):
-                    if remote["runner_id"] == item["runner_id"]:
-                        item["memory"] = remote.get("memory")
+            by_node = await gather_items(self._node, peers, rpc.runners(local=True), self.runners, rpc.Runner)
+        for item in items:
+            for remote in by_node.get(item["node_id"] or "", ()):
+                if remote["runner_id"] == item["runner_id"] and "pid" in remote:
+                    item["memory"], item["pid"] = remote.get("memory"), remote["pid"]
+        return set(by_node)
 
     async def instances(self, params: rpc.ModelParams, _emit: object) -> rpc.InstanceList:
         """List the instances. `presets` holds each one's aliases: matching presets and catalog short names."""

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from exo_cli.engine.core.consensus.master import SETTLE_SECONDS
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.events import (
+    ConditionCleared,
+    ConditionRaised,
     InstanceCreated,
     InstanceDeleted,
     NodeDownloadProgress,
@@ -23,6 +25,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
+from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.invariants.checker import (
     CONVERGENCE_TIMEOUT,
     MAX_REMOVED_TRACES,
@@ -92,6 +95,10 @@ def timeout_event(node_id="a"):
     return NodeTimedOut(node_id=node_id)
 
 
+def process_event(kind, event_type=ConditionRaised):
+    return event_type(condition=Condition(kind=ConditionKind(kind), node_id="a", observer_id="a", subject="i-0"))
+
+
 def summarize_findings(*events, timed=True, state=None):
     """Return a log's findings as (kind, id, since, until). A number in `events` advances the clock by that many
     seconds.
@@ -137,6 +144,14 @@ CONVERGENCE_CASES = {
         ("stale_runner", "i-0", 6, None),
     ),
     "runner without an instance": ([join_event(), status_event("Ready", "x-0")], ("stale_runner", "x-0", 1, None)),
+    "process without a runner": (
+        [join_event(), process_event("runner_untracked")],
+        ("untracked_runner", "i-0", 1, None),
+    ),
+    "runner without a process": (
+        [*READY_LOG, process_event("runner_missing"), process_event("runner_missing", ConditionCleared)],
+        ("missing_runner", "i-0", 4, 5),
+    ),
     "runner stuck in shutdown": (
         [*READY_LOG, status_event("ShuttingDown"), PAST_TIMEOUT, facts_event()],
         ("overdue_runner", "i-0", 4, None),

@@ -102,6 +102,7 @@ class Node(MasterLink, Discovery, Outcome, total=False):
     cores: int
     platform: str
     version: str
+    build: str | None
     pid: int
     listen: str | None
     output: str
@@ -268,7 +269,11 @@ class GpuWarning(TypedDict):
 
 
 class Runner(Outcome):
-    """A runner process. `log_path`, and by default `memory`, are reported only for the connected node's runners."""
+    """A runner process. `log_path`, and by default `pid` and `memory`, are set only for the connected node's runners.
+
+    `process` marks a runner whose process and state differ: `paused` and `untracked` ones have a process but no
+    status, and a `missing` one has a status but no process.
+    """
 
     runner_id: str
     instance_id: str
@@ -287,6 +292,8 @@ class Runner(Outcome):
     given_up: bool
     pending_reason: NotRequired[str]
     reservations: NotRequired[list[Reservation]]
+    process: NotRequired[str]
+    pid: NotRequired[int]
     log_path: NotRequired[str | None]
     memory: NotRequired[Memory | None]
 

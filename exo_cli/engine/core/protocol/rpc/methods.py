@@ -251,9 +251,10 @@ class InstanceParams(CommandMetadata, total=False):
 
 
 class RunnersParams(TypedDict, total=False):
-    """With `remote_memory`, ask the other nodes for the `memory` of their runners."""
+    """With `remote_memory`, ask the other nodes for the `memory` of their runners. With `local`, ask no other node."""
 
     remote_memory: bool
+    local: bool
 
 
 UNLOAD_WHEN_IDLE_SECONDS = 1

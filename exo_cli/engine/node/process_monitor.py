@@ -1,0 +1,90 @@
+"""Comparison of the state with this node's real runner processes, and removal of those that nothing supervises."""
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+
+import trio
+
+from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.health import Condition, ConditionKind
+from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.state import State
+from exo_cli.engine.node.conditions import ConditionBoard
+from exo_cli.engine.system.runner_processes import MarkedProcess, kill_processes, list_marked_processes
+
+CHECK_SECONDS = 4.0
+CHECKS_TO_REPORT = 5
+"""A mismatch must outlast the slowest shutdown of a runner, and an election. Counting checks excludes a suspend."""
+_EXIT_SECONDS = 5.0
+_LOG = logging.getLogger(__name__)
+
+
+async def kill_orphaned_runners(home_id: str | None) -> None:
+    """End the runners that earlier nodes of this home left. The caller holds the home lock and has no runner yet."""
+    # Reading the environment of a process that is stuck in the kernel can block.
+    with trio.move_on_after(2 * _EXIT_SECONDS):
+        orphans = await trio.to_thread.run_sync(list_marked_processes, home_id, abandon_on_cancel=True)
+        for orphan in orphans:
+            _LOG.warning("killing %s of runner %s, which outlived its node", orphan, orphan.runner_id)
+        await trio.to_thread.run_sync(kill_processes, orphans, _EXIT_SECONDS)
+
+
+def find_mismatches(state: State, node_id: str, pids: Mapping[str, int]) -> Iterator[tuple[ConditionKind, str, str]]:
+    """Yield the kind, runner ID and detail of each difference between the state and a node's supervised processes."""
+    paused = {key for each in state.pending_placements.values() if each.is_paused for key in each.instance.runner_ids}
+    for runner_id, pid in pids.items():
+        if runner_id not in state.runners and runner_id not in paused and state.node_of_runner(runner_id) != node_id:
+            yield ConditionKind.RUNNER_UNTRACKED, runner_id, f"pid {pid}"
+    for runner_id, runner in state.runners.items():
+        has_exited = isinstance(runner.status, RunnerFailed)
+        if runner_id not in pids and not has_exited and state.node_of_runner(runner_id) == node_id:
+            yield ConditionKind.RUNNER_MISSING, runner_id, f"its logged status is {runner.status.type}"
+
+
+class ProcessMonitor:
+    """Reports lasting mismatches, and kills the processes that outlive their runner.
+
+    Those can only appear when a runner exits, so an idle node does not scan the process table.
+    """
+
+    def __init__(
+        self, replica: Replica, board: ConditionBoard, home_id: str | None, runner_pids: Callable[[], Mapping[str, int]]
+    ) -> None:
+        self._replica, self._board, self._home_id, self._runner_pids = replica, board, home_id, runner_pids
+        self._scanned_pids: set[int] | None = None
+        self._strays: list[MarkedProcess] = []
+        self._counts = Counter[tuple[str, ...]]()
+
+    async def run(self) -> None:
+        while True:
+            await trio.sleep(CHECK_SECONDS)
+            await self.check()
+
+    async def check(self) -> None:
+        await self._kill_strays()
+        found = {condition.key: condition for condition in self._list_conditions()}
+        self._counts = Counter({key: self._counts[key] + 1 for key in found})
+        self._board.report("processes", *(found[key] for key in found if self._counts[key] >= CHECKS_TO_REPORT))
+
+    async def _kill_strays(self) -> None:
+        """Kill the processes that two scans found without a supervisor. One scan may see a runner that is starting."""
+        pids = set(self._runner_pids().values())
+        if pids == self._scanned_pids and not self._strays:
+            return
+        marked = await trio.to_thread.run_sync(list_marked_processes, self._home_id, abandon_on_cancel=True)
+        supervised = pids | set(self._runner_pids().values())
+        previous = {stray.process for stray in self._strays}
+        self._scanned_pids, self._strays = pids, [each for each in marked if each.session_id not in supervised]
+        kill_processes(stray for stray in self._strays if stray.process in previous)
+
+    def _list_conditions(self) -> Iterator[Condition]:
+        replica = self._replica
+        for stray in self._strays:
+            detail = f"pid {stray.process.pid} does not exit after SIGKILL"
+            yield self._board.build(ConditionKind.RUNNER_UNTRACKED, detail, subject=stray.runner_id)
+        # The others continue without a disabled node, so its copy of the state is not the cluster's.
+        is_removed = len(replica.state.nodes) > 1 and replica.context.is_disabled(replica.node_id, trio.current_time())
+        if replica.is_member and not is_removed:
+            for kind, runner_id, detail in find_mismatches(replica.state, replica.node_id, self._runner_pids()):
+                yield self._board.build(kind, detail, subject=runner_id)

@@ -1,0 +1,69 @@
+"""The build ID of the installed package, which tells apart installations that share a version string."""
+
+import hashlib
+import os
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import exo_cli
+
+_BUILD_CHARS = 12
+_FileStat = tuple[str, int, int, int]
+
+
+class Package:
+    """A directory of Python source. Its build ID is a hash of that source, so it is the same on every machine.
+
+    `build` is the ID at the time that this object was created.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._cached: tuple[int, str | None] | None = None
+        self.build = self.read_build()
+
+    def read_build(self) -> str | None:
+        """Return the current build ID, or None if the source is unreadable. Unchanged files are not read again."""
+        try:
+            files = sorted(_stat_sources(str(self._root)))
+            signature, cached = hash(tuple(files)), self._cached
+            if cached is None or cached[0] != signature:
+                cached = self._cached = signature, self._hash_sources([path for path, *_ in files])
+        except OSError:
+            return None
+        return cached[1]
+
+    def describe_change(self) -> str | None:
+        """Name both builds if the files are no longer those of `build`."""
+        if (current := self.read_build()) == self.build or self.build is None:
+            return None
+        if current is None and self._root.exists():
+            return None  # an error such as EMFILE says nothing about the files
+        installed = f"build {current} is installed" if current else "the package was removed"
+        return f"the node runs build {self.build}, but {installed}"
+
+    def _hash_sources(self, paths: list[str]) -> str | None:
+        digest = hashlib.sha256()
+        for path in map(Path, paths):
+            digest.update(b"%s\0%s\0" % (os.fsencode(path.relative_to(self._root)), path.read_bytes()))
+        return digest.hexdigest()[:_BUILD_CHARS] if paths else None
+
+
+def _stat_sources(directory: str) -> Iterator[_FileStat]:
+    """Yield each module's path, inode, size and ctime. An installer can preserve the mtime, but not the ctime."""
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.name.startswith((".", "__pycache__")):
+                continue
+            if entry.name.endswith(".py"):
+                stat = entry.stat()
+                yield entry.path, stat.st_ino, stat.st_size, stat.st_ctime_ns
+            elif entry.is_dir(follow_symlinks=False):
+                yield from _stat_sources(entry.path)
+
+
+@cache
+def running_package() -> Package:
+    """Return exo's own package. A node calls this as it starts, so that `build` describes the code that it runs."""
+    return Package(Path(exo_cli.__file__).parent)
