@@ -315,10 +315,12 @@
       }
     };
     if (item.isIncident) {
-      for (const key of ["start", "outcome", "cause"]) addRow(key, item.info[key]);
+      for (const key of ["start", "outcome", "cause", "recurs"]) addRow(key, item.info[key]);
       for (const line of item.info.then) addRow("then", line);
       addRow("effect", item.info.effect);
-      for (const key of ["next", "remedy"]) addRow(key, item.info[key], "id");
+      addRow("next", item.info.next, "id");
+      addRow("advice", item.info.advice);
+      addRow("remedy", item.info.remedy, "id");
       detail.replaceChildren(createHtml("h2", {}, item.info.title), list);
       return;
     }
@@ -455,7 +457,7 @@
     return createHtml("li", { "data-incident": incident.kind, "data-outcome": incident.status },
       createHtml("p", {}, title, createHtml("span", { class: "when" }, incident.start), " ",
         createHtml("span", { class: "outcome" }, incident.outcome)),
-      createHtml("p", {}, `Cause: ${incident.cause}. ${incident.then.map((line) => `Then ${line}. `).join("")}Effect: ${incident.effect}.`),
+      createHtml("p", {}, `Cause: ${incident.cause}. ${incident.recurs ? `It recurs ${incident.recurs}. ` : ""}${incident.then.map((line) => `Then ${line}. `).join("")}Effect: ${incident.effect}.${incident.advice ? ` Advice: ${incident.advice}.` : ""}`),
       createHtml("p", {}, ...[incident.next, incident.remedy].filter(Boolean).map((command) => createHtml("code", {}, command))));
   }
 

@@ -113,6 +113,7 @@ def _build_page_data(timeline: Timeline) -> dict[str, object]:
         "incidents": [
             {
                 **incident,
+                "recurs": replay_incidents.format_pattern(incident),
                 "then": replay_incidents.format_consequences(incident),
                 "title": replay_incidents.format_title(incident),
                 "outcome": replay_incidents.format_outcome(incident),

@@ -108,7 +108,7 @@ def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]
         if progress.kind is DownloadKind.FAILED:
             yield f"the download on {progress.node_id} failed: {summarize_error(progress.error_message)}"
     for incident in reversed(fold.incidents.incidents):
-        if incident.runner_id in instance.runner_ids and incident.end is None:
+        if incident.runner_id in instance.runner_ids and incident.end is None and incident.condition is None:
             times = f" {incident.count} times" if incident.count > 1 else ""
             yield f"its runner on {incident.node_id} failed{times}: {incident.cause}"
     for progress in downloads:

@@ -131,14 +131,14 @@ SCENARIOS = {
     ),
     "loop with symptoms": (
         [*SERVING, *[RESET, CRASH, *STOP, *ready()] * 3],
-        "[recovered after 3.4 s]",
+        "[recovered each time]",
         "crash loop, 3 times: laptop",
     ),
-    "resets": ([*SERVING, *[RESET, *STOP, *ready()] * 10], "[recovered after 9.8 s]", "connection lost, 10 times"),
+    "resets": ([*SERVING, *[RESET, *STOP, *ready()] * 10], "[recovered each time]", "connection lost, 10 times"),
     "clean stop": (
         [*SERVING, STOPPING, *LOSS],
         "node stopped: laptop.local (qwen3-4b)  [ongoing]",
-        "remedy: exo node start  # on laptop.local",
+        "exo cluster rotate\n  remedy: exo node start\n",
     ),
     "upgrade": (
         [*SERVING, STOPPING, *LOSS, events.NodeRefused(node_id="n-b", protocol=9, own_protocol=4)],
@@ -153,7 +153,7 @@ SCENARIOS = {
     "firewall": (
         [*CLUSTER, link(blocked_port=7110), place(), RESET],
         "port blocked: laptop.local (qwen3-4b)  [ongoing]",
-        "remedy: exo cluster topology --measure  # after opening the ring ports on laptop.local",
+        "advice: first open the ring ports on laptop.local\n  remedy: exo cluster topology --measure\n",
     ),
     "memory shortfall": (
         [*SERVING, *LOSS, join("n-b", 2), BLOCKED],
@@ -212,10 +212,12 @@ def test_each_fault_is_one_incident_with_a_working_command(exo, write_log, name)
     assert_runs(exo, read_incidents(exo, log)[0]["next"])
 
 
-def test_resets_between_working_periods_are_separate_outages(exo, write_log):
+def test_resets_between_working_periods_are_one_recurring_incident(exo, write_log):
     working = [report("i-old-0", status) for status in ("Running", "Ready")] * 30
     log = write_log([*SERVING, *[RESET, *STOP, *ready(), *working] * 3])
-    assert [incident["recovery_seconds"] for incident in read_incidents(exo, log)] == [0.8] * 3
+    [incident] = read_incidents(exo, log)
+    assert (incident["count"], incident["remedy"]) == (3, "exo doctor network")
+    assert (incident["pattern"]["period_seconds"], incident["pattern"]["typical_seconds"]) == pytest.approx((13, 0.8))
 
 
 @pytest.mark.parametrize(
@@ -400,9 +402,11 @@ def test_sidecar_restores_incidents_and_names(write_log, monkeypatch, tmp_path):
 
 
 def test_old_incidents_are_dropped_before_ongoing_ones(exo, write_log):
-    restarts = [join("n-c", 2 + number) for number in range(incidents.MAX_INCIDENTS + 4)]
+    stopping = events.NodeGatheredInfo(node_id="n-c", facts=make_node_facts("mini", is_stopping=True))
+    n_restarts = incidents.MAX_INCIDENTS + 4
+    restarts = [event for number in range(n_restarts) for event in (stopping, join("n-c", 2 + number))]
     log = write_log([*SERVING, *LOSS, *restarts])
-    assert len(read_incidents(exo, log)) == incidents.MAX_INCIDENTS - 1, "one restart is grouped with the loss"
+    assert len(read_incidents(exo, log)) == incidents.MAX_INCIDENTS
     lines = exo("replay", log).out.splitlines()
-    assert lines[0].startswith(f"{len(restarts)} incidents, 1 ongoing")
+    assert lines[0].startswith(f"{n_restarts + 1} incidents, 1 ongoing")
     assert "node lost" in lines[2]

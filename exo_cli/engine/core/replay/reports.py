@@ -51,7 +51,7 @@ class StateDifference(TypedDict):
 
 
 class Consequence(TypedDict):
-    """A further fault in the same outage."""
+    """A further fault with the same cause, which first occurred at `at`."""
 
     kind: str
     at: str | None
@@ -59,10 +59,23 @@ class Consequence(TypedDict):
     host: str | None
     node_id: str | None
     cause: str
+    count: int
+
+
+class Pattern(TypedDict):
+    """How a fault recurs: the mean time between its occurrences, their median length, and the latest one."""
+
+    period_seconds: float | None
+    typical_seconds: float | None
+    last_at: str | None
+    last_index: int
 
 
 class Incident(TypedDict):
-    """An outage and its first cause. `status` is ongoing, recovered or ended. `next` and `remedy` are commands."""
+    """A fault and what it caused. `status` is ongoing, recovered or ended. `next` and `remedy` are commands.
+
+    `advice` says where to run the remedy, or what to do first. If `count` exceeds 1, the times span all occurrences.
+    """
 
     kind: str
     root_cause: str
@@ -83,11 +96,13 @@ class Incident(TypedDict):
     task_ids: list[str]
     migrated: int
     count: int
+    pattern: Pattern | None
     cause: str
     consequences: list[Consequence]
     effect: str
     next: str
     remedy: str | None
+    advice: str | None
 
 
 class Diagnosis(TypedDict):

@@ -1,13 +1,19 @@
-"""Group the faults of one outage into one incident, attributed to its first cause."""
+"""Group the faults that have one cause into one incident, attributed to that cause."""
 
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from exo_cli.engine.core.replay.incidents import HOST_KINDS, Incident, IncidentKind, Outage
+from exo_cli.engine.core.replay.incidents import HOST_KINDS, Incident, IncidentKind, Outage, Position
+from exo_cli.engine.core.replay.mechanisms import (
+    DETECTION_SECONDS,
+    Instances,
+    are_independent,
+    explains,
+    rank_condition,
+)
 
-# A fault is logged up to this long after its symptoms, because it is detected by a timeout.
-DETECTION_SECONDS = 30.0
 # Among faults that were logged at about the same time, an earlier kind explains a later one. A host that went down
 # explains them all, so "node_lost" stands here for one that was only unreachable.
 _CAUSAL_ORDER: Final[Sequence[IncidentKind]] = (
@@ -15,6 +21,7 @@ _CAUSAL_ORDER: Final[Sequence[IncidentKind]] = (
     "node_lost",
     "port_blocked",
     "link_lost",
+    "files_damaged",
     "download_failed",
     "runner_crashed",
     "placement_failed",
@@ -27,15 +34,64 @@ _CAUSAL_ORDER: Final[Sequence[IncidentKind]] = (
 _MEMBERSHIP_SYMPTOMS: Final = frozenset({"master_changed", "address_changed", "placement_pending"})
 
 
-def group_by_root_cause(faults: Iterable[Incident]) -> list[Incident]:
-    """Return one incident per outage, oldest first. The other faults of the outage are its `consequences`."""
+def group_by_root_cause(faults: Iterable[Incident], instances: Instances) -> list[Incident]:
+    """Return one incident per cause, oldest first. The faults that it explains are its `consequences`."""
+    ordered = sorted(faults, key=lambda fault: fault.start.index)
+    incidents = [*_group_outages([fault for fault in ordered if fault.condition is None])]
+    incidents = _attach_symptoms([*incidents, *(fault for fault in ordered if fault.condition)], instances)
+    incidents = [part for incident in incidents for part in _split_off_outages(incident, incidents)]
+    return sorted(incidents, key=lambda incident: incident.start.index)
+
+
+def combine(root: Incident, others: Iterable[Incident]) -> Incident:
+    """Return a copy of `root` with the other incidents' faults as consequences, and one outage per placement."""
+    incident, parts = replace(root), sorted([root, *others], key=lambda part: part.start.index)
+    outages: dict[str, Outage] = {}
+    for outage in (outage for part in parts for outage in part.outages):
+        first = outages.get(outage.placement_id, outage)
+        last = max(outage, first, key=lambda item: float("inf") if item.end is None else item.end.index)
+        instance_ids = list(dict.fromkeys([first.instance_ids[0], last.instance_ids[-1]]))
+        outages[outage.placement_id] = replace(last, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
+    incident.outages = list(outages.values())
+    incident.consequences = [fault for part in parts for fault in part.faults if fault is not root]
+    for part in parts:
+        if part is not root:
+            incident.absorb(part)
+    return incident
+
+
+def _group_outages(faults: Sequence[Incident]) -> Iterator[Incident]:
+    """Group the faults of one outage, such as a power cut."""
     groups: list[list[Incident]] = []
-    for fault in sorted(faults, key=lambda fault: fault.start.index):
-        if group := next((group for group in reversed(groups) if _belongs_to(fault, group)), None):
-            group.append(fault)
+    for unit in _pair_elections(faults):
+        candidates = (group for group in reversed(groups) if not any(are_independent(unit[-1], old) for old in group))
+        if group := next((group for group in candidates if any(_belongs_to(fault, group) for fault in unit)), None):
+            group += unit
         else:
-            groups.append([fault])
-    return [_merge(group) for group in groups]
+            groups.append(unit)
+    for group in groups:
+        start = min((fault.start for fault in group), key=lambda position: position.index)
+        root = min((fault for fault in group if fault.start.is_within(DETECTION_SECONDS, start)), key=_causal_rank)
+        # A node with another version looks absent until a peer refuses it, however much later it starts.
+        root = next((new for new in group if (new.kind, new.node_id) == ("version_mismatch", root.node_id)), root)
+        yield combine(root, (fault for fault in group if fault is not root))
+
+
+def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
+    """Yield each fault alone, except that an election precedes the loss of the old master, which is logged later."""
+    paired: set[int] = set()
+    for number, fault in enumerate(faults):
+        if number in paired:
+            continue
+        unit = [fault]
+        for later in range(number + 1, len(faults)) if fault.kind == "master_changed" else ():
+            loss = faults[later]
+            is_of_master = (loss.kind, loss.node_id) == ("node_lost", fault.node_id) and later not in paired
+            if is_of_master and loss.start.is_within(DETECTION_SECONDS, fault.start):
+                paired.add(later)
+                unit.append(loss)
+                break
+        yield unit
 
 
 def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
@@ -48,8 +104,6 @@ def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
     # A model that recovered had working hosts, so its next outage has a new cause, unless a partition is healing.
     if affected & recovered and fault.kind != "placement_pending":
         return False
-    if fault.kind in HOST_KINDS and any((old.kind, old.node_id) == (fault.kind, fault.node_id) for old in group):
-        return False
     return any(_is_same_host_event(earlier, fault) for earlier in group)
 
 
@@ -58,6 +112,10 @@ def _is_same_host_event(earlier: Incident, later: Incident) -> bool:
     kinds = {earlier.kind, later.kind}
     if not kinds <= HOST_KINDS | _MEMBERSHIP_SYMPTOMS or later.start.at is None:
         return False
+    for stop, election in ((earlier, later), (later, earlier)):
+        is_other_host = stop.node_id not in {election.node_id, election.peer_id}
+        if stop.root_cause == "stop" and election.kind == "master_changed" and is_other_host:
+            return False
     if later.start.is_within(DETECTION_SECONDS, earlier.start):
         return True
     if later.kind not in _MEMBERSHIP_SYMPTOMS and "version_mismatch" not in kinds:
@@ -68,24 +126,78 @@ def _is_same_host_event(earlier: Incident, later: Incident) -> bool:
     return earlier.node_id in {later.node_id, later.peer_id, *ranks}
 
 
-def _merge(group: Sequence[Incident]) -> Incident:
-    start = group[0].start
-    candidates = [fault for fault in group if fault.start.is_within(DETECTION_SECONDS, start)]
-    root = min(candidates, key=_causal_rank)
-    # A node with another version looks absent until a peer refuses it, however much later it starts.
-    root = next((new for new in group if (new.kind, new.node_id) == ("version_mismatch", root.node_id)), root)
-    outages: dict[str, Outage] = {}
-    for outage in (outage for fault in group for outage in fault.outages):
-        first = outages.get(outage.placement_id, outage)
-        last = max(first, outage, key=lambda item: float("inf") if item.end is None else item.end.index)
-        instance_ids = list(dict.fromkeys([first.instance_ids[0], last.instance_ids[-1]]))
-        outages[outage.placement_id] = replace(last, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
-    incident = replace(root, outages=list(outages.values()), consequences=[item for item in group if item is not root])
-    for consequence in incident.consequences:
-        incident.absorb(consequence)
-    return incident
-
-
 def _causal_rank(fault: Incident) -> tuple[int, bool]:
     went_down = fault.kind in HOST_KINDS and fault.root_cause != "partition"
     return -1 if went_down else _CAUSAL_ORDER.index(fault.kind), not fault.outages
+
+
+def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> list[Incident]:
+    """Merge each incident into the one that explains it, directly or through others."""
+    causes = sorted(range(len(incidents)), key=lambda number: _rank_cause(incidents[number]))
+    roots = list(range(len(incidents)))
+    for number, symptom in enumerate(incidents):
+        for cause in causes:
+            if roots[cause] != number and explains(incidents[cause], symptom, instances):
+                roots = [roots[cause] if root == number else root for root in roots]
+                break
+    groups: dict[int, list[Incident]] = {root: [] for root in roots}
+    for number, root in enumerate(roots):
+        groups[root].append(incidents[number])
+    merged: list[Incident] = []
+    for number, group in groups.items():
+        cause_of_all = _select_view(incidents[number], group)
+        merged.append(combine(cause_of_all, (incident for incident in group if incident is not cause_of_all)))
+    return merged
+
+
+def _rank_cause(incident: Incident) -> tuple[int, int]:
+    return -1 if incident.condition is None else rank_condition(incident.condition), -incident.start.index
+
+
+def _select_view(root: Incident, group: Sequence[Incident]) -> Incident:
+    """Among the conditions of one link fault, return one that names the host that most of them share."""
+    if root.condition is None or not root.peer_id:
+        return root
+    views = [item for item in group if item.condition is not None and item.condition.kind is root.condition.kind]
+    counts = Counter(node_id for view in views for node_id in (view.node_id, view.peer_id))
+    return max([root, *views], key=lambda view: counts[view.node_id])
+
+
+def _split_off_outages(incident: Incident, incidents: Sequence[Incident]) -> Iterator[Incident]:
+    """Yield an incident without the part of its outages that another fault, or a retirement, accounts for."""
+    if (cleared := _find_clearance(incident)) is None:
+        yield incident
+        return
+    outages: list[Outage] = []
+    for outage in incident.outages:
+        if (successor := _find_successor(outage, cleared, incidents)) is not None:
+            outage = replace(outage, status="superseded", end=max(cleared, successor.start, key=lambda at: at.index))
+        elif incident.is_retired and outage.end is None:
+            cause = f"it ran on {incident.node_id}, which is no longer a member"
+            yield Incident("placement_pending", "other", cleared, "", cause, cleared, outages=[outage], is_retired=True)
+            outage = replace(outage, status="superseded", end=cleared)
+        outages.append(outage)
+    yield replace(incident, outages=outages)
+
+
+def _find_clearance(incident: Incident) -> Position | None:
+    """Return when the last of an incident's faults ended."""
+    ends = [fault.cleared for fault in incident.faults]
+    return None if None in ends else max(filter(None, ends), key=lambda end: end.index)
+
+
+def _find_successor(outage: Outage, cleared: Position, incidents: Sequence[Incident]) -> Incident | None:
+    """Return the first incident that kept a model down after the fault behind its outage had ended."""
+    if outage.end is not None and outage.end.index <= cleared.index:
+        return None
+    successors = (
+        other
+        for other in incidents
+        if (outage.end is None or other.start.index < outage.end.index)
+        and any(
+            item.placement_id == outage.placement_id and (item.end is None or item.end.index > cleared.index)
+            for item in other.outages
+        )
+        and ((end := _find_clearance(other)) is None or end.index > cleared.index)
+    )
+    return min(successors, key=lambda other: other.start.index, default=None)

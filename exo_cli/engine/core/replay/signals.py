@@ -10,6 +10,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 from exo_cli.engine.core.desired_state import describe_pending_reason, desired_instances, placement_instances
 from exo_cli.engine.core.events import (
+    ConditionCleared,
+    ConditionRaised,
     DeleteReason,
     DownloadKind,
     DownloadProgress,
@@ -30,6 +32,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
@@ -43,6 +46,7 @@ _FORMAT_1_NETWORK_ERROR = re.compile(r"rank \d+ (has lost|cannot join the ring|w
 _RANK = re.compile(r"\brank (\d{1,4})\b")
 _OUT_OF_MEMORY = re.compile(r"(?i)malloc\]|out of memory|MemoryError|cannot allocate memory")
 _OUT_OF_DISK = re.compile(r"(?i)no space left|not enough disk space|disk (is )?full")
+_TIMEOUT = re.compile(r"(?i)no progress|stall|timed out|timeout")
 _SIGKILL = 9
 
 SignalKind = Literal[
@@ -66,6 +70,8 @@ SignalKind = Literal[
     "download_completed",
     "task_failed",
     "task_migrated",
+    "condition_raised",
+    "condition_cleared",
 ]
 
 
@@ -81,7 +87,9 @@ class Signal(NamedTuple):
         is_network: The runner failed because it lost its connection to another rank.
         is_exhausted: The runner ran out of memory, or the download out of disk space.
         is_repeat: The failure was already reported, by another rank or before a snapshot.
+        is_timeout: The runner or download failed because it made no progress.
         task_ids: The requests that were running on the instance.
+        conditions: As JSON, the condition that was raised or cleared, or all those of a snapshot.
     """
 
     kind: SignalKind
@@ -104,6 +112,8 @@ class Signal(NamedTuple):
     placement_ids: tuple[str, ...] = ()
     runner_ids: tuple[str, ...] = ()
     task_ids: tuple[str, ...] = ()
+    is_timeout: bool = False
+    conditions: tuple[str, ...] = ()
 
 
 SignalSink = Callable[[Signal, int, datetime | None], None]
@@ -121,7 +131,11 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
     """Yield the signals that bring a tracker up to date with a snapshot."""
     placement_ids = tuple(instance.placement_id for instance in desired_instances(state))
     yield Signal(
-        "snapshot", node_ids=tuple(state.nodes), instance_ids=tuple(state.instances), placement_ids=placement_ids
+        "snapshot",
+        node_ids=tuple(state.nodes),
+        instance_ids=tuple(state.instances),
+        placement_ids=placement_ids,
+        conditions=tuple(condition.model_dump_json() for condition in state.conditions),
     )
     for node_id, node in state.nodes.items():
         yield _make_node_signal(node_id, node.facts, node.incarnation)
@@ -140,6 +154,13 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
         for progress in downloads.values():
             if (signal := _make_download_signal(progress)) is not None:
                 yield signal._replace(is_repeat=True)
+    for condition in state.conditions:
+        yield _make_condition_signal(state, "condition_raised", condition)
+
+
+def _make_condition_signal(state: State, kind: SignalKind, condition: Condition) -> Signal:
+    """`peer_id` is the master, whose clock times the record."""
+    return Signal(kind, condition.node_id, peer_id=state.master, conditions=(condition.model_dump_json(),))
 
 
 def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signal:
@@ -189,6 +210,7 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
         is_network=is_network,
         is_exhausted=is_oom_kill or bool(_OUT_OF_MEMORY.search(message)),
         is_repeat=any(runner is not None and type(runner.status) is RunnerFailed for runner in runners),
+        is_timeout=bool(_TIMEOUT.search(message)),
         runner_ids=(runner_id,),
         task_ids=_list_active_requests(state, instance.instance_id),
     )
@@ -206,7 +228,8 @@ def _make_download_signal(progress: DownloadProgress) -> Signal | None:
     if progress.kind is DownloadKind.FAILED:
         error = summarize_error(progress.error_message)
         is_full = bool(progress.missing_disk_bytes or _OUT_OF_DISK.search(error))
-        return Signal("download_failed", progress.node_id, "", progress.model_id, detail=error, is_exhausted=is_full)
+        signal = Signal("download_failed", progress.node_id, model_id=progress.model_id, detail=error)
+        return signal._replace(is_exhausted=is_full, is_timeout=bool(_TIMEOUT.search(error)))
     if progress.kind is DownloadKind.COMPLETED:
         return Signal("download_completed", progress.node_id, model_id=progress.model_id)
     return None
@@ -338,5 +361,7 @@ SIGNAL_EXTRACTORS: Final[Mapping[type, Callable[[State, Any], Signal | None]]] =
     TopologyEdgeCreated: _on_edge_changed,
     TopologyEdgeDeleted: _on_edge_changed,
     TermStarted: _on_term_started,
+    ConditionRaised: lambda state, event: _make_condition_signal(state, "condition_raised", event.condition),
+    ConditionCleared: lambda state, event: _make_condition_signal(state, "condition_cleared", event.condition),
 }
 """The extractor for each event type. It takes the state before the event."""

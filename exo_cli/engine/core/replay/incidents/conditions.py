@@ -1,0 +1,114 @@
+"""Track logged conditions as faults. Every kind in `core.health` takes this path."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import UTC
+from typing import Final
+
+from exo_cli.engine.core.health import Condition, ConditionKind, Impact, describe_condition, impact_of
+from exo_cli.engine.core.replay.incidents.faults import Incident, InstanceInfo, Position, RootCause
+from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory
+from exo_cli.engine.core.replay.signals import Signal
+
+# Other kinds are a "link", "runner" or "host" fault, by what they name.
+_ROOT_CAUSES: Final[Mapping[ConditionKind, RootCause]] = {
+    ConditionKind.LOG_UNWRITABLE: "disk",
+    ConditionKind.MEMORY_PRESSURE: "memory",
+    ConditionKind.PACKAGE_CHANGED: "version",
+    ConditionKind.VERSION_MISMATCH: "version",
+    ConditionKind.LINK_REFUSED: "firewall",
+}
+
+
+def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Open a fault for a condition, or continue the one that never ended."""
+    condition = Condition.model_validate_json(signal.conditions[0])
+    for node_id, name in ((condition.node_id, condition.host), (condition.peer_id, condition.peer_host)):
+        if node_id and name:  # a node may be impaired before it ever joins
+            history.host_names.setdefault(node_id, name)
+    fault = _find_latest(history, condition)
+    if fault is None or not _continues(history, fault, condition, now):
+        start = _find_onset(condition, signal.peer_id, now)
+        fault = Incident("condition", _classify(condition), start, condition.node_id, "", logged=now)
+        fault.peer_id = condition.peer_id or ""
+        fault.runner_id = condition.subject if fault.root_cause == "runner" else ""
+        history.add_incident(fault)
+    fault.condition, fault.cleared, fault.awaited_ids = condition, None, []
+    # The report replaces IDs with names that are current and unambiguous.
+    fault.cause = describe_condition(condition.model_copy(update={"host": "", "peer_host": ""}))
+    fault.exposed |= {key: item.model_id for key, item in history.instances.items() if bears_on(fault, item)}
+
+
+def on_cleared(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """End the fault of a condition."""
+    fault = _find_latest(history, Condition.model_validate_json(signal.conditions[0]))
+    if fault is not None and fault.cleared is None:
+        _clear(history, fault, now)
+
+
+def on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """End the conditions that were cleared in the gap before a snapshot."""
+    keys = {Condition.model_validate_json(text).key for text in signal.conditions}
+    for fault in history.iter_uncleared("condition"):
+        if fault.signature not in keys:
+            _clear(history, fault, now)
+
+
+def confirm_recovery(history: FaultHistory, node_id: str, now: Position) -> None:
+    """End the conditions that were last cleared for the absence of a node, which is back."""
+    for fault in history.iter_uncleared("condition"):
+        if node_id in fault.awaited_ids:
+            fault.awaited_ids.remove(node_id)
+            fault.cleared = None if fault.awaited_ids else now
+
+
+def bears_on(fault: Incident, instance: InstanceInfo) -> bool:
+    """Return whether an instance uses the runner, link or host that has a condition."""
+    if fault.runner_id:
+        return fault.runner_id in instance.runner_ids
+    return {fault.node_id, fault.peer_id or fault.node_id} <= set(instance.node_ids)
+
+
+def _clear(history: FaultHistory, fault: Incident, now: Position) -> None:
+    """End a condition, unless the master cleared it only because a node that it depends on is absent."""
+    assert fault.condition is not None
+    hosts = ((node_id, history.hosts.get(node_id)) for node_id in _list_nodes(fault.condition))
+    fault.awaited_ids = [node_id for node_id, host in hosts if host is not None and not host.is_member]
+    fault.cleared = None if fault.awaited_ids else now
+
+
+def _list_nodes(condition: Condition) -> list[str]:
+    return list(dict.fromkeys(filter(None, (condition.node_id, condition.peer_id, condition.observer_id))))
+
+
+def _find_latest(history: FaultHistory, condition: Condition) -> Incident | None:
+    key = condition.key
+    return next((fault for fault in reversed(history.incidents) if fault.condition and fault.signature == key), None)
+
+
+def _continues(history: FaultHistory, fault: Incident, condition: Condition, now: Position) -> bool:
+    """Return whether a condition never ended, but a node that has just joined had to observe it again."""
+    if fault.cleared is None:
+        return True
+    if impact_of(condition) is Impact.DISABLE:
+        return False  # Its node could not have joined.
+    joins = (host.joined for node_id in _list_nodes(condition) if (host := history.hosts.get(node_id)))
+    return now.is_within(CORRELATION_SECONDS, fault.cleared) and any(
+        joined and joined.index > fault.detected.index and now.is_within(CORRELATION_SECONDS, joined)
+        for joined in joins
+    )
+
+
+def _find_onset(condition: Condition, master: str, now: Position) -> Position:
+    """Return when the observer first saw a condition, unless its clock seems to differ from the master's."""
+    if condition.since is None or now.at is None:
+        return now
+    since = condition.since if condition.since.tzinfo else condition.since.replace(tzinfo=UTC)
+    delay_seconds = (now.at - since).total_seconds()
+    is_credible = delay_seconds > 0 and (condition.observer_id == master or delay_seconds <= CORRELATION_SECONDS)
+    return replace(now, at=since) if is_credible else now
+
+
+def _classify(condition: Condition) -> RootCause:
+    default: RootCause = "link" if condition.peer_id else "runner" if condition.kind.startswith("runner_") else "host"
+    return _ROOT_CAUSES.get(condition.kind, default)

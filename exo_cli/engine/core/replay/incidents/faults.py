@@ -1,0 +1,227 @@
+"""The values of incident tracking: faults, the outages that they cause, and their positions in the log."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Final, Literal
+
+from exo_cli.engine.core.health import Condition
+from exo_cli.engine.core.replay.signals import Signal
+
+MAX_REQUESTS = 256
+# Smaller backward steps are the usual difference between the clocks of two masters.
+CLOCK_STEP_SECONDS = 2.0
+# Faults of one kind are a pattern if they are at most this far apart.
+RECURRENCE_SECONDS = 6 * 3600.0
+
+IncidentKind = Literal[
+    "node_lost",
+    "node_left",
+    "node_stopped",
+    "node_restarted",
+    "version_mismatch",
+    "address_changed",
+    "link_lost",
+    "port_blocked",
+    "master_changed",
+    "runner_crashed",
+    "connection_lost",
+    "placement_failed",
+    "placement_pending",
+    "placement_rejected",
+    "download_failed",
+    "request_migrated",
+    "log_gap",
+    "files_damaged",
+    "condition",
+]
+RootCause = Literal[
+    "host", "stop", "partition", "version", "address", "link", "firewall", "memory", "disk", "runner", "other"
+]
+ABSENCE_KINDS: Final = frozenset({"node_lost", "node_stopped", "version_mismatch"})
+HOST_KINDS: Final = ABSENCE_KINDS | {"node_left", "node_restarted"}
+RUNNER_KINDS: Final = frozenset({"runner_crashed", "connection_lost", "placement_failed"})
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """A record's index and time. The time is None in upstream exo logs and snapshots.
+
+    `setback_seconds` is the sum of the backward steps of the log's clock so far.
+    """
+
+    index: int
+    at: datetime | None
+    setback_seconds: float = 0.0
+
+    def seconds_since(self, start: "Position") -> float | None:
+        """Return the elapsed time, or 0 if `start` is later. Across a backward clock step, this is a lower bound."""
+        if self.at is None or start.at is None:
+            return None
+        return max(0.0, (self.at - start.at).total_seconds() + self.setback_seconds - start.setback_seconds)
+
+    def has_clock_step_since(self, start: "Position") -> bool:
+        """Return whether the clock was set back since `start`, so that the elapsed time is unknown."""
+        return self.setback_seconds - start.setback_seconds > CLOCK_STEP_SECONDS
+
+    def earliest(self, other: "Position") -> "Position":
+        """Return the lower index with the earlier time. They differ for a condition that was logged late."""
+        first, second = (self, other) if self.index <= other.index else (other, self)
+        return replace(second, index=first.index) if first.seconds_since(second) else first
+
+    def is_within(self, seconds: float, start: "Position") -> bool:
+        """Return whether at most `seconds` passed since `start`, assuming so if the time is unknown."""
+        return (self.seconds_since(start) or 0.0) <= seconds
+
+
+@dataclass(slots=True)
+class HostInfo:
+    """The last report of a node, which may since have left."""
+
+    incarnation: int
+    addresses: tuple[str, ...]
+    endpoints: tuple[str, ...]
+    is_member: bool = True
+    joined: Position | None = None
+
+
+@dataclass(slots=True)
+class InstanceInfo:
+    """An instance's identity and availability. `interrupted` holds requests not yet attributed to an incident."""
+
+    model_id: str
+    path: str
+    placement_id: str
+    node_ids: tuple[str, ...]
+    runner_ids: tuple[str, ...]
+    was_ready: bool = False
+    down_since: Position | None = None
+    interrupted: dict[str, Position] = field(default_factory=dict[str, Position])
+    deleted: Position | None = None
+    delete_reason: str = ""
+    is_rescheduled: bool = False
+
+    @classmethod
+    def from_signal(cls, signal: Signal) -> "InstanceInfo":
+        """Describe the instance that a signal introduces."""
+        return cls(signal.model_id, signal.path, signal.placement_id, signal.node_ids, signal.runner_ids)
+
+
+@dataclass(slots=True)
+class Outage:
+    """A period in which a model did not serve.
+
+    `instance_ids` holds the instance and its latest replacement, if any. A "pending" model will be rescheduled, and an
+    "unplaced" one will not. A "superseded" outage outlasted its fault and continues in another incident. `blocker` is
+    the last reason that rescheduling had to wait.
+    """
+
+    model_id: str
+    placement_id: str
+    instance_ids: list[str]
+    node_ids: tuple[str, ...]
+    status: Literal["down", "pending", "unplaced", "recovered", "deleted", "superseded"] = "down"
+    blocker: str = ""
+    is_resumed: bool = False
+    end: Position | None = None
+
+    def move_to(self, instance_id: str, instance: InstanceInfo) -> None:
+        """Wait for a replacement instance instead."""
+        self.is_resumed = instance_id == self.instance_ids[0]
+        self.instance_ids[1:] = [] if self.is_resumed else [instance_id]
+        self.status, self.placement_id, self.node_ids = "down", instance.placement_id, instance.node_ids
+
+
+@dataclass(slots=True)
+class Incident:
+    """A fault and its consequences.
+
+    Attributes:
+        cleared: When the fault itself ended, e.g. when the node rejoined. Outages may end earlier or later.
+        logged: The latest record that reported the fault. `start` may be that of an earlier symptom.
+        count: How often the fault occurred, first at `first_start` if that is before `start`.
+        note: An effect other than an outage.
+        peer_id: The node at the other end of a connection, or the new master.
+        address: The address of `node_id` on a faulty link.
+        task_ids: The interrupted requests, of which `n_migrated` resumed after at most `pause_seconds`.
+        reason: How a node was lost, as in `NodeTimedOut`.
+        is_timeout: Whether a runner or download failed because it made no progress.
+        condition: The logged condition, of kind "condition". It bears on the instances in `exposed`.
+        awaited_ids: The absent nodes without which nobody can tell whether the condition has ended.
+        is_retired: Whether the fault ended because its machine left the cluster for good.
+        occurrences: The incidents that a recurring one consists of.
+    """
+
+    kind: IncidentKind
+    root_cause: RootCause
+    start: Position
+    node_id: str
+    cause: str
+    cleared: Position | None = None
+    count: int = 1
+    note: str = ""
+    peer_id: str = ""
+    address: str = ""
+    model_id: str = ""
+    runner_id: str = ""
+    outages: list[Outage] = field(default_factory=list[Outage])
+    task_ids: list[str] = field(default_factory=list[str])
+    n_migrated: int = 0
+    pause_seconds: float = 0.0
+    consequences: list["Incident"] = field(default_factory=list["Incident"])
+    logged: Position | None = None
+    first_start: Position | None = None
+    reason: str = ""
+    is_timeout: bool = False
+    condition: Condition | None = None
+    exposed: dict[str, str] = field(default_factory=dict[str, str])
+    awaited_ids: list[str] = field(default_factory=list[str])
+    is_retired: bool = False
+    occurrences: list["Incident"] = field(default_factory=list["Incident"])
+
+    def __post_init__(self) -> None:
+        self.logged = self.logged or self.start
+
+    @property
+    def detected(self) -> Position:
+        """The latest record that reported the fault."""
+        return self.logged or self.start
+
+    @property
+    def faults(self) -> tuple["Incident", ...]:
+        """The root cause and its consequences."""
+        return self, *self.consequences
+
+    @property
+    def is_deliberate(self) -> bool:
+        """Whether someone asked for it."""
+        return self.root_cause == "stop" or (self.kind, self.root_cause) == ("master_changed", "other")
+
+    @property
+    def signature(self) -> tuple[str, ...]:
+        """The fields that are the same each time that a fault occurs."""
+        if self.condition is not None:
+            return self.condition.key
+        return self.kind, self.root_cause, self.node_id, self.reason, self.model_id
+
+    @property
+    def end(self) -> Position | None:
+        """The end of the last outage and condition, or of the faults if there are none. None while it is ongoing."""
+        ends = [occurrence.end for occurrence in self.occurrences]
+        ends = ends or [
+            *(outage.end for outage in self.outages),
+            *(fault.cleared for fault in self.faults if fault.condition is not None),
+        ]
+        ends = ends or [fault.start if fault.kind == "node_stopped" else fault.cleared for fault in self.faults]
+        return None if None in ends else max(filter(None, ends), key=lambda end: end.index)
+
+    def add_requests(self, task_ids: Iterable[str]) -> None:
+        """Record interrupted requests, up to MAX_REQUESTS."""
+        self.task_ids = list(dict.fromkeys([*self.task_ids, *task_ids]))[:MAX_REQUESTS]
+
+    def absorb(self, symptom: "Incident") -> None:
+        """Take over the start time and requests of an incident that turned out to be a symptom of this one."""
+        self.start = self.start.earliest(symptom.start)
+        self.add_requests(symptom.task_ids)
+        self.n_migrated += symptom.n_migrated
+        self.pause_seconds = max(self.pause_seconds, symptom.pause_seconds)

@@ -1,0 +1,111 @@
+"""The faults of a log so far, with the hosts and instances that they refer to."""
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from exo_cli.engine.core.events import DeleteReason
+from exo_cli.engine.core.replay.incidents.faults import RECURRENCE_SECONDS, HostInfo, Incident, InstanceInfo, Outage
+
+MAX_INCIDENTS = 200
+MAX_DELETED_INSTANCES = 500
+# Further occurrences of a fault are only counted once the history is full.
+MAX_OCCURRENCES = 20
+# Failures of an instance that are this close in time have a common cause.
+CORRELATION_SECONDS = 60.0
+# A request fails just before the record that explains why.
+REQUEST_LEAD_SECONDS = 2.0
+_V = TypeVar("_V")
+
+
+@dataclass(slots=True)
+class FaultHistory:
+    """The last MAX_INCIDENTS incidents of a log, with the hosts and instances that they refer to."""
+
+    incidents: list[Incident] = field(default_factory=list[Incident])
+    n_omitted: int = 0
+    hosts: dict[str, HostInfo] = field(default_factory=dict[str, HostInfo])
+    host_names: dict[str, str] = field(default_factory=dict[str, str])
+    instances: dict[str, InstanceInfo] = field(default_factory=dict[str, InstanceInfo])
+    deleted_instances: dict[str, InstanceInfo] = field(default_factory=dict[str, InstanceInfo])
+    # The master logs these deletions before the node loss that caused them.
+    lost_instance_ids: list[str] = field(default_factory=list[str])
+    # Lets a healthy stretch of the log skip the search for open outages.
+    may_have_outages: bool = False
+
+    def add_incident(self, incident: Incident) -> Incident:
+        """Append an incident. If the history is full, make room at the expense of a repeated or an old one."""
+        if len(self.incidents) >= MAX_INCIDENTS and not self._fold_occurrence():
+            del self.incidents[next((number for number, old in enumerate(self.incidents) if old.end is not None), 0)]
+            self.n_omitted += 1
+        self.incidents.append(incident)
+        return incident
+
+    def _fold_occurrence(self) -> bool:
+        """Count the oldest occurrence of the most frequent fault in the next one, and drop it."""
+        signatures = [incident.signature for incident in self.incidents]
+        [(signature, count)] = Counter(signatures).most_common(1)
+        number = signatures.index(signature)
+        oldest = self.incidents[number]
+        if count <= MAX_OCCURRENCES or oldest.cleared is None or oldest.is_deliberate:
+            return False
+        following = self.incidents[signatures.index(signature, number + 1)]
+        if not following.start.is_within(RECURRENCE_SECONDS, oldest.cleared):
+            return False
+        following.count += oldest.count
+        following.first_start = oldest.first_start or oldest.start
+        del self.incidents[number]
+        return True
+
+    def list_open_outages(self, instance_id: str | None = None) -> list[tuple[Incident, Outage]]:
+        """Return the outages that have not ended, of one instance or of all."""
+        if not self.may_have_outages:
+            return []
+        outages = [(incident, outage) for incident in self.incidents for outage in incident.outages if not outage.end]
+        self.may_have_outages = bool(outages)
+        return [(incident, outage) for incident, outage in outages if instance_id in {None, outage.instance_ids[-1]}]
+
+    def iter_uncleared(self, *kinds: str) -> Iterator[Incident]:
+        """Yield the faults of these kinds that have not ended."""
+        return (incident for incident in self.incidents if incident.kind in kinds and incident.cleared is None)
+
+    def open_outage(self, incident: Incident, instance_id: str, instance: InstanceInfo) -> None:
+        """Attribute an instance's outage and its interrupted requests to an incident."""
+        outage = Outage(instance.model_id, instance.placement_id, [instance_id], instance.node_ids)
+        incident.outages.append(outage)
+        if instance.deleted is not None:
+            self.apply_deletion(outage, instance)
+        incident.add_requests(
+            task_id
+            for task_id, position in instance.interrupted.items()
+            if incident.start.is_within(REQUEST_LEAD_SECONDS, position)
+        )
+        # A request can resume on a replica before the fault is logged.
+        for other in [other for other in self.incidents if other.kind == "request_migrated"]:
+            if other.runner_id in instance.runner_ids and incident.start.is_within(CORRELATION_SECONDS, other.start):
+                incident.absorb(other)
+                self.incidents.remove(other)
+        instance.interrupted.clear()
+        self.may_have_outages = True
+
+    def apply_deletion(self, outage: Outage, instance: InstanceInfo) -> None:
+        """Update an outage whose instance was deleted. During a drain, the replacement already exists."""
+        if instance.is_rescheduled:
+            outage.status = "pending"
+            for instance_id, other in self.instances.items():
+                if other.placement_id == instance.placement_id:
+                    outage.move_to(instance_id, other)
+                    if other.was_ready and other.down_since is None:
+                        outage.status, outage.end = "recovered", instance.deleted
+        elif instance.delete_reason == DeleteReason.NODE_LOST:
+            outage.status = "unplaced"
+        else:
+            outage.status, outage.end = "deleted", instance.deleted
+
+
+def put_bounded(mapping: dict[str, _V], key: str, value: _V, limit: int) -> None:
+    """Set a key, and drop the oldest one beyond `limit`."""
+    mapping[key] = value
+    if len(mapping) > limit:
+        del mapping[next(iter(mapping))]

@@ -1,0 +1,204 @@
+"""Track instances, their outages and requests, and the faults of runners and downloads."""
+
+from exo_cli.engine.core.events import DeleteReason
+from exo_cli.engine.core.replay.incidents.faults import (
+    ABSENCE_KINDS,
+    MAX_REQUESTS,
+    RUNNER_KINDS,
+    Incident,
+    IncidentKind,
+    InstanceInfo,
+    Position,
+    RootCause,
+)
+from exo_cli.engine.core.replay.incidents.history import (
+    CORRELATION_SECONDS,
+    MAX_DELETED_INSTANCES,
+    FaultHistory,
+    put_bounded,
+)
+from exo_cli.engine.core.replay.signals import Signal
+
+# A connection that held for this long has recovered, so its next loss is another outage.
+STABLE_CONNECTION_SECONDS = 10.0
+# Runners restart this soon after their node's address changes.
+ADDRESS_CHANGE_SECONDS = 10.0
+
+
+def on_instance_created(history: FaultHistory, signal: Signal, _now: Position) -> None:
+    """Track an instance, which may replace one that is down."""
+    known = history.instances.get(signal.instance_id)
+    if known is not None and known.runner_ids == signal.runner_ids:
+        return
+    instance = history.instances[signal.instance_id] = InstanceInfo.from_signal(signal)
+    history.deleted_instances.pop(signal.instance_id, None)
+    outages = [outage for _, outage in history.list_open_outages() if outage.model_id == signal.model_id]
+    pending = [item for item in outages if item.status == "pending" and item.placement_id == signal.placement_id]
+    for outage in pending or [item for item in outages if item.status == "unplaced"]:
+        outage.move_to(signal.instance_id, instance)
+
+
+def on_placement_pending(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Report a pending placement that no known outage accounts for."""
+    if any(outage.placement_id == signal.placement_id for _, outage in history.list_open_outages()):
+        return
+    instance = InstanceInfo.from_signal(signal)
+    instance.deleted, instance.delete_reason, instance.is_rescheduled = now, DeleteReason.NODE_LOST.value, True
+    put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
+    incident = history.add_incident(Incident("placement_pending", "other", now, "", signal.detail, now))
+    history.open_outage(incident, signal.instance_id, instance)
+
+
+def on_placement_blocked(history: FaultHistory, signal: Signal, _now: Position) -> None:
+    """Note why a model cannot be rescheduled."""
+    for _, outage in history.list_open_outages():
+        if outage.placement_id == signal.placement_id:
+            outage.blocker = signal.detail
+
+
+def on_placement_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """End the outages of a deleted placement."""
+    for _, outage in history.list_open_outages():
+        if outage.placement_id == signal.placement_id:
+            outage.status, outage.end = "deleted", now
+
+
+def on_instance_ready(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """End an instance's outages, except those whose node is still away."""
+    if (instance := history.instances.get(signal.instance_id)) is not None:
+        instance.was_ready, instance.down_since = True, None
+        instance.interrupted.clear()
+    for incident, outage in history.list_open_outages(signal.instance_id):
+        if incident.kind not in ABSENCE_KINDS or incident.cleared or incident.node_id not in outage.node_ids:
+            outage.status, outage.end = "recovered", now
+
+
+def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Note when an instance stopped serving. The cause may be logged later."""
+    if (instance := history.instances.get(signal.instance_id)) is not None:
+        instance.down_since = instance.down_since or now
+        last = history.incidents[-1] if history.incidents else None
+        if (
+            last is not None
+            and last.kind == "address_changed"
+            and last.node_id in instance.node_ids
+            and now.is_within(ADDRESS_CHANGE_SECONDS, last.start)
+            and all(signal.instance_id not in outage.instance_ids for outage in last.outages)
+        ):
+            history.open_outage(last, signal.instance_id, instance)
+    on_task_failed(history, signal, now)
+
+
+def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Attribute failed requests to their instance's outage, or hold them until it is known."""
+    if outages := history.list_open_outages(signal.instance_id):
+        outages[-1][0].add_requests(signal.task_ids)
+    elif (instance := history.instances.get(signal.instance_id)) is not None:
+        for task_id in signal.task_ids:
+            put_bounded(instance.interrupted, task_id, now, MAX_REQUESTS)
+
+
+def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Attribute a resumed request to the outage that interrupted it, or else report it on its own."""
+    for incident in reversed(history.incidents):
+        is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
+        if is_recent and any(signal.instance_id in outage.instance_ids for outage in incident.outages):
+            break
+    else:
+        instance = history.instances.get(signal.instance_id) or history.deleted_instances.get(signal.instance_id)
+        incident = history.add_incident(Incident("request_migrated", "other", now, "", signal.detail, now))
+        if instance is not None:
+            incident.node_id, incident.model_id = instance.node_ids[0], instance.model_id
+            incident.runner_id, incident.exposed = instance.runner_ids[0], {signal.instance_id: instance.model_id}
+            instance.interrupted.pop(signal.task_ids[0], None)
+    incident.add_requests(signal.task_ids)
+    incident.n_migrated += 1
+    incident.pause_seconds = max(incident.pause_seconds, signal.pause_seconds)
+
+
+def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Update the outages of a deleted instance."""
+    on_task_failed(history, signal, now)
+    if (instance := history.instances.pop(signal.instance_id, None)) is None:
+        return
+    instance.deleted, instance.delete_reason = now, signal.detail
+    instance.is_rescheduled = instance.placement_id in signal.placement_ids
+    put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
+    outages = history.list_open_outages(signal.instance_id)
+    if signal.detail == DeleteReason.NODE_LOST:
+        history.lost_instance_ids = [*history.lost_instance_ids[-MAX_DELETED_INSTANCES:], signal.instance_id]
+    elif signal.detail == DeleteReason.UNKNOWN and any(incident.kind == "node_lost" for incident, _ in outages):
+        instance.delete_reason = DeleteReason.NODE_LOST.value
+    for _, outage in outages:
+        history.apply_deletion(outage, instance)
+
+
+def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Open or continue the incident of a failed runner."""
+    if (instance := history.instances.get(signal.instance_id)) is None:
+        return
+    on_instance_down(history, signal, now)
+    is_down = bool(history.list_open_outages(signal.instance_id))
+    kind: IncidentKind = "runner_crashed" if instance.was_ready or signal.is_repeat else "placement_failed"
+    kind = "connection_lost" if signal.is_network else kind
+    incident = _find_runner_incident(history, signal.instance_id, kind, now)
+    if signal.is_network and is_down and (incident is None or incident.end or incident.kind != kind):
+        return  # a symptom of an open incident
+    if incident is None:
+        incident = history.add_incident(Incident(kind, "runner", now, signal.node_id, signal.detail, now))
+    elif not signal.is_repeat:
+        incident.count += 1
+    elif signal.is_network or incident.kind != "connection_lost":
+        return  # a second rank adds nothing, unless its crash is what broke the connection
+    elif incident.count == 1 and (earlier := _find_runner_incident(history, signal.instance_id, kind, now, incident)):
+        earlier.absorb(incident)
+        earlier.count += 1
+        history.incidents.remove(incident)
+        incident = earlier
+    incident.kind, incident.node_id, incident.cause = kind, signal.node_id, signal.detail
+    incident.root_cause = "link" if signal.is_network else "memory" if signal.is_exhausted else "runner"
+    incident.runner_id, incident.peer_id = signal.runner_ids[0], signal.peer_id
+    incident.logged, incident.is_timeout = now, signal.is_timeout
+    incident.outages.clear()
+    history.open_outage(incident, signal.instance_id, instance)
+
+
+def _find_runner_incident(
+    history: FaultHistory, instance_id: str, kind: IncidentKind, now: Position, excluded: Incident | None = None
+) -> Incident | None:
+    """Return the incident that a runner failure continues: an open one, or a recent one of the same kind."""
+    for incident in reversed(history.incidents):
+        if (
+            incident is not excluded
+            and incident.kind in RUNNER_KINDS
+            and incident.outages[0].instance_ids[0] == instance_id
+        ):
+            end = incident.end
+            seconds = STABLE_CONNECTION_SECONDS if kind == "connection_lost" else CORRELATION_SECONDS
+            if end is None or (incident.kind == kind and now.is_within(seconds, end)):
+                return incident
+    return None
+
+
+def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Open or continue a download's incident, with the instances that wait for it."""
+    for incident in history.iter_uncleared("download_failed"):
+        if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id) and incident.end is None:
+            incident.cause, incident.count = signal.detail, incident.count + (not signal.is_repeat)
+            return
+    root_cause: RootCause = "disk" if signal.is_exhausted else "other"
+    incident = Incident("download_failed", root_cause, now, signal.node_id, signal.detail, model_id=signal.model_id)
+    incident.is_timeout = signal.is_timeout
+    for instance_id, instance in history.instances.items():
+        is_waiting = not instance.was_ready or instance.down_since is not None
+        if is_waiting and instance.model_id == signal.model_id and signal.node_id in instance.node_ids:
+            history.open_outage(incident, instance_id, instance)
+    if incident.outages or not signal.is_repeat:
+        history.add_incident(incident)
+
+
+def on_download_completed(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """End the faults of a download."""
+    for incident in history.iter_uncleared("download_failed"):
+        if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id):
+            incident.cleared = now

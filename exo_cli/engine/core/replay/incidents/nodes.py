@@ -1,0 +1,154 @@
+"""Track the faults of nodes, of the links between them, and changes of master."""
+
+from exo_cli.engine.core.replay.incidents.conditions import confirm_recovery
+from exo_cli.engine.core.replay.incidents.faults import ABSENCE_KINDS, HostInfo, Incident, IncidentKind, Position
+from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory, put_bounded
+from exo_cli.engine.core.replay.signals import Signal
+
+MAX_HOSTS = 1000
+_DEPARTURE = "it left the cluster"
+_LOSS_CAUSES = {"silent": "its heartbeats stopped", "impaired": "the master removed it until it works again"}
+
+
+def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """End a node's absence, and detect a restart or a new address."""
+    node_id, old = signal.node_id, history.hosts.get(signal.node_id)
+    # Upstream exo reports a node before its name, for which the ID stands in.
+    name = history.host_names.get(node_id, node_id) if signal.detail == node_id else signal.detail
+    put_bounded(history.host_names, node_id, name, MAX_HOSTS)
+    endpoints = signal.endpoints or (old.endpoints if old else ())
+    has_restarted = old is not None and old.incarnation != signal.incarnation
+    joined = old.joined if old is not None and old.is_member and not has_restarted else now
+    host = HostInfo(signal.incarnation, signal.addresses, endpoints, joined=joined)
+    put_bounded(history.hosts, node_id, host, MAX_HOSTS)
+    confirm_recovery(history, node_id, now)
+    # A node that advertises another of its known addresses has only changed links.
+    has_moved = bool(old and old.addresses and set(signal.addresses) - {*old.addresses, *old.endpoints})
+    move = f"{node_id} moved from {', '.join(old.addresses if old else ())} to {', '.join(signal.addresses)}"
+    for incident in history.iter_uncleared(*ABSENCE_KINDS):
+        if incident.node_id == node_id:
+            incident.cleared = now
+            if incident.kind != "node_lost" or incident.reason == "impaired":
+                continue
+            if has_restarted:
+                incident.cause += ", and it restarted"
+            elif has_moved:
+                incident.root_cause, incident.cause, has_moved = "address", move, False
+            else:
+                incident.root_cause = "partition"
+                incident.cause = f"{incident.peer_id or 'the cluster'} could not reach {node_id}, which "
+                incident.cause += "did not restart (a network outage or sleep)"
+        elif now.at is None and not signal.addresses and history.host_names.get(incident.node_id) == name:
+            incident.cleared = now  # an upstream node gets a new ID at each start
+    if old is not None and old.is_member and has_restarted:
+        restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", now)
+        _open_node_outages(history, history.add_incident(restart), now)
+    if has_moved:
+        incident = Incident("address_changed", "address", now, node_id, move, now)
+        _open_node_outages(history, history.add_incident(incident), now)
+
+
+def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Open the incident of a node that timed out, stopped or left."""
+    node_id, has_left = signal.node_id, signal.detail in {"left", "retired"}
+    if has_left:
+        _retire(history, node_id, now)
+    if (host := history.hosts.get(node_id)) is not None:
+        if not host.is_member:
+            history.lost_instance_ids.clear()
+            return
+        host.is_member = False
+    if has_left:
+        incident = Incident("node_left", "stop", now, node_id, _DEPARTURE, now, is_retired=True)
+    elif signal.detail == "stopped":
+        incident = Incident("node_stopped", "stop", now, node_id, "it was shut down cleanly")
+    else:
+        cause = _LOSS_CAUSES.get(signal.detail, signal.detail)
+        incident = Incident("node_lost", "host", now, node_id, cause, peer_id=signal.peer_id, reason=signal.detail)
+    _open_node_outages(history, incident, now)
+    if incident.kind != "node_left" or incident.outages:
+        history.add_incident(incident)
+
+
+def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
+    """End the faults of a machine that will not return."""
+    for incident in [incident for incident in history.incidents if incident.cleared is None]:
+        observer_ids = (
+            incident.awaited_ids if incident.kind in ABSENCE_KINDS else [incident.peer_id, *incident.awaited_ids]
+        )
+        if node_id not in {incident.node_id, *observer_ids}:
+            continue
+        incident.cleared, incident.is_retired, incident.awaited_ids = now, True, []
+        if incident.kind == "node_stopped" and now.is_within(CORRELATION_SECONDS, incident.start):
+            # `exo cluster leave` stops the node first.
+            incident.kind, incident.cause = "node_left", _DEPARTURE
+            if not incident.outages:
+                history.incidents.remove(incident)
+
+
+def _open_node_outages(history: FaultHistory, incident: Incident, now: Position) -> None:
+    """Attribute the instances on a node to its incident, with the symptoms that preceded its detection."""
+    # A model that is paused for another node needs this one too.
+    is_absent = incident.kind in ABSENCE_KINDS
+    paused_ids = [
+        item.instance_ids[-1] for _, item in history.list_open_outages() if item.status == "pending" and is_absent
+    ]
+    for instance_id in dict.fromkeys([*history.instances, *history.lost_instance_ids, *paused_ids]):
+        instance = history.instances.get(instance_id) or history.deleted_instances.get(instance_id)
+        if instance is None or incident.node_id not in instance.node_ids:
+            continue
+        down_since = instance.down_since
+        symptoms = [symptom for symptom, _ in history.list_open_outages(instance_id)]
+        is_explained = any(symptom.kind != "connection_lost" for symptom in symptoms)
+        if incident.kind == "address_changed" and (down_since is None or is_explained):
+            continue
+        if down_since is not None and not is_explained and now.is_within(CORRELATION_SECONDS, down_since):
+            incident.start = incident.start.earliest(down_since)
+            for symptom in symptoms:
+                if symptom.start.index >= down_since.index:
+                    incident.absorb(symptom)
+                    history.incidents.remove(symptom)
+        history.open_outage(incident, instance_id, instance)
+    history.lost_instance_ids.clear()
+
+
+def on_node_refused(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Open one incident for a node that runs another version."""
+    if all(incident.node_id != signal.node_id for incident in history.iter_uncleared("version_mismatch")):
+        history.add_incident(Incident("version_mismatch", "version", now, signal.node_id, signal.detail))
+
+
+def on_link_fault(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Open an outage for each instance whose ring needs a link that is lost or blocked."""
+    is_blocked = signal.kind == "port_blocked"
+    kind: IncidentKind = "port_blocked" if is_blocked else "link_lost"
+    known = {outage.instance_ids[-1] for incident, outage in history.list_open_outages() if incident.kind == kind}
+    incident = Incident(kind, "firewall" if is_blocked else "link", now, signal.node_id, signal.detail)
+    incident.peer_id, incident.address = signal.peer_id, signal.addresses[0]
+    for instance_id in signal.instance_ids:
+        if instance_id not in known and (instance := history.instances.get(instance_id)) is not None:
+            history.open_outage(incident, instance_id, instance)
+    if incident.outages:
+        history.add_incident(incident)
+
+
+def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """End the faults of a link."""
+    for incident in history.iter_uncleared("link_lost", "port_blocked"):
+        if (incident.node_id, incident.address) == (signal.node_id, signal.addresses[0]):
+            incident.cleared = now
+            for outage in incident.outages:  # an idle ring may have outlasted the fault
+                instance = history.instances.get(outage.instance_ids[-1])
+                if outage.end is None and instance and instance.was_ready and instance.down_since is None:
+                    outage.status, outage.end = "recovered", now
+
+
+def on_master_changed(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Report an election or a transfer."""
+    # If the old master restarted or stayed away, that fault becomes the root cause.
+    cause = f"the master {signal.node_id} stopped or was unreachable"
+    incident = Incident("master_changed", "partition", now, signal.node_id, cause, now, peer_id=signal.peer_id)
+    if signal.detail == "transfer":
+        incident.root_cause, incident.cause = "other", "a transfer was requested"
+    incident.note = f"{signal.peer_id} became master"
+    history.add_incident(incident)

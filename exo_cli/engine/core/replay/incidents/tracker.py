@@ -1,0 +1,89 @@
+"""Dispatch availability signals to the code that tracks each kind of fault."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cache
+from typing import Final
+
+from pydantic import TypeAdapter
+
+from exo_cli.engine.core.events import DeleteReason
+from exo_cli.engine.core.replay.incidents import conditions, instances, nodes
+from exo_cli.engine.core.replay.incidents.faults import Incident, Position
+from exo_cli.engine.core.replay.incidents.history import FaultHistory
+from exo_cli.engine.core.replay.signals import Signal, SignalKind
+
+
+@dataclass(slots=True)
+class IncidentTracker(FaultHistory):
+    """A fault history that follows a log's signals, and can be saved."""
+
+    last_at: datetime | None = None
+    setback_seconds: float = 0.0
+
+    def observe(self, signal: Signal, index: int, at: datetime | None) -> None:
+        """Process the next signal."""
+        if at is not None:
+            at = at.replace(tzinfo=UTC) if at.tzinfo is None else at
+            if self.last_at is not None and at < self.last_at:
+                self.setback_seconds += (self.last_at - at).total_seconds()
+            self.last_at = at
+        _HANDLERS[signal.kind](self, signal, Position(index, at, self.setback_seconds))
+
+    def dump(self) -> bytes:
+        """Serialize the tracker for `load`."""
+        return _get_adapter().dump_json(self)
+
+    @staticmethod
+    def load(data: bytes) -> "IncidentTracker":
+        """Restore a tracker. Raises ValueError if the data is invalid."""
+        return _get_adapter().validate_json(data)
+
+
+def _on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
+    if history.hosts:
+        cause = "the log continues from a snapshot"
+        note = "incidents in the gap may be missing"
+        history.add_incident(Incident("log_gap", "other", now, "", cause, now, note=note))
+    for node_id, host in history.hosts.items():
+        if host.is_member and node_id not in signal.node_ids:
+            nodes.on_node_lost(history, Signal("node_lost", node_id, detail="absent from the snapshot"), now)
+    for instance_id in sorted(history.instances.keys() - set(signal.instance_ids)):
+        deletion = Signal("instance_deleted", instance_id=instance_id, detail=DeleteReason.UNKNOWN.value)
+        instances.on_instance_deleted(history, deletion._replace(placement_ids=signal.placement_ids), now)
+    for _, outage in history.list_open_outages():
+        if outage.status == "pending" and outage.placement_id not in signal.placement_ids:
+            outage.status, outage.end = "deleted", now
+    conditions.on_snapshot(history, signal, now)
+
+
+_HANDLERS: Final[Mapping[SignalKind, Callable[[FaultHistory, Signal, Position], None]]] = {
+    "snapshot": _on_snapshot,
+    "node_reported": nodes.on_node_reported,
+    "node_lost": nodes.on_node_lost,
+    "node_refused": nodes.on_node_refused,
+    "link_lost": nodes.on_link_fault,
+    "port_blocked": nodes.on_link_fault,
+    "link_restored": nodes.on_link_restored,
+    "master_changed": nodes.on_master_changed,
+    "instance_created": instances.on_instance_created,
+    "instance_ready": instances.on_instance_ready,
+    "instance_down": instances.on_instance_down,
+    "instance_deleted": instances.on_instance_deleted,
+    "placement_pending": instances.on_placement_pending,
+    "placement_blocked": instances.on_placement_blocked,
+    "placement_deleted": instances.on_placement_deleted,
+    "task_migrated": instances.on_task_migrated,
+    "runner_failed": instances.on_runner_failed,
+    "download_failed": instances.on_download_failed,
+    "download_completed": instances.on_download_completed,
+    "condition_raised": conditions.on_raised,
+    "condition_cleared": conditions.on_cleared,
+    "task_failed": instances.on_task_failed,
+}
+
+
+@cache
+def _get_adapter() -> TypeAdapter[IncidentTracker]:
+    return TypeAdapter(IncidentTracker)

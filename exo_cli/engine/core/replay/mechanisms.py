@@ -1,0 +1,171 @@
+"""Which fault can cause which, by host and mechanism. Nearness in time is necessary, but never sufficient."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
+from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind, Impact, impact_of
+from exo_cli.engine.core.replay.incidents import HOST_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Position
+from exo_cli.engine.core.replay.incidents.conditions import bears_on
+
+# A fault is logged up to this long after its symptoms, because it is detected by a timeout.
+DETECTION_SECONDS = 30.0
+# The same for a condition, whose observer waits to be sure and may then need a new master.
+CONDITION_DETECTION_SECONDS = 60.0
+_LINK_KINDS: Final = frozenset({"link_lost", "port_blocked"})
+# These say that something does not move, and leave open why.
+_SYMPTOM_CONDITIONS: Final = (ConditionKind.LOG_LAGGING, ConditionKind.RUNNER_STALLED)
+Instances = Mapping[str, InstanceInfo]
+
+
+def are_independent(first: Incident, second: Incident) -> bool:
+    """Return whether two faults other than conditions have different causes, although they may overlap."""
+    return _excludes(first, second) or _excludes(second, first)
+
+
+def _excludes(host_fault: Incident, other: Incident) -> bool:
+    if host_fault.kind not in HOST_KINDS - {"version_mismatch"}:
+        return False
+    # A clean stop and an impairment have a known cause on their own host.
+    is_local = host_fault.is_deliberate or host_fault.reason == "impaired"
+    if host_fault.node_id == other.node_id:
+        has_returned = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
+        return (
+            has_returned
+            and other.kind in HOST_KINDS
+            and (is_local or other.is_deliberate or other.kind == host_fault.kind)
+        )
+    if other.kind in _LINK_KINDS:
+        return host_fault.node_id != other.peer_id
+    if other.root_cause in {"memory", "disk"}:
+        return True
+    if is_local:
+        return other.kind in {*HOST_KINDS, "address_changed"} - {"version_mismatch"}
+    # One master times out the nodes that went silent together at the same time.
+    has_same_observer = host_fault.kind == other.kind == "node_lost" and host_fault.peer_id == other.peer_id
+    return has_same_observer and not other.detected.is_within(LOST_SECONDS / 2, host_fault.detected)
+
+
+def rank_condition(condition: Condition) -> int:
+    """Order conditions so that one can only be a consequence of another of lower rank, or of its own kind."""
+    kinds = [kind for kind in ConditionKind if kind not in _SYMPTOM_CONDITIONS]
+    return [*kinds, *_SYMPTOM_CONDITIONS].index(condition.kind)
+
+
+def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
+    """Return whether one fault accounts for another, where a condition or a version mismatch is involved."""
+    if cause.condition is None:
+        if cause.kind == "version_mismatch" and symptom.kind == "node_stopped" and symptom.cleared is not None:
+            # The upgraded node's own log, in which it is the others that have the wrong version.
+            return symptom.cleared.index <= cause.start.index and cause.start.is_within(
+                DETECTION_SECONDS, symptom.cleared
+            )
+        return symptom.condition is not None and _explains_condition(cause, symptom, symptom.condition)
+    if not _overlaps(cause, symptom):
+        return False
+    if symptom.condition is not None:
+        return _is_same_impairment(cause, symptom, cause.condition, symptom.condition) or (
+            symptom.condition.kind in _SYMPTOM_CONDITIONS
+            and rank_condition(cause.condition) < rank_condition(symptom.condition)
+            and _obstructs(cause, cause.condition, symptom, instances)
+        )
+    return not _explains_condition(symptom, cause, cause.condition) and _explains_fault(
+        cause, cause.condition, symptom, instances
+    )
+
+
+def _overlaps(condition: Incident, fault: Incident) -> bool:
+    """Return whether a fault began while a condition held, or was present shortly before that was noticed."""
+    if condition.cleared is not None and fault.start.index > condition.cleared.index:
+        # A timeout that the condition started can expire after it.
+        return fault.start.is_within(LOST_SECONDS, condition.cleared)
+    return _lasts_until(fault.cleared, condition.start, CONDITION_DETECTION_SECONDS)
+
+
+def _lasts_until(end: Position | None, position: Position, slack_seconds: float) -> bool:
+    return end is None or position.is_within(slack_seconds, end)
+
+
+def _are_close(first: Position, second: Position, seconds: float) -> bool:
+    return first.is_within(seconds, second) and second.is_within(seconds, first)
+
+
+def _is_same_impairment(first: Incident, second: Incident, one: Condition, other: Condition) -> bool:
+    """Return whether two conditions are views of one fault: from two observers, directions, peers or ranks."""
+    if (rank_condition(one), first.detected.index) >= (rank_condition(other), second.detected.index):
+        return False
+    began_together = _are_close(first.start, second.start, CONDITION_DETECTION_SECONDS)
+    is_same_kind = one.kind is other.kind
+    if one.peer_id and other.peer_id:
+        shared = {one.node_id, one.peer_id} & {other.node_id, other.peer_id}
+        if len(shared) == 2:
+            return is_same_kind or began_together
+        return is_same_kind and (one.node_id == other.node_id or (bool(shared) and began_together))
+    return is_same_kind and (one.node_id == other.node_id or not first.exposed.keys().isdisjoint(second.exposed))
+
+
+def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instances: Instances) -> bool:
+    """Return whether a condition can hold up the node or the instance that shows a symptom."""
+    if not (condition.peer_id or cause.runner_id or impact_of(condition) is not Impact.NONE):
+        return False
+    if cause.root_cause == "version":
+        return False
+    is_of_node = symptom.kind in {"node_lost", "master_changed", "download_failed"}
+    if is_of_node or (symptom.condition is not None and not symptom.runner_id):
+        return not cause.runner_id and symptom.node_id in {cause.node_id, cause.peer_id}
+    if symptom.kind in _LINK_KINDS:
+        return not cause.runner_id and {cause.node_id, cause.peer_id} - {""} <= {symptom.node_id, symptom.peer_id}
+    instance_ids = [*symptom.exposed, *(outage.instance_ids[0] for outage in symptom.outages)]
+    return any(bears_on(cause, instances[key]) for key in instance_ids if key in instances)
+
+
+def _explains_fault(cause: Incident, condition: Condition, fault: Incident, instances: Instances) -> bool:
+    is_on_host = fault.node_id == cause.node_id
+    if fault.kind in {"node_stopped", "node_restarted"} and fault.node_id in {cause.node_id, cause.peer_id}:
+        is_later = fault.detected.index > cause.detected.index
+        is_remedy = is_on_host and is_later and CONDITION_TYPES[condition.kind].command[:2] == ("node", "restart")
+        # The node was started again, but the condition kept it out.
+        is_kept_out = not is_later and (fault.cleared is None or fault.cleared.index > cause.detected.index)
+        return is_remedy or (is_kept_out and CONDITION_TYPES[condition.kind].needs_action)
+    if fault.is_deliberate or fault.kind in {"log_gap", "address_changed", "node_restarted", "files_damaged"}:
+        return False
+    if fault.reason == "impaired":
+        return is_on_host and impact_of(condition) is Impact.DISABLE
+    if is_on_host and cause.root_cause == "version":
+        is_refused = condition.kind is ConditionKind.VERSION_MISMATCH
+        return fault.kind in ({"node_lost", "version_mismatch"} if is_refused else RUNNER_KINDS)
+    if is_on_host and fault.root_cause == cause.root_cause and cause.root_cause in {"memory", "disk"}:
+        return True
+    if fault.kind == "version_mismatch":
+        return False
+    if fault.kind == "node_lost":
+        # A node that is still away may be off, which a condition that it had long before does not explain.
+        is_unreachable = fault.root_cause == "partition" or (
+            fault.cleared is None
+            and (
+                _are_close(cause.start, fault.detected, DETECTION_SECONDS)
+                or (cause.cleared is None and not cause.awaited_ids)
+            )
+        )
+        return is_unreachable and _obstructs(cause, condition, fault, instances)
+    if fault.kind in {"runner_crashed", "placement_failed", "download_failed"} and not fault.is_timeout:
+        return bool(cause.runner_id) and cause.runner_id == fault.runner_id
+    return _obstructs(cause, condition, fault, instances)
+
+
+def _explains_condition(cause: Incident, symptom: Incident, condition: Condition) -> bool:
+    """Return whether a condition only shows a lost node or link, which was detected more slowly."""
+    if cause.kind not in HOST_KINDS | _LINK_KINDS or cause.reason == "impaired":
+        return False
+    is_during = cause.start.is_within(DETECTION_SECONDS, symptom.start) and _lasts_until(
+        cause.cleared, symptom.start, 0
+    )
+    if condition.kind is ConditionKind.RUNNER_STALLED:
+        return is_during and any(outage.instance_ids[0] in symptom.exposed for outage in cause.outages)
+    if condition.kind is ConditionKind.LOG_LAGGING:
+        return is_during and cause.kind in _LINK_KINDS and symptom.node_id in {cause.node_id, cause.peer_id}
+    if not condition.peer_id or CONDITION_TYPES[condition.kind].needs_action:
+        return False
+    # Probes fail while a node is silent, before it times out.
+    began_in_silence = _are_close(cause.detected, symptom.start, LOST_SECONDS)
+    return began_in_silence and cause.kind in HOST_KINDS and cause.node_id in {symptom.node_id, symptom.peer_id}

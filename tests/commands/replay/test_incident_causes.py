@@ -1,0 +1,234 @@
+"""One incident per fault: conditions and their symptoms, recurrence, independent faults and retirement.
+
+A number among the events of a log is a pause in seconds.
+"""
+
+import shlex
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from exo_cli.engine.core import events
+from exo_cli.engine.core.health import Condition, ConditionKind, suggest_remedy
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.incidents import MAX_INCIDENTS, IncidentTracker
+from exo_cli.engine.replay.incident_report import describe_incidents
+from exo_cli.ui.replay_incidents import format_incident_list
+from tests.commands.replay.test_incidents import (
+    CLUSTER,
+    CRASH,
+    HOSTS,
+    LOSS,
+    RESET,
+    RESUME,
+    SERVING,
+    STOP,
+    join,
+    place,
+    ready,
+    report,
+)
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def replay(*steps):
+    fold, at = LogFold(), START
+    for step in steps:
+        if isinstance(step, int):
+            at += timedelta(seconds=step)
+        else:
+            fold.feed(events.Record(index=fold.state.index + 1, term=1, at=at, by=events.By(node="n-a"), event=step))
+    assert IncidentTracker.load(fold.incidents.dump()) == fold.incidents
+    return describe_incidents(fold, "-")
+
+
+def summarize(*steps):
+    return [(item["kind"], item["node_id"], item["status"]) for item in replay(*steps)]
+
+
+def raised(kind, node_id="n-b", peer_id=None, **fields):
+    fields = {"observer_id": peer_id or node_id, **fields}
+    return events.ConditionRaised(condition=Condition(kind=kind, node_id=node_id, peer_id=peer_id, **fields))
+
+
+def cleared(event):
+    return events.ConditionCleared(condition=event.condition)
+
+
+def lost(node_id="n-b", reason="silent"):
+    return events.NodeTimedOut(node_id=node_id, reason=reason)
+
+
+def stopping(node_id):
+    return events.NodeGatheredInfo(node_id=node_id, facts=join(node_id).facts.model_copy(update={"is_stopping": True}))
+
+
+def elected(node_id):
+    return events.TermStarted(master=node_id, cluster_id="c-bench")
+
+
+PAUSE = LOSS[:-1]
+BACK = [place(), *ready()]
+DISK = raised("log_unwritable")
+MTU = raised("link_mtu", "n-b", "n-a")
+REFUSED = raised("link_refused", "n-b", "n-a")
+LOSSY = raised("link_lossy", "n-b", "n-a")
+STALL = raised("runner_stalled", "n-a", subject="i-old-0")
+WATCHDOG = report("i-old-0", "Failed", error_message="no progress for 60 s while decoding")
+FLAP = [lost(), join("n-b"), 10]
+ONGOING, RECOVERED, ENDED = "ongoing", "recovered", "ended"
+SCENARIOS = {
+    "full disk": ([DISK, *PAUSE, lost(reason="impaired"), RESUME], [("log_unwritable", "n-b", ONGOING)]),
+    "disk freed": (
+        [DISK, *PAUSE, lost(reason="impaired"), 90, cleared(DISK), join("n-b"), *BACK],
+        [("log_unwritable", "n-b", RECOVERED)],
+    ),
+    "model moved off a full disk": (
+        [DISK, *PAUSE, lost(reason="impaired"), place("i-new", ("n-a", "n-c")), *ready("i-new")],
+        [("log_unwritable", "n-b", ONGOING)],
+    ),
+    "master's disk": (
+        [elected("n-c"), raised("log_unwritable", "n-a"), *PAUSE, lost("n-a", "impaired")],
+        [("log_unwritable", "n-a", ONGOING)],
+    ),
+    "lag and stall behind a link": (
+        [STALL, raised("log_lagging", observer_id="n-a"), RESET, *PAUSE, lost(reason="impaired"), 15, MTU],
+        [("link_mtu", "n-b", ONGOING)],
+    ),
+    "every direction of one host": (
+        [raised("link_mtu", *pair) for pair in (("n-a", "n-b"), ("n-b", "n-a"), ("n-b", "n-c"), ("n-c", "n-b"))],
+        [("link_mtu", "n-b", ONGOING)],
+    ),
+    "flapping before its cause": ([*FLAP * 12, REFUSED, *FLAP * 3, lost()], [("link_refused", "n-b", ONGOING)]),
+    "restart behind a firewall": (
+        [stopping("n-b"), *LOSS, 5, REFUSED, join("n-b", 2), 10, lost(), cleared(REFUSED), join("n-b", 2), REFUSED],
+        [("link_refused", "n-b", ONGOING)],
+    ),
+    "stall ended by the watchdog": (
+        [STALL, 40, WATCHDOG, cleared(STALL), *STOP, *ready()],
+        [("runner_stalled", "n-a", RECOVERED)],
+    ),
+    "stall and loss before a timeout": (
+        [STALL, LOSSY, 4, *LOSS, cleared(STALL), cleared(LOSSY)],
+        [("node_lost", "n-b", ONGOING)],
+    ),
+    "restart as the remedy": (
+        [
+            changed := raised("package_changed"),
+            CRASH,
+            stopping("n-b"),
+            *STOP,
+            join("n-b", 2),
+            cleared(changed),
+            *ready(),
+        ],
+        [("package_changed", "n-b", RECOVERED)],
+    ),
+    "upgrade": (
+        [
+            stopping("n-b"),
+            *LOSS,
+            90,
+            events.NodeRefused(node_id="n-b", protocol=9, own_protocol=5),
+            *(raised("version_mismatch", observer_id=observer) for observer in ("n-a", "n-c")),
+        ],
+        [("version_mismatch", "n-b", ONGOING)],
+    ),
+    "two conditions": (
+        [raised("cpu_throttled", "n-c"), DISK, *PAUSE, lost(reason="impaired")],
+        [("cpu_throttled", "n-c", ONGOING), ("log_unwritable", "n-b", ONGOING)],
+    ),
+    "full disk and power off": (
+        [DISK, *PAUSE, lost(reason="impaired"), 2, lost("n-c")],
+        [("log_unwritable", "n-b", ONGOING), ("node_lost", "n-c", ONGOING)],
+    ),
+    "crash on a slow link": (
+        [raised("link_slow", "n-b", "n-a"), report("i-old-1", "Failed", error_message="signal 9"), *STOP, *ready()],
+        [("link_slow", "n-b", ONGOING), ("runner_crashed", "n-b", RECOVERED)],
+    ),
+    "observer lost": (
+        [MTU, 600, *LOSS, cleared(MTU)],
+        [("link_mtu", "n-b", ONGOING), ("node_lost", "n-b", ONGOING)],
+    ),
+    "restart and kill": (
+        [stopping("n-b"), *LOSS, 3, join("n-b", 2), 2, elected("n-b"), 8, lost("n-a")],
+        [("node_stopped", "n-b", ENDED), ("node_lost", "n-a", ONGOING)],
+    ),
+    "two kills": (
+        [*LOSS, 12, lost("n-c")],
+        [("node_lost", "n-b", ONGOING), ("node_lost", "n-c", ONGOING)],
+    ),
+    "idle node leaves": ([stopping("n-c"), lost("n-c", "left")], []),
+    "retired": ([lost("n-c"), 600, lost("n-c", "retired")], [("node_lost", "n-c", ENDED)]),
+    "retired with a condition": (
+        [disk := raised("log_unwritable", "n-c"), lost("n-c", "impaired"), cleared(disk), 9, lost("n-c", "retired")],
+        [("log_unwritable", "n-c", ENDED)],
+    ),
+    "retired with a model": (
+        [*LOSS, 600, lost(reason="retired")],
+        [("node_lost", "n-b", ENDED), ("placement_pending", None, ONGOING)],
+    ),
+    "two laptops drop out in turn": (
+        [events.InstanceDeleted(instance_id="i-old"), *[*FLAP, 60, lost("n-c"), join("n-c"), 60] * 3],
+        [("node_lost", "n-b", RECOVERED), ("node_lost", "n-c", RECOVERED)],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_symptoms_belong_to_the_fault_that_explains_them(name):
+    steps, expected = SCENARIOS[name]
+    assert summarize(*SERVING, 100, *steps) == expected
+
+
+@pytest.mark.parametrize("kind", ConditionKind)
+def test_every_condition_is_an_incident_with_its_remedy(kind):
+    event = raised(kind, peer_id="n-a" if kind.startswith("link_") else None, subject="i-old-1", detail="evidence")
+    [incident] = replay(*SERVING, event)
+    assert (incident["kind"], incident["host"], incident["models"]) == (kind, HOSTS["n-b"], ["qwen3-4b"])
+    assert incident["cause"].endswith(": evidence")
+    assert shlex.split(incident["remedy"], comments=True) == ["exo", *suggest_remedy(event.condition).arguments]
+    assert "n-b" not in incident["cause"] + incident["advice"]
+    [incident] = replay(*SERVING, event, 7, cleared(event))
+    assert (incident["status"], incident["recovery_seconds"], incident["remedy"]) == (RECOVERED, 7, None)
+
+
+@pytest.mark.parametrize(("observer", "seconds"), [("n-a", 900), ("n-b", 0)])
+def test_late_condition_starts_when_it_was_seen_unless_the_clock_is_another(observer, seconds):
+    event = raised("log_unwritable", observer, since=START + timedelta(seconds=100))
+    [incident] = replay(*CLUSTER, 1000, event, cleared(event))
+    assert incident["recovery_seconds"] == seconds
+
+
+def test_wifi_drops_of_any_length_are_one_incident_with_a_pattern():
+    long_drop, short_drop = [*LOSS, 20, join("n-b"), *BACK, 280], [RESET, *STOP, 5, *ready(), 295]
+    [incident] = replay(*SERVING, *long_drop, *short_drop, *long_drop * 3)
+    text = "\n".join(format_incident_list([incident]))
+    assert "partition, 5 times: laptop.local and studio (qwen3-4b)  [recovered each time]" in text
+    assert "recurs: every 5 min 0 s on average, typically for 30.0 s; last at " in text
+    assert "use a cable" in incident["advice"]
+
+
+def test_flapping_node_is_counted_beyond_the_history_and_evicts_nothing():
+    n_flaps = MAX_INCIDENTS + 50
+    crash, flapping = replay(
+        *SERVING, CRASH, *STOP, *ready(), 100, *[lost("n-c"), join("n-c"), 10] * n_flaps, lost("n-c")
+    )
+    assert crash["kind"] == "runner_crashed"
+    assert (flapping["count"], flapping["status"], flapping["remedy"]) == (n_flaps + 1, ONGOING, "exo doctor network")
+    assert (flapping["pattern"]["period_seconds"], flapping["pattern"]["typical_seconds"]) == (10, 10)
+
+
+def test_condition_that_comes_and_goes_is_one_incident():
+    [incident] = replay(*SERVING, *[LOSSY, 30, cleared(LOSSY), 570] * 4)
+    assert (incident["count"], incident["consequences"]) == (4, [])
+    assert (incident["pattern"]["period_seconds"], incident["pattern"]["typical_seconds"]) == (600, 30)
+    assert incident["advice"].startswith("it keeps returning")
+
+
+def test_backward_clock_step_leaves_the_duration_unknown():
+    [incident] = replay(*SERVING, *LOSS, -3560, join("n-b"), *BACK)
+    assert (incident["status"], incident["recovery_seconds"]) == (RECOVERED, None)
+    assert "the clock was set back" in incident["effect"]
+    assert "0.0 s" not in "".join(format_incident_list([incident]))
