@@ -24,6 +24,7 @@ from exo_cli.api import (
     UsageError,
     WaitTimeoutError,
 )
+from exo_cli.cmdutil.link_conditions import check_can_be_reached, list_link_conditions
 from exo_cli.engine.client.daemon import (
     check_no_node_running,
     connect_if_running,
@@ -454,14 +455,18 @@ def _start_joining_node(host: Host, options: NodeOptions) -> None:
 
 
 def _wait_until_joined(host: Host) -> rpc.ItemResult[rpc.Cluster]:
-    """Wait until the local node is a live follower, then return the cluster's details."""
+    """Wait until the local node is a follower that the master hears, then return the cluster's details."""
     deadline = time.monotonic() + JOIN_TIMEOUT_SECONDS
     with Client(local_endpoint()) as client:
         while True:
             node = client.call(rpc.node())["item"]
-            if node["phase"] == "following" and node["state"] == "alive":
+            if node["phase"] == "following" and node["connected"]:
                 host.console.end_progress()
                 return client.call(rpc.cluster())
+            check_can_be_reached(client)
+            if time.monotonic() > deadline and node["phase"] != "seeking":
+                message = f"the node found the master, but did not finish joining within {JOIN_TIMEOUT_SECONDS:.0f} s"
+                raise WaitTimeoutError(message, "exo doctor network")
             if time.monotonic() > deadline:
                 attempts = "".join(f"\n  {address}: {reason}" for address, reason in node["peer_errors"].items())
                 raise WaitTimeoutError(
@@ -556,7 +561,10 @@ def topology(
             client.stream(rpc.topology(measure=measure)),
             lambda event: host.console.progress(f"measuring the links of {sanitize(str(event.get('name')))}"),
         )
+        conditions = list_link_conditions(client)
     host.show_list(LINK, reply, "no links: the cluster has one node")
+    for condition in conditions:
+        host.console.info(sanitize(f"{condition['what']}; {condition.get('advice')}"))
     for name in dict.fromkeys(link["sink_name"] for link in reply["items"] if link["state"] == "blocked"):
         host.console.info(
             f"split models need TCP {RING_PORTS[0]}-{RING_PORTS[-1]}: check the firewall on {sanitize(name)}"

@@ -20,6 +20,7 @@ import typer
 from exo_cli import __version__
 from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, OutputOption, UsageError
 from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
+from exo_cli.cmdutil.link_conditions import confirm_link_conditions
 from exo_cli.config.settings import get_settings
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, format_count
@@ -74,6 +75,9 @@ def error_result(check: str, error: ExoError, status: str = FAILED) -> CheckResu
 
 DEFAULT_NODE_PORT = 7101
 MAX_CONCURRENT_PROBES = 16
+_FAILED_LINK_STATUS = {"broken": "unreachable", "one-way": "blocked"} | {
+    state: state for state in ("blocked", "mtu", "lossy", "slow")
+}
 
 
 PORT_PROBE = views.RenamedKind(
@@ -102,14 +106,14 @@ def network(
 ) -> None:
     """Check connectivity to each port of the other nodes, on every link.
 
-    Includes the ring ports of split models, and the failed links of other nodes. Also tests multicast discovery by
-    checking that this machine receives its own beacon.
+    Includes the ring ports of split models, full-size packets, packet loss, and the failed links of other nodes. Also
+    tests multicast discovery by checking that this machine receives its own beacon.
     """
     from exo_cli.engine.system.cluster_files import read_secret
 
     host = Host.of(ctx)
-    addresses = [_parse_peer_address(address) for address in peer] if peer else known_node_addresses(host)
     own_links, failed_links = ([], []) if peer else _inspect_links(host)
+    addresses = [_parse_peer_address(address) for address in peer] if peer else known_node_addresses(host)
     addresses = _valid_addresses([*addresses, *own_links])
     items = [
         *probe_peers(host, addresses, with_ring=True),
@@ -121,21 +125,23 @@ def network(
         host.console.info("no known peers; check one with: exo doctor network HOST:PORT")
     if failures := [item for item in items if item["status"] not in {OK, "off"}]:
         problems = dict.fromkeys(f"{item['peer']}: {item['status']}" for item in failures)
-        firewalls = dict.fromkeys(f"\n  {item['detail']}" for item in failures if item["status"] == "blocked")
-        message = "network checks failed: " + ", ".join(problems) + "".join(firewalls)
+        explained = (item for item in failures if item["status"] == "blocked" or item["service"] in {"link", "packets"})
+        causes = dict.fromkeys(f"\n  {item['detail']}" for item in explained)
+        message = "network checks failed: " + ", ".join(problems) + "".join(causes)
         raise FailedError(message, "exo doctor network -o wide", code="network")
 
 
 def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) -> list["PortProbe"]:
     """Probe every port of each node, with nodes in parallel. Raises ExoError if the secret is unreadable."""
-    from exo_cli.engine.client.port_probe import probe_node_ports, probe_ring_port
+    from exo_cli.engine.client.port_probe import probe_node_ports, probe_packets, probe_ring_port
     from exo_cli.engine.system.cluster_files import read_secret
 
     secret = read_secret(host.paths.secret)
 
     def probe(address: str) -> list["PortProbe"]:
         items = probe_node_ports(address, secret)
-        return [*items, probe_ring_port(address, secret)] if with_ring and items[-1]["status"] == OK else items
+        ring = probe_ring_port(address, secret) if with_ring and items[-1]["status"] == OK else None
+        return [*items, *filter(None, (ring, probe_packets(address) if with_ring else None))]
 
     with ThreadPoolExecutor(MAX_CONCURRENT_PROBES) as pool:
         return [item for results in pool.map(probe, addresses) for item in results]
@@ -148,27 +154,42 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
 
     try:
         with host.connect() as client:
+            conditions = confirm_link_conditions(host, client)
             node_id, links = client.hello.get("node_id"), host.follow(client.stream(rpc.topology()))["items"]
     except ExoError:
         return [], []
-    dialed, failed = list[str](), list["PortProbe"]()
+    dialed, failed = list[str](), list(map(_describe_link_condition, conditions))
+    explained = {(condition.get("peer_id"), condition["id"]) for condition in conditions}
     for link in links:
         is_ring, sink = link["state"] == "blocked", link["sink_name"]
         if link["source"] == node_id:
             dialed += [] if link["state"] in {"unreachable", "unmeasured"} else [link["address"]]
-        elif link["state"] in {"blocked", "broken", "one-way"} and _valid_addresses([link["address"]]):
+        elif (link["source"], link["sink"]) in explained:
+            continue
+        elif link["state"] in _FAILED_LINK_STATUS and _valid_addresses([link["address"]]):
             reason = describe_ring_firewall(sink) if is_ring else f"check the link and the firewall on {sink}"
             failed.append(
                 {
                     "peer": link["address"],
                     "port": RING_PORTS[0] if is_ring else int(link["address"].rpartition(":")[2]),
                     "service": "ring" if is_ring else "control",
-                    "status": "unreachable" if link["state"] == "broken" else "blocked",
+                    "status": _FAILED_LINK_STATUS[link["state"]],
                     "round_trip_ms": None,
                     "detail": f"from {link['source_name']}: {reason}",
                 }
             )
     return dialed, failed
+
+
+def _describe_link_condition(condition: rpc.Fault) -> "PortProbe":
+    return {
+        "peer": condition.get("host", condition["id"]),
+        "port": None,
+        "service": "link",
+        "status": condition.get("kind", "").removeprefix("link_"),
+        "round_trip_ms": None,
+        "detail": f"{condition['what']}; {condition.get('advice')}",
+    }
 
 
 def _parse_peer_address(text: str) -> str:

@@ -9,13 +9,22 @@ from typing import TypedDict
 from exo_cli import __version__
 from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.scheduler.link_diagnosis import PathDiagnosis
 from exo_cli.engine.core.topology import RING_PORTS
-from exo_cli.engine.net.addresses import CONTROL_PORT_OFFSET, DATA_PORT_OFFSET, PUBLISH_PORT_OFFSET, split_address
+from exo_cli.engine.net.addresses import (
+    CONTROL_PORT_OFFSET,
+    DATA_PORT_OFFSET,
+    PUBLISH_PORT_OFFSET,
+    is_local_ip,
+    split_address,
+)
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 from exo_cli.engine.net.local_network import describe_network_error
+from exo_cli.engine.net.path_probe import probe_path
 
 TCP_CONNECT_SECONDS = 3.0
 _OFFER_SECONDS = 8.0  # the node first finishes any bandwidth test
+_MAX_PATH_PROBES = 5
 PORT_HEALTHY = "ok"
 PORT_ROLES = ((CONTROL_PORT_OFFSET, "control"), (PUBLISH_PORT_OFFSET, "events"), (DATA_PORT_OFFSET, "data"))
 _PROBE_REQUESTS: dict[int, tuple[messages.Message, type]] = {
@@ -28,7 +37,7 @@ class PortProbe(TypedDict):
     """The result of probing a peer's port or an interface's discovery beacon from this machine."""
 
     peer: str
-    port: int
+    port: int | None
     service: str
     status: str
     round_trip_ms: float | None
@@ -54,6 +63,32 @@ def probe_node_ports(address: str, secret: Secret | None) -> list[PortProbe]:
             }
         )
     return items
+
+
+def probe_packets(address: str) -> PortProbe | None:
+    """Test the path to another machine for an MTU black hole, loss and low speed. Return None if it cannot be."""
+    host, port = split_address(address)
+    if host == "localhost" or is_local_ip(host):
+        return None
+    path, sample = PathDiagnosis(address), None
+    path.suspect(time.monotonic())
+    for _ in range(_MAX_PATH_PROBES):
+        if path.is_settled or (probe := path.take_due(float("-inf"), time.monotonic())) is None:
+            break
+        sample = probe_path(host, port + probe.port_offset, probe.handshakes)
+        path.record(probe, sample, time.monotonic())
+    if sample is None or sample.error:
+        return None
+    return {
+        "peer": address,
+        "port": port,
+        "service": "packets",
+        "status": path.fault.kind.removeprefix("link_") if path.fault else PORT_HEALTHY,
+        "round_trip_ms": None,
+        "detail": path.fault.detail
+        if path.fault
+        else f"{sample.handshakes - sample.lost} of {sample.handshakes} handshakes answered",
+    }
 
 
 def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:

@@ -42,6 +42,9 @@ class ConditionKind(StrEnum):
     RUNNER_MISSING = "runner_missing"
 
 
+LINK_KINDS: Final = frozenset(kind for kind in ConditionKind if kind.startswith("link_"))
+
+
 class Condition(FrozenModel):
     """An impairment of `node_id`, as seen by `observer_id`.
 
@@ -131,7 +134,7 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
     ConditionKind.LINK_REFUSED: ConditionType(
         Impact.AVOID,
         "{peer} cannot connect to {host}",
-        "allow incoming connections on {host}",
+        "allow incoming connections from {peer} in the firewall of {host}",
         ("doctor", "network"),
     ),
     ConditionKind.LINK_MTU: ConditionType(

@@ -19,8 +19,9 @@ def _transfer_seconds(edge: Edge) -> float:
     return (edge.rtt_seconds or 0.0) / 2 + _REFERENCE_BYTES / (edge.bytes_per_second or 1.0)
 
 
-def _sort_key(edge: Edge) -> tuple[bool, bool, bool, float, str]:
-    return edge.is_broken, not edge.carries_ring, not edge.is_preferred, _transfer_seconds(edge), edge.address
+def _sort_key(edge: Edge) -> tuple[bool, bool, bool, bool, float, str]:
+    faults = edge.is_broken, not edge.carries_ring, edge.impairment is not None
+    return *faults, not edge.is_preferred, _transfer_seconds(edge), edge.address
 
 
 def best_link(state: State, source: str, sink: str) -> Edge | None:
@@ -75,6 +76,15 @@ def describe_blocked_port(state: State, edge: Edge) -> str:
     )
 
 
+def describe_impairment(state: State, edge: Edge) -> str:
+    """Name the hosts and the fault of an edge with an `impairment`."""
+    source, sink = (state.nodes[key].facts.name if key in state.nodes else key for key in (edge.source, edge.sink))
+    fault = {"mtu": "drops large packets (check the MTU)", "lossy": "loses packets"}.get(
+        edge.impairment or "", "is slow"
+    )
+    return f"the link from {source} to {sink} ({address_host(edge.address)}) {fault}"
+
+
 def find_blocked_hop(state: State, instance: Instance) -> Edge | None:
     """Return the best link of a ring hop whose every working link has blocked ring ports."""
     edges = (ring_link(state, instance, rank) for rank in range(len(instance.shards)))
@@ -117,4 +127,5 @@ def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint:
         return False
     is_much_faster = _transfer_seconds(current) > _RESTART_SPEEDUP * _transfer_seconds(best) + _RESTART_GAIN_SECONDS
     is_unusable = current.is_broken or best.carries_ring > current.carries_ring
+    is_unusable |= current.impairment is not None and best.impairment is None
     return is_unusable or (is_idle and (is_much_faster or best.is_preferred > current.is_preferred))

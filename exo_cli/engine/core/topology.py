@@ -4,6 +4,7 @@ All attributes of a node are nested in one `NodeFacts`, so that they are removed
 """
 
 from collections.abc import Iterator
+from typing import Literal
 
 from pydantic import Field
 
@@ -13,6 +14,7 @@ from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, omitted_if_un
 
 MAX_ENDPOINTS = 16
 RING_PORTS = range(7110, 7130)
+Impairment = Literal["mtu", "lossy", "slow"]
 
 
 def address_host(address: str) -> str:
@@ -132,7 +134,8 @@ class Edge(FrozenModel):
         interface: The interface of `source` that the link uses.
         rtt_seconds: The shortest round-trip time.
         bytes_per_second: The plain TCP throughput from `source` to `sink`. Null if the ring ports are blocked.
-        is_broken: Whether `source` cannot connect, although `sink` is alive.
+        is_broken: Whether `source` cannot connect or send full-size packets, although `sink` is alive.
+        impairment: What is wrong with a link that connects. One with `mtu` drops full-size packets, and is broken.
         blocked_port: A ring port of `sink` that `source` cannot connect to, although the node's own ports answer.
         is_preferred: Whether either node named its end with `--prefer-link`.
     """
@@ -146,6 +149,7 @@ class Edge(FrozenModel):
     is_broken: bool = Field(default=False, exclude_if=lambda value: not value)
     is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
     blocked_port: int | None = Field(default=None, ge=1, le=65535, exclude_if=lambda value: value is None)
+    impairment: Impairment | None = omitted_if_unset(None)
 
     @property
     def carries_ring(self) -> bool:

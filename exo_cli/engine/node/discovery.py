@@ -4,6 +4,7 @@ Discovery only supplies addresses. The replica identifies each peer by handshake
 """
 
 import logging
+from collections.abc import Callable
 from functools import partial
 from random import uniform
 
@@ -47,6 +48,7 @@ class MulticastDiscovery:
         self.disabled_reason = "not started"
         self.active_interfaces, self.interface_errors = list[Interface](), dict[str, str]()
         self.has_secret = False
+        self.on_beacon: Callable[[str], None] = lambda _address: None
         self._key = b""
         self._interval_seconds = MIN_BEACON_SECONDS
         self._boot_id = self._former_boot_id = random_id("b")
@@ -87,6 +89,9 @@ class MulticastDiscovery:
         """Announce promptly and under a new boot ID, which makes the peers reply."""
         self._former_boot_id, self._boot_id = self._boot_id, random_id("b")
         self._interval_seconds = MIN_BEACON_SECONDS
+        self.announce_soon()
+
+    def announce_soon(self) -> None:
         self._reply_due.set()
 
     def _load_secret(self) -> Secret | None:
@@ -149,6 +154,7 @@ class MulticastDiscovery:
             self._peers_changed.set()
             self._reply_due.set()
         self._peers[address] = (boot_id, trio.current_time())
+        self.on_beacon(address)
         if len(self._peers) > MAX_DISCOVERED_PEERS:
             del self._peers[next(iter(self._peers))]
 
@@ -301,6 +307,13 @@ class Discovery:
 
     def restart_beacons(self) -> None:
         self._multicast.restart()
+
+    def send_beacon(self) -> None:
+        self._multicast.announce_soon()
+
+    def on_beacon(self, callback: Callable[[str], None]) -> None:
+        """Call `callback` with the address in each authentic beacon of a peer."""
+        self._multicast.on_beacon = callback
 
     @property
     def peer_addresses(self) -> tuple[str, ...]:

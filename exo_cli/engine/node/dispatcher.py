@@ -7,6 +7,8 @@ Messages from another protocol or cluster are rejected and counted.
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+import trio
+
 from exo_cli.engine.core.consensus.effects import JournalEntry
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -29,6 +31,7 @@ from exo_cli.engine.core.protocol.messages import (
     describe_protocol,
     encode_envelope,
 )
+from exo_cli.engine.core.scheduler.link_health import LinkHealth
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.node.event_loop import EventLoop
@@ -46,6 +49,7 @@ class RequestDispatcher:
     _requests: RequestManager
     _store: ModelStore  # served to peers only if it is a `SharingStore`
     _bandwidth: BandwidthServer
+    _link_health: LinkHealth
 
     async def handle_control(self, payload: bytes) -> bytes:
         return await self._handle(payload, self._dispatch_control)
@@ -108,6 +112,8 @@ class RequestDispatcher:
             return PollResponse(control={stream_id: frames})
         if isinstance(body, PollRequest) and envelope.cluster == "":
             return PollResponse(unknown=tuple(body.after))
+        if isinstance(body, LinkProbe) and envelope.cluster in {"", cluster_id}:
+            self._link_health.record_contact(envelope.source, body, trio.current_time())
         if envelope.cluster != cluster_id:
             return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
         if isinstance(body, LinkProbe):

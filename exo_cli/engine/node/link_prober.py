@@ -16,6 +16,7 @@ from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement,
 from exo_cli.engine.net.addresses import DATA_PORT_OFFSET, split_address
 from exo_cli.engine.net.bandwidth import TEST_SECONDS, measure_bandwidth
 from exo_cli.engine.node.event_loop import EventLoop
+from exo_cli.engine.node.link_monitor import LinkMonitor
 from exo_cli.engine.system.random_ids import random_id
 
 POLL_SECONDS = 0.5
@@ -51,8 +52,12 @@ def _time_handshakes(address: str, count: int) -> _Handshake:
 class LinkProber:
     """Runs the probes that `LinkTracker` schedules, and submits its reports and the refused peers."""
 
-    def __init__(self, event_loop: EventLoop, submit: Callable[[Submission], Awaitable[CommandResult]]) -> None:
+    def __init__(
+        self, event_loop: EventLoop, submit: Callable[[Submission], Awaitable[CommandResult]], monitor: LinkMonitor
+    ) -> None:
+        """Also poll `monitor`, and report its faults as edges."""
         self._event_loop, self._replica, self._submit = event_loop, event_loop.replica, submit
+        self._monitor, self._is_reporting = monitor, False
         self._tracker = LinkTracker(self._replica.node_id)
         self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
         self._settled = trio.Event()
@@ -63,15 +68,38 @@ class LinkProber:
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(POLL_SECONDS)
+                self._monitor.poll(nursery, tracker.record_traffic)
                 if not replica.is_member:
                     continue
                 for link in tracker.take_due(replica.state, trio.current_time()):
                     nursery.start_soon(self._update, link)
-                await self._report_refusals()
-                if report := tracker.pending_report(replica.state):
-                    await self._report(report)
-                elif tracker.is_settled:
+                tracker.set_faults(self._monitor.health.faults(trio.current_time()))
+                if self._is_reporting:
+                    continue
+                report = tracker.pending_report(replica.state)
+                if report or {*self._event_loop.network.refusals.values()} != self._logged_refusals:
+                    self._is_reporting = True
+                    nursery.start_soon(self._send_reports, report)  # a bad link must not delay its own diagnosis
+                if not report and tracker.is_settled and self._monitor.health.is_settled:
                     self._settled.set()
+
+    async def _send_reports(self, report: Command | None) -> None:
+        await self._report_refusals()
+        if report:
+            await self._report(report)
+        self._is_reporting = False
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether this node is master, or a member whose heartbeats and full-size packets reach the master."""
+        replica, state = self._replica, self._replica.state
+        master = replica.membership.peers.get(state.master)
+        if replica.is_master or not replica.is_member or master is None:
+            return replica.is_master
+        # A heartbeat from before this node joined would not list it as unreachable either.
+        is_heard = master.head >= state.nodes[replica.node_id].since_index and master.unreachable_peers is not None
+        is_heard &= replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
+        return is_heard and self._monitor.health.has_delivered(state.master)
 
     async def _report(self, command: Command) -> CommandResult:
         by = By(node=self._replica.node_id)
@@ -87,6 +115,7 @@ class LinkProber:
     async def measure_all(self) -> None:
         """Measure every link again, and wait until the state reflects the results."""
         self._tracker.invalidate()
+        self._monitor.health.recheck()
         if self._settled.is_set():
             self._settled = trio.Event()
         await self._settled.wait()

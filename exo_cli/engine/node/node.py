@@ -55,6 +55,7 @@ from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.node.event_loop import Diagnostics, EventLoop
 from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.node.facts import FactsProbe, FactsReporter
+from exo_cli.engine.node.link_monitor import LinkMonitor
 from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
@@ -213,12 +214,15 @@ class Node:
         """Accept peers, start the replica and the background tasks, and then accept clients."""
         nursery, event_loop = self._nursery, self.event_loop
         self.discovery = Discovery(self.options, self.paths, event_loop)
-        self._link_prober = LinkProber(event_loop, event_loop.submit)
+        link_monitor = LinkMonitor(event_loop, self.discovery, self.condition_board)
+        self._link_prober = LinkProber(event_loop, event_loop.submit, link_monitor)
         self._facts_reporter = FactsReporter(self._facts_probe, event_loop, lambda: self.executor.pids)
         method_table = build_method_table(self, nursery)
         self.relay = RpcRelay(nursery, method_table)
         bandwidth = BandwidthServer(nursery, RING_PORTS)
-        dispatcher = RequestDispatcher(event_loop, self.relay, self.requests, self.store, bandwidth)
+        dispatcher = RequestDispatcher(
+            event_loop, self.relay, self.requests, self.store, bandwidth, link_monitor.health
+        )
         ensure_private_dir(self.paths.control_socket.parent)
         self.control = ControlServer(self.paths.control_socket, partial(hello_item, self), method_table)
 
@@ -275,6 +279,10 @@ class Node:
     def fatal_error(self) -> ExoError | None:
         """The error that stops this node, if any."""
         return self._stop.fatal_error
+
+    @property
+    def is_connected(self) -> bool:
+        return self._link_prober.is_connected
 
     @property
     def open_streams(self) -> int:

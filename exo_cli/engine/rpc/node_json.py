@@ -10,7 +10,7 @@ import trio
 from exo_cli import __version__
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.health import CONDITION_TYPES, Condition, describe_condition, suggest_remedy
+from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, describe_condition, suggest_remedy
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol import rpc
@@ -135,6 +135,7 @@ def local_node_item(node: RpcContext) -> rpc.Node:
         "pid": os.getpid(),
         "read_only": node.log_write_error or None,
         "chaos": node.options.chaos,
+        "connected": node.is_connected,
         **link,
         **node.discovery.status_item(),
     }
@@ -150,10 +151,13 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     """
     state, link = node.state, master_link_item(node)
     nodes, instances = node_items(node), instance_items(state)
-    problems = [*map(_condition_item, node.list_conditions()), *_node_problems(node, link, nodes)]
+    conditions = node.list_conditions()
+    impaired = {(condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS}
+    problems = [*map(_condition_item, conditions), *_node_problems(node, link, nodes, impaired)]
     problems += _instance_problems(state, instances)
     broken_links = list(link_problem_items(state))
-    problems += [_problem_item(item["id"], item["what"]) for item in broken_links if not item["fallback"]]
+    unexplained = link_problem_items(state, impaired)
+    problems += [_problem_item(item["id"], item["what"]) for item in unexplained if not item["fallback"]]
     heartbeats = node.replica.membership.peers
     return {
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
@@ -196,7 +200,7 @@ def _active_download_items(node: RpcContext) -> list[rpc.Download]:
 
 def _condition_item(condition: Condition) -> rpc.Fault:
     remedy = suggest_remedy(condition)
-    return {
+    item: rpc.Fault = {
         "id": condition.node_id,
         "what": describe_condition(condition),
         "fatal": CONDITION_TYPES[condition.kind].needs_action,
@@ -205,9 +209,12 @@ def _condition_item(condition: Condition) -> rpc.Fault:
         "remedy": shlex.join(["exo", *remedy.arguments]),
         "advice": remedy.advice,
     }
+    return {**item, "peer_id": condition.peer_id} if condition.peer_id else item
 
 
-def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]) -> Iterator[rpc.Fault]:
+def _node_problems(
+    node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
+) -> Iterator[rpc.Fault]:
     if (quorum_error := no_quorum_error(node)) is not None:
         yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif link["phase"] not in {"master", "following"}:
@@ -220,6 +227,8 @@ def _node_problems(node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node]
         yield _problem_item(node.node_id, isolation)
     for member in nodes:
         member_id = member["node_id"]
+        if impaired_links & {(node.node_id, member_id), (member_id, node.node_id)}:
+            continue  # the condition says why it is silent
         # A node that boots alone and takes over has no heartbeats from its peers, but does not suspect them yet.
         is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
         if member["state"] == "suspect" or (node.replica.is_master and not is_alive):

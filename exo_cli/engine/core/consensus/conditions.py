@@ -96,6 +96,16 @@ class ConditionTracker:
         """Return whether a node has a condition for which it counts as lost."""
         return _is_disabled_by(self.list_current(state, now), node_id)
 
+    def is_firewalled(self, state: State, now: float) -> bool:
+        """Return whether the master and every other live member report that they cannot connect to this node."""
+        observers = {
+            condition.observer_id
+            for condition in self.list_current(state, now)
+            if condition.kind is ConditionKind.LINK_REFUSED and condition.node_id == self._node_id
+        }
+        live = (node_id for node_id in state.nodes if self._membership.is_alive(node_id, now))
+        return state.master in observers and observers.issuperset(live)
+
     def take_events(self, state: State, now: float) -> Iterator[Event]:
         """As master, yield the events that bring the logged conditions up to date."""
         current = {condition.key: condition for condition in self.list_current(state, now)}

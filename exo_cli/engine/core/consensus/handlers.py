@@ -278,6 +278,8 @@ class PeerMessageHandler:
         self._identity.stop_if_superseded(effects)
         join_pending = any(isinstance(submission.command, ReportNode) for submission in self._context.follower.outbox)
         if self._context.follower.link.phase == "following" and not self._context.is_member and not join_pending:
+            if self._context.conditions.is_firewalled(self._context.state, now.seconds):
+                return  # nobody would hear its heartbeats, so it would be lost again after every timeout
             self._master_role.report_node(now, effects)
 
 

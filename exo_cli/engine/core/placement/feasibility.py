@@ -15,7 +15,7 @@ from functools import cache, partial
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.instance import Precision, StrategyName
-from exo_cli.engine.core.links import best_link, best_links, describe_blocked_port
+from exo_cli.engine.core.links import best_link, best_links, describe_blocked_port, describe_impairment
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice, TensorUnits
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
@@ -129,6 +129,8 @@ def format_broken_link_suffix(state: State, node_ids: Collection[str]) -> str:
     broken = find_broken_links(state, node_ids)
     if broken and (edge := best_link(state, *broken[0])) and not edge.is_broken:
         return f"; {describe_blocked_port(state, edge)}"
+    if broken and edge and edge.impairment:
+        return f"; {describe_impairment(state, edge)}"
     return f"; node {broken[0][0]} cannot reach {broken[0][1]}" if broken else ""
 
 

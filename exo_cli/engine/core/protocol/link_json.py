@@ -1,12 +1,13 @@
 """JSON views of the measured topology. Scripts depend on their keys."""
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import permutations
+from typing import get_args
 
-from exo_cli.engine.core.links import best_links, candidate_endpoints, describe_blocked_port
+from exo_cli.engine.core.links import best_links, candidate_endpoints, describe_blocked_port, describe_impairment
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import Edge, Endpoint, edge_key
+from exo_cli.engine.core.topology import Edge, Endpoint, Impairment, edge_key
 
 
 def link_items(state: State) -> list[rpc.Link]:
@@ -38,7 +39,9 @@ def link_items(state: State) -> list[rpc.Link]:
 def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
     """Classify an edge. `unreachable` is normal: an extra address on a network that the source is not attached to."""
     if not edge.is_broken:
-        return "blocked" if edge.blocked_port else "up"
+        return "blocked" if edge.blocked_port else edge.impairment or "up"
+    if edge.impairment:
+        return edge.impairment
     source, sink = state.nodes[edge.source].facts, state.nodes[edge.sink].facts
     is_advertised = edge.address in sink.addresses
     if not is_advertised and edge.interface not in {None, *(own.interface for own in source.endpoints)}:
@@ -56,17 +59,25 @@ def _working_edge(state: State, source: str, sink: str, endpoint: Endpoint) -> E
     return edge if edge and not edge.is_broken else None
 
 
-def link_problem_items(state: State) -> Iterator[rpc.BrokenLink]:
-    """Describe each broken, one-way or blocked link. `fallback` is the address that requests use, if any works."""
-    if all(edge.carries_ring for edge in state.edges.values()):
+def link_problem_items(state: State, ignored: Container[tuple[str | None, str]] = ()) -> Iterator[rpc.BrokenLink]:
+    """Describe each link that has a fault. `fallback` is the address that requests use, if any works.
+
+    The (source, sink) pairs in `ignored` are left out.
+    """
+    if all(edge.carries_ring and not edge.impairment for edge in state.edges.values()):
         return
     links = link_items(state)
     selected = {(link["source"], link["sink"]): link["address"] for link in links if link["selected"]}
     for link in links:
+        if (link["source"], link["sink"]) in ignored:
+            continue
         fallback = selected.get((link["source"], link["sink"]))
         if link["state"] == "blocked":
             edge = state.edges[edge_key(link["source"], link["sink"], link["address"])]
             what = describe_blocked_port(state, edge).replace(link["source_name"], f"({link['source_name']})", 1)
+        elif link["state"] in get_args(Impairment):
+            edge = state.edges[edge_key(link["source"], link["sink"], link["address"])]
+            what = f"({link['source_name']}) reports that {describe_impairment(state, edge)}"
         elif link["state"] in {"broken", "one-way"}:
             what = (
                 f"({link['source_name']}) cannot reach {link['sink_name']} at {link['address']}: {link['state']} link"

@@ -382,10 +382,17 @@ class FileChunk(FrozenModel):
 
 
 class LinkProbe(FrozenModel):
-    """A ping, answered with `Ack`. With `bandwidth_host`, a peer that is not busy offers a test at that host."""
+    """A ping, answered with `Ack`. With `bandwidth_host`, a peer that is not busy offers a test at that host.
+
+    A node whose heartbeats do not reach the peer adds its `address` and `name`, and sets `is_black_hole` if its
+    full-size packets do not either.
+    """
 
     type: Literal["LinkProbe"] = "LinkProbe"
     bandwidth_host: str | None = Field(default=None, max_length=256)
+    address: str | None = Field(default=None, max_length=256, exclude_if=lambda value: not value)
+    name: str | None = Field(default=None, max_length=128, exclude_if=lambda value: not value)
+    is_black_hole: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 class BandwidthTestOffer(FrozenModel):

@@ -1,14 +1,17 @@
 """Link probing policy: which address to probe when, when a link counts as broken, and which changes are logged."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from exo_cli.engine.core.events import Event, TopologyEdgeCreated, TopologyEdgeDeleted
+from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.links import candidate_endpoints
 from exo_cli.engine.core.protocol.commands import ReportLinks, ReportNode
+from exo_cli.engine.core.scheduler.link_diagnosis import LinkFault
+from exo_cli.engine.core.scheduler.link_traffic import Traffic
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import Edge, address_host, edge_key
+from exo_cli.engine.core.topology import Edge, Impairment, address_host, edge_key
 
 MIN_INTERVAL_SECONDS = 2.0
 MAX_PINGS_PER_SECOND = 0.75  # about 1.5 kB/s, with the pings that the node answers
@@ -19,6 +22,13 @@ BLOCKED_RETEST_SECONDS = 10.0
 STALLED_RING_SECONDS = 3.0
 _MATERIAL_RATIO = 1.5
 _RTT_NOISE_SECONDS = 0.0002
+_RATE_CHANGE_SECONDS = 10.0
+_MIN_REMEASURE_SECONDS, _MAX_REMEASURE_SECONDS = 15.0, 2000.0
+_IMPAIRMENTS: Mapping[ConditionKind, Impairment] = {
+    ConditionKind.LINK_MTU: "mtu",
+    ConditionKind.LINK_LOSSY: "lossy",
+    ConditionKind.LINK_SLOW: "slow",
+}
 
 
 class ProbeStatus(Enum):
@@ -43,7 +53,9 @@ class Measurement:
 class TrackedLink:
     """The probing state of one peer address. `edge` is None until there is a verdict.
 
-    `blocked_tests` counts the consecutive measurements that could not connect to a ring port.
+    `blocked_tests` counts the consecutive measurements that could not connect to a ring port. `saturated_rate` is
+    the speed of the latest traffic, if that filled the link. Once traffic has lowered the edge's speed from
+    `former_rate`, the link is measured at `remeasure_at`, at doubling intervals, until it recovers.
     """
 
     sink: str
@@ -55,6 +67,12 @@ class TrackedLink:
     blocked_tests: int = 0
     failing_since: float = 0.0
     backoff_seconds: float = MIN_INTERVAL_SECONDS / 2
+    fault: LinkFault | None = None
+    saturated_rate: int | None = None
+    former_rate: int = 0
+    rate_changed_at: float = float("-inf")
+    remeasure_at: float = float("inf")
+    remeasure_seconds: float = _MIN_REMEASURE_SECONDS
 
 
 class LinkTracker:
@@ -69,9 +87,10 @@ class LinkTracker:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every link is measured or has failed its latest probe."""
+        """Whether every link is measured, has a fault or has failed its latest probe."""
         return all(
-            link.failures or link.blocked_tests > 1 or not link.needs_measurement for link in self._links.values()
+            link.fault or link.failures or link.blocked_tests > 1 or not link.needs_measurement
+            for link in self._links.values()
         )
 
     def invalidate(self) -> None:
@@ -88,8 +107,24 @@ class LinkTracker:
         self._retest_stalled_rings(state, now)
         due = [link for link in self._links.values() if link.next_probe_at <= now]
         for link in due:
+            link.needs_measurement &= link.fault is None  # the test would fail, or take all of a slow link
             link.next_probe_at = float("inf")
         return due
+
+    def set_faults(self, faults: Mapping[tuple[str, str], LinkFault]) -> None:
+        """Apply the faults that `LinkHealth` has found, by (sink, address). A link that recovers is measured again."""
+        for link in self._links.values():
+            had_fault, link.fault = link.fault is not None, faults.get((link.sink, link.address))
+            if had_fault and link.fault is None:
+                link.needs_measurement, link.backoff_seconds = True, MIN_INTERVAL_SECONDS / 2
+                if link.next_probe_at < float("inf"):
+                    link.next_probe_at = float("-inf")
+
+    def record_traffic(self, host: str, traffic: Traffic, now: float) -> None:
+        """Let the speed of the links to a host follow the latest interval of real traffic."""
+        for link in self._links.values():
+            if address_host(link.address) == host and link.fault is None:
+                _follow_traffic(link, traffic, now)
 
     def _retest_stalled_rings(self, state: State, now: float) -> None:
         """Measure the links to the next rank once per attempt if a ring does not connect: a firewall may be new."""
@@ -154,8 +189,36 @@ class LinkTracker:
 
     def pending_report(self, state: State) -> ReportLinks | None:
         """Return a report if the state differs materially from the probes, which it also does after a rollback."""
-        report = ReportLinks(edges=tuple(link.edge for link in self._links.values() if link.edge))
+        report = ReportLinks(edges=tuple(filter(None, map(self._build_edge, self._links.values()))))
         return report if decide_link_report(state, report) else None
+
+    def _build_edge(self, link: TrackedLink) -> Edge | None:
+        if (fault := link.fault) is None:
+            return link.edge
+        edge = link.edge or Edge(source=self._node_id, sink=link.sink, address=link.address)
+        updates: dict[str, object] = {"is_broken": fault.is_fatal, "impairment": _IMPAIRMENTS.get(fault.kind)}
+        if fault.bytes_per_second:
+            updates["bytes_per_second"] = fault.bytes_per_second
+        return edge.model_copy(update=updates)
+
+
+def _follow_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
+    previous, link.saturated_rate = link.saturated_rate, traffic.bytes_per_second if traffic.is_saturated else None
+    if link.edge is None or (old_rate := link.edge.bytes_per_second) is None:
+        return
+    if old_rate * _MATERIAL_RATIO >= link.former_rate or link.remeasure_seconds > _MAX_REMEASURE_SECONDS:
+        link.former_rate, link.remeasure_at, link.remeasure_seconds = 0, float("inf"), _MIN_REMEASURE_SECONDS
+    elif traffic.is_saturated:
+        link.remeasure_at = now + link.remeasure_seconds
+    elif now >= link.remeasure_at:
+        link.needs_measurement, link.remeasure_seconds = True, 2 * link.remeasure_seconds
+        link.remeasure_at = now + link.remeasure_seconds
+    # Any traffic proves that a link is faster, but only two saturated intervals in a row that it is slower.
+    rate = max(traffic.bytes_per_second, previous if previous and traffic.is_saturated else old_rate)
+    is_material = max(rate, old_rate) > min(rate, old_rate) * _MATERIAL_RATIO
+    if is_material and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:
+        link.edge, link.rate_changed_at = link.edge.model_copy(update={"bytes_per_second": rate}), now
+        link.former_rate, link.remeasure_at = max(link.former_rate, old_rate), now + link.remeasure_seconds
 
 
 def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
@@ -167,12 +230,14 @@ def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
             continue
         old = state.edges.get(edge_key(reported.source, reported.sink, reported.address))
         is_measured = reported.rtt_seconds is not None
-        if old is None and not is_measured and not reported.is_broken:
+        if old is None and not (is_measured or reported.is_broken or reported.impairment):
             continue  # as an edge, it would rank below every measured link
         edge = old if old and not is_measured else reported  # keep the last measurement
         local = (entry for entry in state.nodes[edge.source].facts.endpoints if entry.interface == edge.interface)
         is_preferred = any(entry.is_preferred for entry in (remote, *local))
-        edge = edge.model_copy(update={"is_broken": reported.is_broken, "is_preferred": is_preferred})
+        verdict = {"is_broken": reported.is_broken, "impairment": reported.impairment}
+        rate = reported.bytes_per_second or edge.bytes_per_second
+        edge = edge.model_copy(update={**verdict, "bytes_per_second": rate, "is_preferred": is_preferred})
         if old is None or _is_material_change(old, edge):
             events.append(TopologyEdgeCreated(edge=edge))
     return tuple(events)
@@ -190,6 +255,7 @@ def _is_material_change(old: Edge, new: Edge) -> bool:
     low_rtt, high_rtt = sorted(edge.rtt_seconds or 0.0 for edge in (old, new))
     return (
         (old.is_broken, old.is_preferred, old.interface) != (new.is_broken, new.is_preferred, new.interface)
+        or old.impairment != new.impairment
         or bool(old.blocked_port) != bool(new.blocked_port)
         or high_rate > low_rate * _MATERIAL_RATIO
         or high_rtt > low_rtt * _MATERIAL_RATIO + _RTT_NOISE_SECONDS

@@ -114,13 +114,14 @@ class Node(MasterLink, Discovery, Outcome, total=False):
     log_dir: str | None
     read_only: str | None
     chaos: str | None
+    connected: bool
 
 
 class Link(TypedDict):
     """The link from `source` to one address of `sink`. `selected` marks the one that carries the pair's data.
 
-    `state` is `up`, `broken`, `one-way`, `unmeasured`, `blocked` if only the ring ports do not answer, or
-    `unreachable` for an extra address that never worked.
+    `state` is `up`, `broken`, `one-way`, `unmeasured`, `blocked` if only the ring ports do not answer, `mtu` if
+    full-size packets are dropped, `lossy`, `slow`, or `unreachable` for an extra address that never worked.
     """
 
     source: str
@@ -142,6 +143,7 @@ class Fault(TypedDict):
 
     `starting` marks an instance that is not ready yet but has had no error. A condition of a node, link or runner has
     its `kind`, the `host` that it concerns, a `remedy` command, and `advice` on what to do before or by running that.
+    An impaired link leads from `peer_id` to `id`.
     """
 
     id: str
@@ -152,6 +154,7 @@ class Fault(TypedDict):
     host: NotRequired[str]
     remedy: NotRequired[str]
     advice: NotRequired[str]
+    peer_id: NotRequired[str]
 
 
 class BrokenLink(TypedDict):
@@ -368,6 +371,7 @@ class Edge(TypedDict, total=False):
     bytes_per_second: int
     is_broken: bool
     blocked_port: int
+    impairment: str
     is_preferred: bool
 
 

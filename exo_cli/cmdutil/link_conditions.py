@@ -1,0 +1,33 @@
+"""The link conditions in a node's status, for the commands that diagnose the network."""
+
+import time
+
+from exo_cli.api import Client, FailedError, Host
+from exo_cli.engine.core.protocol import rpc
+
+RECOVERY_SECONDS = 15.0
+"""How long a node may take to notice that a link has been repaired."""
+
+
+def list_link_conditions(client: Client) -> list[rpc.Fault]:
+    """Return the conditions of all links, including those of nodes that have dropped out of the cluster."""
+    faults = client.call(rpc.status())["item"]["faults"]
+    return [fault for fault in faults if fault.get("kind", "").startswith("link_")]
+
+
+def confirm_link_conditions(host: Host, client: Client) -> list[rpc.Fault]:
+    """Return the link conditions that outlast new probes, so that a repair made a moment ago counts."""
+    deadline = time.monotonic() + RECOVERY_SECONDS
+    while (conditions := list_link_conditions(client)) and time.monotonic() < deadline:
+        host.console.progress("waiting for the nodes to test their impaired links again")
+        time.sleep(0.5)
+    host.console.end_progress()
+    return conditions
+
+
+def check_can_be_reached(client: Client) -> None:
+    """Raise FailedError if a link condition keeps a joining node out of its cluster."""
+    for fault in list_link_conditions(client):
+        if fault["fatal"] and client.hello.get("node_id") in {fault["id"], fault.get("peer_id")}:
+            message = f"{fault['what']}\n  {fault.get('advice')}; the node keeps running, and then joins by itself"
+            raise FailedError(message, "exo doctor network", code="network")

@@ -1,0 +1,231 @@
+"""Diagnosis of one network path from TCP probes: when to probe it, and what the samples prove.
+
+The peer's kernel answers a probe and its times are lower bounds, so a busy node or CPU cannot look like a bad link.
+A routine probe is one handshake and one full-size segment. A thorough one, sent only on suspicion, has enough
+handshakes to estimate loss, and a packet train to estimate speed.
+"""
+
+from dataclasses import dataclass
+from math import inf
+
+from exo_cli.engine.core.health import ConditionKind
+from exo_cli.engine.core.lib.units import format_bit_rate
+
+CHECK_SECONDS = 7.0
+"""The interval between routine probes of a healthy path. Each costs about 2 kB."""
+FAULT_CHECK_SECONDS = 3.0
+_SPARE_CHECK_SECONDS = 15.0
+THOROUGH_HANDSHAKES = 32
+SLOW_BYTES_PER_SECOND = 50_000
+_LOSSY_HANDSHAKES = 3  # of 32: reached in 97% of probes at 20% loss, and in 0.4% at 1%
+_BUSY_BYTES_PER_SECOND = 500_000  # a transfer this fast can cause loss by itself
+_QUEUE_SECONDS = 0.05
+_DELAY_SECONDS = 0.005
+_RETRANSMIT_SECONDS = 0.15
+_CONFIRMATIONS, _REFUTATIONS = 3, 2
+_CONTACT_SPAN_SECONDS = 2.0  # longer than a stopped peer still counts as alive
+_MIN_BACKOFF_SECONDS, _URGENT_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 4.0, 20.0, 600.0
+_CALM_PROBES = 5
+_ETHERNET_BYTES = 1500
+_N_PORTS, _PUBLISH_PORT = 3, 1
+
+
+@dataclass(frozen=True, slots=True)
+class PathSample:
+    """The result of a probe.
+
+    Attributes:
+        lost: How many of the `handshakes` failed or needed a retransmission.
+        error: Why no connection was made, or "" if one was.
+        rtt_seconds: The median time of the handshakes that were not lost.
+        small_seconds: The time until a small segment was acknowledged; infinite if it was not.
+        segment_seconds: The same for a full-size segment of `segment_bytes`, which follows the small one.
+        bytes_per_second: The speed of the packet train, if one was sent.
+        traffic_bytes_per_second: The load on the local interface during a thorough probe, in its busier direction.
+    """
+
+    handshakes: int = 1
+    lost: int = 0
+    error: str = ""
+    rtt_seconds: float = 0.0
+    small_seconds: float = 0.0
+    segment_seconds: float = 0.0
+    segment_bytes: int = 1448
+    bytes_per_second: int | None = None
+    traffic_bytes_per_second: int = 0
+
+    @property
+    def is_thorough(self) -> bool:
+        return self.handshakes > 1
+
+    @property
+    def is_delivered(self) -> bool:
+        """Whether the full-size segment arrived."""
+        return not self.error and self.segment_seconds < inf
+
+
+@dataclass(frozen=True, slots=True)
+class LinkFault:
+    """What is wrong with a path, and the evidence. `bytes_per_second` is the speed of a slow one."""
+
+    kind: ConditionKind
+    detail: str = ""
+    bytes_per_second: int | None = None
+
+    @property
+    def is_fatal(self) -> bool:
+        """Whether the path cannot carry requests at all."""
+        return self.kind in {ConditionKind.LINK_REFUSED, ConditionKind.LINK_MTU}
+
+
+def classify_sample(sample: PathSample, min_rtt_seconds: float) -> LinkFault | None:
+    """Return the fault that one sample points to. `min_rtt_seconds` is the path's round trip without a queue."""
+    if sample.error:
+        return LinkFault(ConditionKind.LINK_REFUSED, sample.error)
+    # A full queue drops packets too, and large ones first.
+    is_queued = sample.rtt_seconds > min_rtt_seconds + _QUEUE_SECONDS
+    traffic = sample.traffic_bytes_per_second
+    if sample.lost >= _LOSSY_HANDSHAKES and not is_queued:
+        detail = f"{sample.lost / sample.handshakes:.0%} of round trips failed"
+        return LinkFault(ConditionKind.LINK_LOSSY, detail) if traffic < _BUSY_BYTES_PER_SECOND else None
+    if sample.small_seconds < inf and not sample.is_delivered and not is_queued:
+        detail = f"small packets arrive, but TCP segments of {sample.segment_bytes} bytes do not"
+        return LinkFault(ConditionKind.LINK_MTU, detail)
+    if sample.is_thorough and (is_queued or sample.is_delivered):
+        rate = max(sample.bytes_per_second or 1, traffic)
+        if rate < SLOW_BYTES_PER_SECOND:
+            return LinkFault(ConditionKind.LINK_SLOW, f"it carries about {format_bit_rate(rate)}", rate)
+    return None
+
+
+def _refutes(sample: PathSample, kind: ConditionKind) -> bool:
+    """Return whether a sample is clearly free of a fault. The margins keep a borderline path from flapping."""
+    if kind is ConditionKind.LINK_LOSSY:
+        return sample.is_thorough and sample.lost < _LOSSY_HANDSHAKES - 1
+    if kind is ConditionKind.LINK_SLOW:
+        return (sample.bytes_per_second or 0) >= 1.5 * SLOW_BYTES_PER_SECOND
+    return sample.is_delivered if kind is ConditionKind.LINK_MTU else not sample.error
+
+
+@dataclass(frozen=True, slots=True)
+class PathProbe:
+    """A probe to send to `port_offset` ports above `address`. `contact_at` is the peer's last sign of life."""
+
+    address: str
+    port_offset: int
+    handshakes: int
+    contact_at: float
+
+
+class PathDiagnosis:
+    """Schedules the probes of one address. Its `fault` begins after three samples agree, and ends after two."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        self.fault: LinkFault | None = None
+        self.has_delivered = False
+        self.is_connectable = True
+        self.is_settled = False
+        """Whether a sample since the last `recheck` has left nothing to confirm."""
+        self._next_probe_at = self._thorough_at = -inf
+        self._is_thorough_due = False
+        self._port_offset = _PUBLISH_PORT
+        self._min_rtt_seconds = inf
+        self._symptom: ConditionKind | None = None
+        self._symptom_since = 0.0
+        self._first_contact_at = inf  # since the symptom began
+        self._confirmations = self._refutations = self._calm_probes = 0
+        self._backoff_seconds = 0.0
+
+    def take_due(self, contact_at: float, now: float) -> PathProbe | None:
+        """Return the probe to send now, if any. The next is due only after `record`."""
+        if now < self._next_probe_at:
+            return None
+        handshakes = THOROUGH_HANDSHAKES if self._is_thorough_due else 1
+        self._next_probe_at, self._is_thorough_due = inf, False
+        return PathProbe(self.address, self._port_offset, handshakes, contact_at)
+
+    def recheck(self) -> None:
+        """Probe at once, starting with the port that carries heartbeats."""
+        self.is_settled = False
+        if self._next_probe_at < inf:
+            self._next_probe_at = -inf
+            self._port_offset = _PUBLISH_PORT if self.is_connectable else self._port_offset
+            self._is_thorough_due |= self.fault is not None and not self.fault.is_fatal
+
+    def suspect(self, now: float, *, is_urgent: bool = True) -> None:
+        """Ask for a thorough probe. Those that find nothing back off, so that a jittery link costs little traffic."""
+        backoff_seconds = min(self._backoff_seconds, _URGENT_BACKOFF_SECONDS if is_urgent else inf)
+        is_idle = self._next_probe_at < inf and self.fault is None and self.is_connectable
+        if is_idle and now >= self._thorough_at + backoff_seconds:
+            self._next_probe_at, self._is_thorough_due, self.is_settled = now, True, False
+
+    def postpone(self, now: float) -> None:
+        """Probe rarely while a confirmed fault lasts, because another path works."""
+        if self.fault and self.is_settled:
+            self._next_probe_at = now + _SPARE_CHECK_SECONDS
+
+    def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
+        """Apply a probe's result, which is None if this machine could not send it."""
+        self._next_probe_at, self.is_settled = now + CHECK_SECONDS, True
+        if sample is None:
+            return
+        self.is_connectable = not sample.error
+        self.has_delivered |= sample.is_delivered
+        self._thorough_at = now if sample.is_thorough else self._thorough_at
+        if self.is_connectable:  # A firewall may close only one port, so stay on one that fails.
+            self._port_offset = (probe.port_offset + 1) % _N_PORTS
+        if sample.lost < sample.handshakes:
+            self._min_rtt_seconds = min(self._min_rtt_seconds, sample.rtt_seconds)
+        if sample.is_delivered and sample.segment_bytes > _ETHERNET_BYTES:
+            self._next_probe_at += CHECK_SECONDS / 2  # jumbo frames cost more
+        symptom = classify_sample(sample, self._min_rtt_seconds)
+        self._update_fault(probe, sample, symptom, now)
+        self._schedule(probe, sample, now)
+
+    def _update_fault(self, probe: PathProbe, sample: PathSample, symptom: LinkFault | None, now: float) -> None:
+        if self.fault is not None:
+            self._refutations = self._refutations + 1 if _refutes(sample, self.fault.kind) else 0
+            if self._refutations >= _REFUTATIONS:
+                self.fault, self._refutations = None, 0
+        kind = symptom.kind if symptom else None
+        if kind != self._symptom:
+            self._symptom, self._symptom_since, self._confirmations, self._first_contact_at = kind, now, 0, inf
+        self._confirmations += 1
+        if probe.contact_at > self._symptom_since:
+            self._first_contact_at = min(self._first_contact_at, probe.contact_at)
+        if symptom is None or self._confirmations < _CONFIRMATIONS or (self.fault and self.fault.kind is kind):
+            return
+        # A dead node is not a firewall: the peer must have kept running while the probes failed.
+        is_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
+        self.fault = symptom if is_running or kind is not ConditionKind.LINK_REFUSED else None
+        self._refutations, self._backoff_seconds = 0, 0.0
+
+    def _schedule(self, probe: PathProbe, sample: PathSample, now: float) -> None:
+        fault = self.fault
+        delay_seconds = max(sample.small_seconds, sample.segment_seconds) - self._min_rtt_seconds
+        is_delayed = sample.lost > 0 or delay_seconds > _DELAY_SECONDS
+        if self._symptom is not None and (fault is None or fault.kind is not self._symptom):
+            if self.is_connectable:
+                self._next_probe_at, self._is_thorough_due, self.is_settled = now, True, False
+            elif now - probe.contact_at < CHECK_SECONDS:
+                # One thorough probe tells a firewall from heavy loss.
+                self._next_probe_at, self._is_thorough_due = now + 0.5, self._confirmations == 1
+        elif fault is not None:
+            self.is_settled = not self._refutations
+            self._next_probe_at = now if self._refutations else now + FAULT_CHECK_SECONDS
+            if fault.kind is ConditionKind.LINK_SLOW and not self._refutations:  # A train takes much of such a link.
+                wait_seconds = _URGENT_BACKOFF_SECONDS if is_delayed else _MIN_BACKOFF_SECONDS
+                self._is_thorough_due = now >= self._thorough_at + wait_seconds
+                self._next_probe_at = now if self._is_thorough_due else self._next_probe_at
+            else:
+                self._is_thorough_due = not fault.is_fatal
+        elif sample.is_thorough:
+            self._backoff_seconds = min(_MAX_BACKOFF_SECONDS, max(_MIN_BACKOFF_SECONDS, 2 * self._backoff_seconds))
+            self._calm_probes = 0
+        elif is_delayed:
+            self._calm_probes = 0
+            self.suspect(now, is_urgent=sample.lost > 0 or delay_seconds > _RETRANSMIT_SECONDS)
+        else:
+            self._calm_probes += 1
+            self._backoff_seconds /= 2 if self._calm_probes >= _CALM_PROBES else 1

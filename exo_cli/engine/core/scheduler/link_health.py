@@ -1,0 +1,268 @@
+"""The link conditions that one node observes: whose paths it probes, and which faults it reports.
+
+A bad link can stop heartbeats, the log and joining, so none of them is required. Lost peers and the addresses that
+the node tries to join are probed too, and a node that a peer does not hear sends it small *greetings* instead.
+
+On each poll, call `update`, send the probes of `take_probes` and the requests of `take_greetings`, and pass what
+arrives to `record` and `record_contact`. Then report `list_conditions`, and give `faults` to the `LinkTracker`.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from math import inf
+
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS, FailureDetector
+from exo_cli.engine.core.health import MAX_DETAIL_CHARS, Condition, ConditionKind
+from exo_cli.engine.core.links import candidate_endpoints
+from exo_cli.engine.core.protocol.messages import LinkProbe
+from exo_cli.engine.core.scheduler.link_diagnosis import LinkFault, PathDiagnosis, PathProbe, PathSample
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts, address_host
+
+UNKNOWN_NODE = "unknown"
+"""The `node_id` of a condition if the node at an address has never answered."""
+GREETING_SECONDS = 2.0
+CONTACT_SECONDS = 20.0
+"""How long a sign of life keeps a peer's faults reported."""
+_FORGET_SECONDS = 60.0
+_MAX_PEERS = 256
+_BEST_FIRST = (ConditionKind.LINK_SLOW, ConditionKind.LINK_LOSSY, ConditionKind.LINK_MTU, ConditionKind.LINK_REFUSED)
+
+
+@dataclass(slots=True)
+class _Peer:
+    """Another node, and the paths to it.
+
+    Attributes:
+        contact_at: Its last sign of life, which counts until `alive_until`.
+        probe_until: When to stop probing it, unless it is a member.
+        reported_until: Until when to report the black hole that it has found on its way here.
+    """
+
+    node_id: str
+    name: str
+    probe_until: float
+    paths: dict[str, PathDiagnosis] = field(default_factory=dict[str, PathDiagnosis])
+    addresses: tuple[str, ...] = ()
+    contact_at: float = -inf
+    alive_until: float = -inf
+    heard_at: float = -inf
+    is_heard: bool = False
+    next_greeting_at: float = inf
+    reported_until: float = -inf
+
+    def record_contact(self, now: float, valid_seconds: float = CONTACT_SECONDS) -> None:
+        self.contact_at, self.alive_until = now, now + valid_seconds
+        self.probe_until = max(self.alive_until, now + _FORGET_SECONDS)
+
+    def list_faults(self, now: float) -> dict[str, LinkFault]:
+        """Return the faults by address. Only a black hole needs no sign of life, since it may block them all."""
+        return {
+            address: path.fault
+            for address, path in self.paths.items()
+            if path.fault and (now < self.alive_until or path.fault.kind is ConditionKind.LINK_MTU)
+        }
+
+    def find_fault(self, now: float) -> tuple[str, LinkFault] | None:
+        """Return the best path's address and fault, unless some path may work."""
+        faults = self.list_faults(now)
+        if any(path.is_connectable and address not in faults for address, path in self.paths.items()):
+            return None
+        return min(faults.items(), key=lambda item: _BEST_FIRST.index(item[1].kind), default=None)
+
+
+class LinkHealth:
+    """Diagnoses the paths from one node to its peers on other machines."""
+
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
+        self._peers: dict[str, _Peer] = {}  # by node ID, or by address while that is unknown
+        self._greeting = LinkProbe()
+
+    def update(
+        self, state: State, facts: NodeFacts, membership: FailureDetector, sought: Iterable[str], now: float
+    ) -> None:
+        """Refresh the peers. `sought` has the seed, lost and discovered addresses that this node tries to reach."""
+        self._greeting = LinkProbe(address=next(iter(facts.addresses), None), name=facts.name)
+        for node_id in dict.fromkeys((*state.nodes, *membership.peers)):
+            is_heard = membership.is_alive(node_id, now)
+            if node_id == self._node_id or not (is_heard or node_id in state.nodes):
+                continue
+            peer = self._get_peer(node_id, now)
+            if node := state.nodes.get(node_id):
+                endpoints = candidate_endpoints(state, self._node_id, node_id)
+                peer.addresses = tuple(entry.address for entry in endpoints) or node.facts.all_addresses
+                peer.name, peer.probe_until = node.facts.name, now + _FORGET_SECONDS
+            if is_heard:
+                peer.heard_at = now
+                peer.record_contact(now)
+                _add_address(peer, membership.peers[node_id].address)
+        self._update_unknown_peers(sought, now)
+        own_hosts = {"localhost", "::1", *map(address_host, facts.all_addresses)}
+        for peer in self._peers.values():
+            addresses = (
+                address
+                for address in (peer.addresses if now < peer.probe_until else ())
+                if address_host(address) not in own_hosts and not address.startswith("127.")
+            )
+            faults = peer.list_faults(now)  # the others have expired, and must not return with the peer
+            kept = {address: path for address, path in peer.paths.items() if not path.fault or address in faults}
+            peer.paths = {address: kept.get(address) or PathDiagnosis(address) for address in addresses}
+            was_heard, peer.is_heard = peer.is_heard, peer.heard_at == now
+            for path in peer.paths.values() if was_heard != peer.is_heard else ():
+                path.recheck()
+            are_members = self._node_id in state.nodes and peer.node_id in state.nodes
+            hears_us = are_members and membership.is_reachable_from(peer.node_id, self._node_id, now)
+            peer.next_greeting_at = inf if hears_us else min(peer.next_greeting_at, now + GREETING_SECONDS)
+
+    def _get_peer(self, node_id: str, now: float) -> _Peer:
+        if node_id not in self._peers:
+            self._peers[node_id] = _Peer(node_id, "", now + _FORGET_SECONDS)
+        return self._peers[node_id]
+
+    def _update_unknown_peers(self, sought: Iterable[str], now: float) -> None:
+        """Forget the long-lost peers, and add one for each sought address that no known peer has."""
+        previous = self._peers
+        self._peers = {
+            key: peer for key, peer in previous.items() if peer.node_id != UNKNOWN_NODE and now < peer.probe_until
+        }
+        known = {address for peer in self._peers.values() for address in peer.addresses}
+        for address in sought:
+            if address and address not in known and len(self._peers) < _MAX_PEERS:
+                peer = previous.get(address) or _Peer(UNKNOWN_NODE, "", now + _FORGET_SECONDS, addresses=(address,))
+                self._peers[address] = peer
+
+    def _iter_paths(self) -> Iterator[PathDiagnosis]:
+        return (path for peer in self._peers.values() for path in peer.paths.values())
+
+    # Probes
+
+    def take_probes(self, now: float) -> list[PathProbe]:
+        """Return the probes to send now. Each needs a call of `record`."""
+        probes = (path.take_due(peer.contact_at, now) for peer in self._peers.values() for path in peer.paths.values())
+        return [probe for probe in probes if probe]
+
+    def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
+        """Apply a probe's result, which is None if this machine could not send it."""
+        for peer in self._peers.values():
+            if path := peer.paths.get(probe.address):
+                path.record(probe, sample, now)
+                if peer.find_fault(now) is None:
+                    path.postpone(now)
+                if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
+                    peer.probe_until = now + _FORGET_SECONDS
+
+    def suspect(self, host: str, now: float) -> None:
+        """Probe the paths to a host thoroughly, because real traffic to it is slow or is being retransmitted."""
+        for path in self._iter_paths():
+            if address_host(path.address) == host:
+                path.suspect(now)
+
+    def recheck(self) -> None:
+        """Probe every path at once. `is_settled` tells when the results are in."""
+        for path in self._iter_paths():
+            path.recheck()
+
+    @property
+    def is_settled(self) -> bool:
+        return all(path.is_settled for path in self._iter_paths())
+
+    @property
+    def hosts(self) -> set[str]:
+        """The hosts that are being probed."""
+        return {address_host(path.address) for path in self._iter_paths()}
+
+    def has_delivered(self, node_id: str) -> bool:
+        """Return whether a full-size packet has reached a peer, or the peer is on this machine."""
+        peer = self._peers.get(node_id)
+        return peer is not None and (not peer.paths or any(path.has_delivered for path in peer.paths.values()))
+
+    # Signs of life
+
+    def take_greetings(self, now: float) -> list[tuple[str, LinkProbe]]:
+        """Return the (address, request) pairs to send now."""
+        greetings = list[tuple[str, LinkProbe]]()
+        for peer in self._peers.values():
+            if now >= peer.next_greeting_at:
+                peer.next_greeting_at = now + GREETING_SECONDS
+                found = peer.find_fault(now)
+                is_black_hole = found is not None and found[1].kind is ConditionKind.LINK_MTU
+                greeting = self._greeting.model_copy(update={"is_black_hole": is_black_hole})
+                greetings += [(address, greeting) for address, path in peer.paths.items() if path.is_connectable]
+        return greetings
+
+    def record_contact(self, node_id: str, probe: LinkProbe, now: float) -> None:
+        """Note a peer's ping or greeting. For its answer to a greeting, pass a probe with the greeted address."""
+        is_new = node_id not in self._peers
+        if node_id == self._node_id or (is_new and (not probe.address or len(self._peers) >= _MAX_PEERS)):
+            return
+        peer = self._get_peer(node_id, now)
+        peer.record_contact(now)
+        peer.name = probe.name or peer.name
+        _add_address(peer, probe.address)
+        if probe.is_black_hole and (now < peer.reported_until or now - peer.heard_at > LOST_SECONDS / 2):
+            peer.reported_until = now + LOST_SECONDS
+
+    def record_beacon(self, address: str, now: float, valid_seconds: float) -> None:
+        """Note a discovery beacon, the only sign of life over a link that drops every packet in one direction."""
+        for peer in self._peers.values():
+            if address in peer.addresses:
+                peer.record_contact(now, valid_seconds)
+
+    @property
+    def needs_beacons(self) -> bool:
+        """Whether a recently seen peer can be neither heard nor connected to."""
+        return any(
+            peer.paths and not peer.is_heard and not any(path.is_connectable for path in peer.paths.values())
+            for peer in self._peers.values()
+            if peer.node_id != UNKNOWN_NODE
+        )
+
+    # Results
+
+    def faults(self, now: float) -> dict[tuple[str, str], LinkFault]:
+        """Return the fault of each impaired path, by (node ID, address)."""
+        return {
+            (peer.node_id, address): fault
+            for peer in self._peers.values()
+            for address, fault in peer.list_faults(now).items()
+        }
+
+    def list_conditions(self, now: float) -> list[Condition]:
+        """Return one condition per peer to which no path is healthy."""
+        conditions, own_id = list[Condition](), self._node_id
+        for peer in self._peers.values():
+            name = (peer.name or address_host(next(iter(peer.addresses), "")))[:128]
+            if found := peer.find_fault(now):
+                address, fault = found
+                conditions.append(
+                    Condition(
+                        kind=fault.kind,
+                        node_id=peer.node_id,
+                        observer_id=own_id,
+                        peer_id=own_id,
+                        subject=address if peer.node_id == UNKNOWN_NODE else "",
+                        detail=fault.detail[:MAX_DETAIL_CHARS],
+                        host=name,
+                        peer_host=self._greeting.name or "",
+                    )
+                )
+            elif now < peer.reported_until:
+                conditions.append(
+                    Condition(
+                        kind=ConditionKind.LINK_MTU,
+                        node_id=own_id,
+                        observer_id=own_id,
+                        peer_id=peer.node_id,
+                        detail="only small packets arrive",
+                        host=self._greeting.name or "",
+                        peer_host=name,
+                    )
+                )
+        return conditions
+
+
+def _add_address(peer: _Peer, address: str | None) -> None:
+    """Follow a peer to an address that the log does not have."""
+    if address and address not in peer.addresses:
+        peer.addresses = (address, *peer.addresses[1:])
