@@ -22,7 +22,7 @@ from exo_cli.engine.system.llama_server import LLAMA_SERVER_ENV, LlamaBuild
 from exo_cli.engine.system.memory_monitor import MemoryMonitor
 from exo_cli.engine.system.node_options import NodeOptions
 
-_RESTART_COMMAND = "exo node stop && exo node start --detach"
+_RESTART_COMMAND = "exo node restart"
 
 
 def check_hardware(host: Host) -> Iterator[CheckResult]:

@@ -65,9 +65,7 @@ def run_self_test(host: Host) -> None:
         try:
             reply = host.follow(client.stream(rpc.self_test()), lambda event: host.console.progress(event["text"]))
         except UsageError:  # The method has no parameters, so the node does not know it.
-            raise UsageError(
-                "the node is too old for --self-test", "exo node stop && exo node start --detach"
-            ) from None
+            raise UsageError("the node is too old for --self-test", "exo node restart") from None
     report = reply["item"]
     if host.format in TABLE_FORMATS:
         # Fitting a terminal could drop columns that a bug report needs.

@@ -33,14 +33,15 @@ from exo_cli.engine.client.daemon import (
     warn_if_logout_isolates,
 )
 from exo_cli.engine.client.endpoint import local_endpoint
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bit_rate, format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.system.cluster_files import archive_cluster_files, generate_secret, read_secret, write_secret
-from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import HomeLock, Paths, PidLock
+from exo_cli.engine.system.remembered_options import format_options, read_options, to_arguments, write_options
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Table
@@ -58,11 +59,11 @@ def lock_membership(host: Host, command: str) -> PidLock:
     return PidLock(host.paths.data / "cluster.lock", "this machine's cluster membership", "exo cluster show")
 
 
-def start_local_node(host: Host, options: NodeOptions) -> rpc.Node:
-    """Start the local node in the background and return its details."""
-    item = start_detached_node(host.paths.output(), *options.argv)
+def start_local_node(host: Host, options: JsonObject) -> rpc.Node:
+    """Start the local node in the background with exactly these command-line options, and return its details."""
+    item = start_detached_node(host.paths.output(), "--reset", *to_arguments(options))
     host.console.info(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
-    warn_if_logout_isolates(host.paths, options, host.console.info)
+    warn_if_logout_isolates(host.paths, host.console.info)
     return item
 
 
@@ -126,8 +127,8 @@ def init(
     """
     host = Host.of(ctx)
     with lock_membership(host, "init"), ExitStack() as stack:
-        options, secret = build_node_options(listen, strict=strict), read_secret(host.paths.secret)
-        client = connect_if_running()
+        _check_listen_option(listen)
+        secret, client = read_secret(host.paths.secret), connect_if_running()
         if client is not None:
             stack.enter_context(client)
             _check_node_secret(client, secret)
@@ -135,15 +136,15 @@ def init(
             if strict:
                 _check_strict(client)
         if secret is None:
-            _create_cluster(host, options)
+            _create_cluster(host, _add_remembered_options(host, listen=listen, strict=strict))
         else:
             host.console.info("this machine already belongs to a cluster")
             if client is None:
-                start_local_node(host, options)
+                start_local_node(host, _add_remembered_options(host, listen=listen, strict=strict))
         issue_invitation(host, client or stack.enter_context(Client(local_endpoint())))
 
 
-def _create_cluster(host: Host, options: NodeOptions) -> None:
+def _create_cluster(host: Host, options: JsonObject) -> None:
     """Generate a secret and start a node with it. Delete the secret if the node fails to start."""
     file = host.paths.secret
     try:
@@ -155,13 +156,22 @@ def _create_cluster(host: Host, options: NodeOptions) -> None:
     host.console.info(f"cluster secret written to {file}")
 
 
-def build_node_options(listen: str | None, peers: tuple[str, ...] = (), *, strict: bool = False) -> NodeOptions:
-    """Build the local node's options. Raises UsageError if `listen` is invalid."""
+def _check_listen_option(listen: str | None) -> None:
     from exo_cli.engine.net.addresses import parse_address_option
 
     if listen is not None:
         parse_address_option(listen, "--listen")
-    return NodeOptions(listen=listen, peers=peers, strict=strict)
+
+
+def _add_remembered_options(host: Host, **options: object) -> JsonObject:
+    """Add the remembered options to those that are set, and report them. Raises ExoError."""
+    changes, remembered = {name: value for name, value in options.items() if value}, read_options(host.paths)
+    # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
+    if not host.paths.secret.exists() and (listen := remembered.pop("listen", None)) and "listen" not in changes:
+        host.console.info(f"not using remembered options: {sanitize(format_options({'listen': listen}))}")
+    if kept := {name: value for name, value in remembered.items() if name not in changes}:
+        host.console.info(f"using remembered options: {sanitize(format_options(kept))}")
+    return kept | changes
 
 
 def _check_strict(client: Client) -> None:
@@ -215,6 +225,7 @@ def leave(
             with client:
                 _stop_and_deregister(host, client)
         with HomeLock(paths):
+            _forget_addresses(host)
             archived_log = archive_cluster_files(paths, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
     host.console.info("this machine has left the cluster")
     if archived_log is not None:
@@ -222,10 +233,22 @@ def leave(
         host.console.data(sanitize(str(archived_log)))
 
 
+def _forget_addresses(host: Host) -> None:
+    """Drop the remembered options with which a node cannot start once it has no secret."""
+    try:
+        options = read_options(host.paths)
+        if dropped := {name: options.pop(name) for name in ("listen", "advertise") if name in options}:
+            write_options(host.paths, options)
+            host.console.info(f"forgot the remembered options {sanitize(format_options(dropped))}")
+    except (ExoError, OSError) as error:
+        host.console.info(f"warning: cannot update the remembered options: {sanitize(str(error))}")
+
+
 def _stop_and_deregister(host: Host, client: Client) -> None:
     """Stop the local node, then ask a peer to remove it. A node that is still running would rejoin."""
     node_id = client.hello.get("node_id")
-    nodes = [] if client.hello.get("solo") else client.call(rpc.nodes())["items"]
+    members = [] if client.hello.get("solo") else client.call(rpc.nodes())["items"]
+    nodes = [node for node in members if node["node_id"] == node_id or not node.get("client")]  # a client cannot lead
     if len(nodes) > 1:
         _transfer_leadership(host, client, node_id)
     stop_node(client, STOP_TIMEOUT_SECONDS, host.console.progress)
@@ -339,6 +362,9 @@ def join(
         list[str] | None, typer.Option(metavar="HOST:PORT", help="Address of a cluster node (with --secret-file).")
     ] = None,
     listen: ListenOption = None,
+    client: Annotated[
+        bool, typer.Option("--client", help="Use the cluster's models, but hold none and do not vote.")
+    ] = False,
     output: OutputOption = None,
 ) -> None:
     """Join this machine to a cluster.
@@ -352,10 +378,11 @@ def join(
     from exo_cli.engine.net.addresses import check_can_listen
 
     with lock_membership(host, "join"):
-        build_node_options(listen)
+        _check_listen_option(listen)
         if secret_file is None:
             code, addresses = parse_invitation(_read_first_line() if invitation == "-" else invitation or "")
             _check_can_join(host.paths)
+            options = _add_remembered_options(host, listen=listen, client=client)
             if listen is not None:
                 check_can_listen(listen)
             secret, peers = _redeem_join_code(code, addresses)
@@ -363,14 +390,16 @@ def join(
             peers = tuple(peer or ())
             secret = _load_secret_file(secret_file, peers)
             _check_can_join(host.paths)
+            options = _add_remembered_options(host, listen=listen, client=client)
         write_secret(host.paths.secret, secret)
-        _start_joining_node(host, build_node_options(listen, peers))
+        _start_joining_node(host, options | {"peer": list(peers)})
         reply = _wait_until_joined(host)
     if not host.allows_summary:
         host.show_item(CLUSTER, reply)
     else:
         item = reply["item"]
-        host.console.info(f"joined a cluster of {format_count(len(item['nodes']), 'node')}")
+        role = " as a client" if options.get("client") else ""
+        host.console.info(f"joined a cluster of {format_count(len(item['nodes']), 'node')}{role}")
         host.console.data(views.format_cell(item["cluster_id"]))
 
 
@@ -440,7 +469,7 @@ def _load_secret_file(file: Path, peers: tuple[str, ...]) -> Secret:
     return secret
 
 
-def _start_joining_node(host: Host, options: NodeOptions) -> None:
+def _start_joining_node(host: Host, options: JsonObject) -> None:
     try:
         start_local_node(host, options)
     except KeyboardInterrupt:
@@ -449,7 +478,7 @@ def _start_joining_node(host: Host, options: NodeOptions) -> None:
     except ExoError as error:
         # `exo chat` may have started a node meanwhile. The code is spent, so keep the secret for a later start.
         first = "exo node stop && " if error.exit_code is ExitCode.CONFLICT else ""
-        error.hints = (f"{first}exo node start --detach {' '.join(options.argv)}", *error.hints)
+        error.hints = (f"{first}exo node start --detach {format_options(options)}", *error.hints)
         raise
     host.interrupt_message = "interrupted; the node is still joining in the background (exo node show)"
 
@@ -553,7 +582,7 @@ def topology(
     """Show the links between nodes, with their latency and bandwidth.
 
     Lists each direction and address. The link marked USED carries activations, model files and forwarded requests.
-    Override the choice with exo node start --prefer-link.
+    Override the choice with exo node restart --prefer-link.
     """
     host = Host.of(ctx)
     with host.connect() as client:

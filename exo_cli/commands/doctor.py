@@ -476,7 +476,7 @@ def check_node(client: Client) -> Iterator[CheckResult]:
     yield CheckResult("node", OK, f"{item['node_id']} ({item['name']}) is running, pid {hello.get('pid')}")
     if hello.get("version") != __version__:
         detail = f"node runs exo {hello.get('version')}, but the CLI is {__version__}"
-        yield CheckResult("node", FAILED, detail, "exo node stop && exo node start --detach")
+        yield CheckResult("node", FAILED, detail, "exo node restart")
     if item.get("read_only"):
         yield CheckResult(
             "node", FAILED, f"cannot write the event log: {item['read_only']}", f"df -h {item.get('log_dir')}"
@@ -488,7 +488,7 @@ def check_node(client: Client) -> Iterator[CheckResult]:
         )
     if item.get("chaos"):
         yield CheckResult(
-            "node", WARNING, f"--chaos {item['chaos']} is on: messages are dropped or delayed", "exo node stop"
+            "node", WARNING, f"--chaos {item['chaos']} is on: messages are dropped or delayed", "exo node restart"
         )
 
 
@@ -542,8 +542,12 @@ def check_cluster_health(client: Client) -> Iterator[CheckResult]:
 
 
 def check_peers(host: Host) -> Iterator[CheckResult]:
-    """Check that the known nodes are reachable from this machine."""
-    if not (addresses := known_node_addresses(host)):
+    """Check that the known nodes are reachable from this machine. Clients may be away."""
+    from exo_cli.engine.system.known_peers import peers_file, read_peers
+
+    known = read_peers(peers_file(host.paths))
+    clients = {known.addresses.get(node_id) for node_id in known.clients}
+    if not (addresses := [address for address in known_node_addresses(host) if address not in clients]):
         return
     failures = [item for item in probe_peers(host, addresses) if item["status"] != OK]
     for peer, status in dict.fromkeys((item["peer"], item["status"]) for item in failures):
@@ -623,7 +627,7 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
     members = client.call(rpc.state())["item"]["nodes"]
     nodes = {key: NodeFacts.model_validate(node["facts"]) for key, node in members.items() if "rdma" in node["facts"]}
     if nodes.keys() <= {local["node_id"]}:
-        yield CheckResult("rdma", WARNING, "no other node offers RDMA", "exo node start --rdma  # on the other Macs")
+        yield CheckResult("rdma", WARNING, "no other node offers RDMA", "exo node restart --rdma  # on the other Macs")
     elif reason := explain_incomplete_mesh(nodes):
         yield CheckResult("rdma", WARNING, reason, "exo doctor  # on the other Macs")
     else:

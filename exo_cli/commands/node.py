@@ -1,12 +1,13 @@
-"""`exo node`: start, stop, list, show, logs, drain, uncordon and service."""
+"""`exo node`: start, stop, restart, list, show, logs, drain, uncordon and service."""
 
 import inspect
 import os
 import re
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,8 +16,10 @@ from typing import Annotated, Any
 import typer
 
 from exo_cli.api import (
+    Client,
     ConflictError,
     EndpointOption,
+    ExoError,
     Format,
     HeadersOption,
     Host,
@@ -26,9 +29,17 @@ from exo_cli.api import (
     parse_keep_alive,
 )
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
-from exo_cli.config.settings import NO_CONFIG_ENV
-from exo_cli.engine.client.daemon import check_no_node_running, start_detached_node, stop_node, warn_if_logout_isolates
+from exo_cli.engine.client.daemon import (
+    check_no_node_running,
+    connect_if_running,
+    start_detached_node,
+    stop_node,
+    wait_for_restart,
+    warn_if_logout_isolates,
+)
 from exo_cli.engine.client.service import (
+    LaunchDaemonService,
+    Service,
     build_service_spec,
     create_service,
     find_installed_service,
@@ -36,10 +47,21 @@ from exo_cli.engine.client.service import (
     uninstall_service,
     withheld_variables,
 )
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_bytes
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.node_options import CPU_DTYPES, NodeOptions, parse_device_option
 from exo_cli.engine.system.paths import path_error
+from exo_cli.engine.system.remembered_options import (
+    ONE_OFF_OPTIONS,
+    REMEMBERED_TYPES,
+    format_options,
+    merge_options,
+    read_options,
+    to_arguments,
+    without_one_offs,
+    write_options,
+)
 from exo_cli.schemas import documents
 from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
@@ -225,8 +247,16 @@ SavePrefixesOption = Annotated[
 ]
 MaxMemoryOption = Annotated[
     str | None,
-    typer.Option(metavar="SIZE", show_default="all free memory", help="Most memory that models may use (e.g. 24GB)."),
+    typer.Option(
+        metavar="SIZE",
+        show_default="all free memory",
+        help="Most memory that models may use (e.g. 24GB); 0 is --client.",
+    ),
 ]
+ClientOption = Annotated[
+    bool, typer.Option("--client/--no-client", help="Use the cluster's models, but hold none and do not vote.")
+]
+ResetOption = Annotated[bool, typer.Option("--reset", help="Forget the remembered options.")]
 DeviceOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -284,6 +314,7 @@ InterfaceOption = Annotated[
 
 def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
     """Build validated node options from the parameters of `exo node start`. Raises UsageError."""
+    lends_nothing = _is_zero_size(params.get("max_memory"))
     options = NodeOptions(
         listen=params["listen"],
         advertise=params["advertise"],
@@ -297,10 +328,11 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         share=params["share"],
         trust_remote_code=params["trust_remote_code"],
         prefix_cache_bytes=parse_prefix_cache_size(params["save_prefixes"]),
-        max_memory_bytes=parse_max_memory(params.get("max_memory")),
+        max_memory_bytes=None if lends_nothing else parse_max_memory(params.get("max_memory")),
+        client=lends_nothing or params.get("client", False),
         cpu_dtype=params["cpu_dtype"],
         votes=params["vote"],
-        strict=params["strict"],
+        strict=params.get("strict", False),
         beacon=params["beacon"],
         interfaces=tuple(params["interface"] or ()),
         rdma=params["rdma"],
@@ -311,6 +343,50 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
     )
     check_node_options(options)
     return options
+
+
+def _is_zero_size(text: str | None) -> bool:
+    return bool(re.fullmatch(r"0+(\.0+)?([kMGT]?i?B)?", text or ""))
+
+
+def _collect_typed_options(ctx: Any) -> JsonObject:
+    """Return the node options on the command line, in a form that also works in another directory and PATH."""
+    typed = {
+        name: list(value) if isinstance(value := ctx.params[name], tuple | list) else value
+        for name in (*REMEMBERED_TYPES, *ONE_OFF_OPTIONS)
+        if name in ctx.params and ctx.get_parameter_source(name).name == "COMMANDLINE"
+    }
+    if "record" in typed:
+        typed["record"] = str(Path(ctx.params["record"]).absolute())
+    if "llama_server" in typed:
+        typed["llama_server"] = _resolve_llama_server(ctx.params["llama_server"]) or ""
+    if _is_zero_size(ctx.params["max_memory"]) and typed.pop("max_memory", None):
+        typed["client"] = True
+    return typed
+
+
+def _recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
+    """Return the remembered options, unless the command line replaces them. Report either. Raises ExoError."""
+    if not reset and not without_one_offs(typed):
+        if remembered := read_options(host.paths):
+            host.console.info(f"using remembered options: {sanitize(format_options(remembered))}")
+        return remembered
+    with suppress(ExoError):  # a damaged file is replaced
+        if dropped := {name: value for name, value in read_options(host.paths).items() if name not in typed}:
+            host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
+    return {}
+
+
+@contextmanager
+def _suggest_restart(*, has_other_options: bool) -> Iterator[None]:
+    """Turn hints that would replace all options into ones that change a single option."""
+    try:
+        yield
+    except ExoError as error:
+        if has_other_options and any(hint.startswith("exo node start") for hint in error.hints):
+            hints = (re.sub(r"^exo node start(?= --(?!help|reset))", "exo node restart", hint) for hint in error.hints)
+            error.hints = (*hints, "exo node restart --reset  # to forget the remembered options")
+        raise
 
 
 def _resolve_llama_server(setting: str | None) -> str | None:
@@ -430,7 +506,20 @@ PrintOption = Annotated[bool, typer.Option("--print", help="Print the service fi
 SystemOption = Annotated[
     bool, typer.Option("--system", help="On macOS, install a launchd daemon that starts at boot (uses sudo).")
 ]
-_NON_SERVICE_PARAMS = {"ctx", "detach", "solo", "output", "chaos"}  # fault injection must not persist
+_START_ONLY_PARAMS = {"ctx", "detach", "solo", "check", "output"}
+
+
+def _with_node_options(command: Callable[..., None], start: Callable[..., None], omitted: str) -> Callable[..., None]:
+    """Return a command that also accepts the options of `start`, except one. It reads them from `ctx.params`."""
+    own_params, start_params = inspect.signature(command).parameters, inspect.signature(start).parameters
+    node_params = [param for name, param in start_params.items() if name not in {*_START_ONLY_PARAMS, omitted}]
+
+    def extended(**arguments: object) -> None:
+        command(**{name: arguments[name] for name in own_params})
+
+    extended.__doc__ = command.__doc__
+    extended.__signature__ = inspect.Signature([*own_params.values(), *node_params])  # type: ignore[attr-defined]
+    return extended
 
 
 def build_service_app(start: Callable[..., None]) -> typer.Typer:
@@ -441,15 +530,7 @@ def build_service_app(start: Callable[..., None]) -> typer.Typer:
         add_completion=False,
         no_args_is_help=True,
     )
-    install_params, start_params = inspect.signature(_install_service).parameters, inspect.signature(start).parameters
-    node_params = [param for name, param in start_params.items() if name not in _NON_SERVICE_PARAMS]
-
-    def command(ctx: typer.Context, show: PrintOption = False, system: SystemOption = False, **_: object) -> None:
-        _install_service(ctx, show, system)
-
-    command.__doc__ = _install_service.__doc__
-    command.__signature__ = inspect.Signature([*install_params.values(), *node_params])  # type: ignore[attr-defined]
-    app.command("install")(command)
+    app.command("install")(_with_node_options(_install_service, start, "chaos"))  # fault injection must not persist
     app.command("uninstall")(_uninstall_service)
     return app
 
@@ -457,16 +538,20 @@ def build_service_app(start: Callable[..., None]) -> typer.Typer:
 def _install_service(ctx: typer.Context, show: PrintOption = False, system: SystemOption = False) -> None:
     """Install a service that starts the node now and at every login.
 
-    Accepts the options of exo node start; run it again to change them. Does not require root.
+    Accepts the options of exo node start; without any, it uses the remembered ones. Run it again to change them. Does
+    not require root.
 
     On macOS, the default is a launchd agent, which needs a GUI login and Local Network access. With --system, the node
     needs neither, and still runs as you.
     """
-    host, options = Host.of(ctx), parse_node_options(ctx.params)
+    host, reset = Host.of(ctx), ctx.params["reset"]
+    options = parse_node_options(ctx.params | _recall_options(host, _collect_typed_options(ctx), reset=reset))
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
     _check_devices(options)
-    spec = build_service_spec(host.paths, _pin_llama_server(options).argv, os.environ)
+    spec = build_service_spec(
+        host.paths, [*(["--reset"] if reset else []), *_pin_llama_server(options).argv], os.environ
+    )
     service = create_service(sys.platform, spec, os.environ, system=system)
     if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
         raise UsageError(
@@ -492,10 +577,14 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
 def _uninstall_service(ctx: typer.Context) -> None:
     """Stop the node and remove its service."""
     host = Host.of(ctx)
-    service = find_installed_service(sys.platform, build_service_spec(host.paths, (), os.environ), os.environ)
+    service = _find_service(host)
     host.console.info(
         f"removed {service.file}" if service and uninstall_service(service) else "no service is installed"
     )
+
+
+def _find_service(host: Host) -> Service | None:
+    return find_installed_service(sys.platform, build_service_spec(host.paths, (), os.environ), os.environ)
 
 
 app = typer.Typer(
@@ -534,38 +623,66 @@ def start(
     max_memory: MaxMemoryOption = None,
     device: DeviceOption = None,
     llama_server: LlamaServerOption = None,
+    client: ClientOption = False,
+    reset: ResetOption = False,
+    check: Annotated[bool, typer.Option("--check", hidden=True)] = False,
 ) -> None:
     """Start a node on this machine.
 
     The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach.
 
+    The node remembers its options, except --peer, --strict, --record and --chaos. A start without other options uses
+    them again, and one with options replaces them all. To change just one, use exo node restart.
+
     With a cluster secret (exo cluster init), other machines can connect and node-to-node traffic is encrypted.
     So are activations by default, except those of a tensor split on GPUs. Without a secret,
     the node accepts only local connections.
     """
-    host, options = Host.of(ctx), parse_node_options(ctx.params)
-    if detach:
-        _start_detached(host, options)
-        return
-    from exo_cli.engine.node.node import run_node
+    host, typed = Host.of(ctx), _collect_typed_options(ctx)
+    remembered = {} if solo else _recall_options(host, typed, reset=reset)
+    with _suggest_restart(has_other_options=bool(remembered)):
+        options = parse_node_options(ctx.params | remembered)
+        if detach:
+            _start_detached(host, options, [*(["--reset"] if reset else []), *to_arguments(typed)])
+            return
+        from exo_cli.engine.node.node import run_node
 
-    host.interrupt_message = "stopped"
-    run_node(options, on_ready=lambda info: _print_ready(host, info))
+        if check:  # a node is about to restart with these options
+            _check_devices(options)
+            return
+        given = remembered | without_one_offs(typed)
+
+        def on_ready(info: rpc.Node) -> None:
+            if not solo:
+                _remember_options(host, given)
+            _print_ready(host, info)
+
+        host.interrupt_message = "stopped"
+        run_node(options, on_ready, given)
+
+
+def _remember_options(host: Host, options: JsonObject) -> None:
+    try:
+        write_options(host.paths, options)
+    except OSError as error:
+        host.console.info(f"warning: cannot remember the options in {host.paths.data}: {error.strerror}")
 
 
 def _print_ready(host: Host, info: rpc.Node) -> None:
     listening = f" listening on {info['listen']}," if info.get("listen") else ""
     host.console.info(f"node {info.get('node_id')} ({info.get('name')}){listening} pid {info.get('pid')}")
+    if info.get("client"):
+        host.console.info("this node is a client: it holds no models and does not vote")
     if info.get("log_dir"):
         host.console.info(f"event log: {info['log_dir']}")
 
 
-def _start_detached(host: Host, options: NodeOptions) -> None:
+def _start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> None:
+    """Start a node with `arguments`, to which it adds the same settings and remembered options as `options` has."""
     check_no_node_running()
     _check_devices(options)
-    # The arguments already include the settings. Disable config so that it cannot restore overridden ones.
-    item = start_detached_node(host.paths.output(), *options.argv, **{NO_CONFIG_ENV: "1"})
-    warn_if_logout_isolates(host.paths, options, host.console.info)
+    item = start_detached_node(host.paths.output(), *arguments)
+    warn_if_logout_isolates(host.paths, host.console.info)
     for address, reason in item["peer_errors"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
     if item.get("chaos"):
@@ -590,6 +707,109 @@ def stop(
     with host.connect() as client:
         stop_node(client, timeout, host.console.progress)
     host.console.end_progress()
+
+
+def _restart(
+    ctx: typer.Context,
+    node: Annotated[
+        str | None, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.", show_default="the local node")
+    ] = None,
+    timeout: Annotated[
+        float, typer.Option(metavar="TIME", help="Maximum time to wait for the node to rejoin.", show_default="90s")
+    ] = 90.0,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Restart any node of the cluster with the same options, and wait until it rejoins.
+
+    The node loads the installed version of exo, and stays in its terminal, in the background or in its service. It
+    keeps running if that version would not start. A local node that is stopped is started.
+
+    For the local node, options of exo node start are added to the remembered ones.
+    """
+    host, typed, reset = Host.of(ctx), _collect_typed_options(ctx), ctx.params["reset"]
+    query, is_local = node and node.removeprefix("node/"), host.selected_endpoint is None
+    with _suggest_restart(has_other_options=bool(typed)):
+        parse_node_options(ctx.params)
+    if is_local and (reset or without_one_offs(typed)):
+        _check_no_service(host, typed, reset=reset)
+    client = connect_if_running() if is_local and query is None else host.connect()
+    if client is None:
+        _start_stopped(ctx, merge_options({} if reset else read_options(host.paths), typed))
+        return
+    with client:
+        try:
+            old = _request_restart(client, query, typed, reset=reset)
+        except UsageError as error:
+            if not (is_local and query is None and error.message.startswith("unknown method")):
+                raise
+            _replace_older_node(ctx, client, typed, reset=reset)
+            return
+        is_connected = old["node_id"] == client.hello.get("node_id")
+    host.console.progress(f"restarting the node, pid {old['pid']}")
+    mismatch = wait_for_restart(host.endpoint, old, timeout, is_local=is_local and is_connected)
+    host.console.end_progress()
+    if mismatch:
+        host.console.info(f"warning: {sanitize(mismatch)}; it rejoins once all nodes run the same version")
+    elif is_connected:
+        host.console.info(f"options: {sanitize(host.call(rpc.node())['item']['options']) or 'none'}")
+    host.console.data(f"restarted {sanitize(old['node_id'])}")
+
+
+def _request_restart(client: Client, query: str | None, typed: JsonObject, *, reset: bool) -> rpc.Restarting:
+    deadline_seconds = rpc.RESTART_CHECK_SECONDS + 15.0
+    if not typed and not reset:
+        return client.call(rpc.restart_node(node_id=query), deadline_seconds=deadline_seconds)
+    if query is not None and client.call(rpc.node(node_id=query))["item"]["node_id"] != client.hello.get("node_id"):
+        hint = shlex.join(["exo", "node", "restart", *(["--reset"] if reset else []), *to_arguments(typed)])
+        raise UsageError("a node's options can only be changed on its own machine", f"{hint}  # on that machine")
+    return client.call(rpc.reconfigure_node(options=typed, reset=reset), deadline_seconds=deadline_seconds)
+
+
+def _check_no_service(host: Host, typed: JsonObject, *, reset: bool) -> None:
+    """Raise ConflictError if a service is installed, whose next start would undo a change of options."""
+    if (service := _find_service(host)) is not None:
+        options = without_one_offs(merge_options({} if reset else read_options(host.paths), typed))
+        flags = [*(["--system"] if isinstance(service, LaunchDaemonService) else []), *(["--reset"] if reset else [])]
+        hint = shlex.join(["exo", "node", "service", "install", *flags, *to_arguments(options)])
+        raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
+
+
+def _start_stopped(ctx: typer.Context, options: JsonObject) -> None:
+    """Start the stopped local node through its service, or else in the background with `options`."""
+    host = Host.of(ctx)
+    if (service := _find_service(host)) is None:
+        host.console.info(
+            f"starting the node in the background; options: {sanitize(format_options(options)) or 'none'}"
+        )
+        parsed = parse_node_options(ctx.params | without_one_offs(options))
+        _start_detached(host, parsed, ["--reset", *to_arguments(options)])
+        return
+    if one_offs := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
+        hint = f"exo node restart && exo node restart {format_options(one_offs)}"
+        raise ConflictError(f"the service in {service.file} is stopped, and starts only with its own options", hint)
+    service.start(changed=True)
+    host.console.info(f"started the service defined in {service.file}")
+
+
+def _replace_older_node(ctx: Any, client: Client, typed: JsonObject, *, reset: bool) -> None:
+    """Stop and start a node of a release that can neither restart nor remember, with the options it was given."""
+    import psutil
+
+    host, given = Host.of(ctx), {}
+    try:
+        argv = psutil.Process(client.hello["pid"]).cmdline()
+        arguments = argv[argv.index("start") + 1 :]
+    except (psutil.Error, ValueError):
+        raise ConflictError("the node is too old to restart", "exo node stop && exo node start --detach") from None
+    if not reset:
+        with ctx.parent.command.commands["start"].make_context("start", arguments, parent=ctx.parent) as start_ctx:
+            given = without_one_offs(_collect_typed_options(start_ctx))
+    stop_node(client, 30.0, host.console.progress)
+    host.console.end_progress()
+    _start_stopped(ctx, merge_options(given, typed))
+
+
+app.command("restart")(_with_node_options(_restart, start, "strict"))
 
 
 @app.command("list")

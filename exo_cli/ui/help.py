@@ -31,7 +31,7 @@ _SAMPLING = (
 _NODE_GROUPS = {
     "Network options": "--listen --advertise --peer --beacon --interface --prefer-link --rdma",
     "Model options": "--engine --keep-alive --save-prefixes --cpu-dtype --share --trust-remote-code",
-    "Hardware options": "--device --max-memory --llama-server",
+    "Hardware options": "--device --max-memory --llama-server --client",
     "Consistency options": "--vote --strict --fsync",
 }
 OPTION_GROUPS = {
@@ -64,6 +64,7 @@ OPTION_GROUPS = {
     },
     "models add": {"Sampling options": _SAMPLING},
     "node start": {**_NODE_GROUPS, "Debugging options": "--record --chaos"},
+    "node restart": {**_NODE_GROUPS, "Consistency options": "--vote --fsync", "Debugging options": "--record --chaos"},
     "node service install": {**_NODE_GROUPS, "Debugging options": "--record"},
 }
 _COMMON_GROUPS = {
@@ -101,6 +102,7 @@ EXAMPLES = {
     },
     "node": {
         "Start a node in the background": "exo node start --detach",
+        "Change one of its options": "exo node restart --max-memory 8GB",
         "List the machines in the cluster": "exo node list",
         "Move models off the host laptop": "exo node drain laptop",
     },

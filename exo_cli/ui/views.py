@@ -135,7 +135,9 @@ def size_formatter(key: str) -> Callable[[Item], str]:
 
 
 def _format_node_state(item: rpc.Node) -> str:
-    return format_cell([state for state in (item.get("state"), item.get("cordon")) if state])
+    return format_cell(
+        [state for state in (item.get("state"), item.get("cordon"), item.get("client") and "client") if state]
+    )
 
 
 def _format_devices(item: rpc.Node) -> str:

@@ -4,7 +4,8 @@ import sys
 
 import pytest
 
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.paths import ensure_dir, find_paths
+from exo_cli.engine.system.remembered_options import write_options
 from tests.support.fake_gpus import write_llama_server
 from tests.support.fake_rpc_server import FakeNode
 
@@ -69,3 +70,14 @@ def test_service_keeps_the_llama_server_and_the_devices_of_this_shell(exo, unit_
     assert f"--llama-server={program} --device=vulkan0=1GB\n" in unit
     refusal = exo("node", "service", "install", "--print", "--device", "gpu")
     assert (refusal.code, "vulkan0 (llvmpipe)" in refusal.err) == (2, True)
+
+
+def test_service_takes_the_remembered_options_and_then_owns_them(exo, unit_dir):
+    ensure_dir(find_paths().data)
+    write_options(find_paths(), {"name": "lap", "vote": False})
+    assert "--name" not in exo("node", "service", "install", "--print", "--reset").out
+    assert exo("node", "service", "install").code == 0
+    assert "node start --no-vote --name=lap" in next(unit_dir.iterdir()).read_text()
+    assert "started the service" in exo("node", "restart").err
+    refusal = exo("node", "restart", "--max-memory", "2GB")
+    assert refusal.err.endswith("hint: exo node service install --max-memory=2GB --name=lap --no-vote\n")

@@ -17,7 +17,7 @@ def model_dir(homes_root):
 def test_remote_code_runs_only_on_trusting_nodes(new_home, model_dir):
     untrusting, trusting = new_home(), new_home()
     untrusting.start(name="untrusting")
-    untrusting.exo("place", model_dir).failed(2, "requires remote code", f"exo node start {TRUST_REMOTE_CODE_FLAG}")
+    untrusting.exo("place", model_dir).failed(2, "requires remote code", f"exo node restart {TRUST_REMOTE_CODE_FLAG}")
     trusting.start(TRUST_REMOTE_CODE_FLAG, name="trusting", peer=untrusting)
 
     # A trusting node cannot place the model on a node that has not opted in.

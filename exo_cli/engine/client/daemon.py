@@ -1,7 +1,6 @@
 """Start and stop background nodes: detached nodes, and solo nodes that exit with their last client."""
 
 import os
-import shlex
 import shutil
 import signal
 import subprocess
@@ -9,8 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import replace
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -18,9 +16,10 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint, is_suspended, kill_hint, local_endpoint, process_state
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
 
+# -P stops an exo_cli directory in the working directory from shadowing the package.
+NODE_ARGV = (sys.executable, "-P", "-m", "exo_cli", "node", "start")
 START_TIMEOUT_SECONDS = 60.0  # a first start lists llama.cpp's devices and probes MLX, which both wake the GPUs
 PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
 STOP_TIMEOUT_SECONDS = 15.0
@@ -41,9 +40,8 @@ class NodeProcess:
         """
         self.log = log
         with _open_new_log(log) as output:
-            # -P stops an exo_cli directory in the working directory from shadowing the package.
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "exo_cli", "node", "start", *arguments],
+                [*NODE_ARGV, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -154,7 +152,7 @@ def start_detached_node(log: Path, *arguments: str, **environment: str) -> rpc.N
     return {**status, "output": str(log)}
 
 
-def warn_if_logout_isolates(paths: Paths, options: NodeOptions, report: Callable[[str], None]) -> None:
+def warn_if_logout_isolates(paths: Paths, report: Callable[[str], None]) -> None:
     """Report that a detached cluster node will lose its peers, if it was started over SSH on macOS 15 or newer.
 
     Its exemption from Local Network privacy ends with the session that started it.
@@ -163,9 +161,8 @@ def warn_if_logout_isolates(paths: Paths, options: NodeOptions, report: Callable
     if system.sysname != "Darwin" or int(system.release.partition(".")[0]) < _MACOS_15_DARWIN_VERSION:
         return
     if os.environ.get("SSH_CONNECTION") and paths.secret.exists():
-        install = shlex.join(["exo", "node", "service", "install", "--system", *replace(options, chaos=None).argv])
         report("warning: macOS will block this node's access to the local network when this SSH session ends")
-        report(f"hint: exo node stop && {install}  # before you log out")
+        report("hint: exo node stop && exo node service install --system  # before you log out")
 
 
 def _wait_for_peers(client: Client) -> rpc.Node:
@@ -241,6 +238,29 @@ def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], No
         if time.monotonic() > deadline:
             raise _stop_timeout_error(client, pid, timeout_seconds)
         time.sleep(0.02)
+
+
+def wait_for_restart(endpoint: Endpoint, old: rpc.Restarting, timeout_seconds: float, *, is_local: bool) -> str | None:
+    """Wait until the node at `endpoint` sees a restarted node rejoin. Return the reason if it has another version now.
+
+    Raises:
+        FailedError: the node, which `is_local` to this machine, has exited.
+        WaitTimeoutError: it has not rejoined in time.
+    """
+    deadline, node_id = time.monotonic() + timeout_seconds, old["node_id"]
+    while time.monotonic() < deadline:
+        with suppress(UnavailableError), Client(endpoint) as client:
+            members = client.call(rpc.nodes())["items"]
+            if any(each["node_id"] == node_id and each.get("incarnation", 0) > old["incarnation"] for each in members):
+                return None
+            for fault in client.call(rpc.status())["item"]["faults"]:
+                if (fault["id"], fault.get("kind")) == (node_id, "version_mismatch"):
+                    return fault["what"]
+        if is_local and not _is_process_alive(old["pid"]):
+            raise FailedError("the node exited instead of restarting", "exo node logs", "exo node start --detach")
+        time.sleep(0.2)
+    message = f"node {node_id} has not rejoined its cluster within {timeout_seconds:g} s of its restart"
+    raise WaitTimeoutError(message, "exo status", "exo node logs  # on that machine")
 
 
 def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTimeoutError:

@@ -39,7 +39,7 @@ def require_option_support(client: Client, params: Mapping[str, object]) -> None
             and option.is_set(params.get(key))
             and get_node_protocol(client) < option.since_protocol
         ):
-            hint = "exo node stop && exo node start"
+            hint = "exo node restart"
             raise UsageError(f"{option.flag}: the running node is too old for this option", hint)
 
 

@@ -7,13 +7,13 @@ import os
 import pwd
 import re
 import subprocess
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar
 
+from exo_cli.engine.client.daemon import NODE_ARGV
 from exo_cli.engine.core.errors import ExitCode, FailedError, UsageError
 from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
 
@@ -89,11 +89,9 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
     from exo_cli.engine.core.ids import derive_id
 
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
-    # -P stops an exo_cli directory in the working directory from shadowing the package.
-    argv = (sys.executable, "-P", "-m", "exo_cli", "node", "start", *options)
     withheld = withheld_variables(environment)
     inherited = {key: environment[key] for key in _INHERITED_ENV_VARS if environment.get(key) and key not in withheld}
-    return ServiceSpec(name, argv, inherited, paths.output())
+    return ServiceSpec(name, (*NODE_ARGV, *options), inherited, paths.output())
 
 
 @dataclass(frozen=True)

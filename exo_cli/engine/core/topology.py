@@ -87,6 +87,7 @@ class NodeFacts(FrozenModel):
         host: Its machine and that machine's RAM. Null before protocol 5, whose nodes also list no `devices`.
         devices: The GPUs that it may use, including any for which no engine is installed.
         build: A hash of the source that it runs, which can change while `version` does not.
+        is_client: Whether it only sends requests. It then has no backends and does not vote.
     """
 
     name: str = Field(max_length=128)
@@ -120,6 +121,7 @@ class NodeFacts(FrozenModel):
     host: Host | None = omitted_if_unset(None)
     devices: tuple[Device, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=lambda value: not value)
     build: str | None = Field(default=None, max_length=64, exclude_if=lambda value: value is None)
+    is_client: bool = omitted_if_unset(False)
 
     @property
     def all_addresses(self) -> tuple[str, ...]:

@@ -221,6 +221,11 @@ class KnownPeerTracker:
         """Like `lost_peers`, but may include peers that left permanently in the last few seconds."""
         return {node_id: self._peers.names.get(node_id, node_id) for node_id in self._lost_ids()}
 
+    @property
+    def missed_names(self) -> dict[str, str]:
+        """Like `lost_names`, but without clients, which may come and go."""
+        return {node_id: name for node_id, name in self.lost_names.items() if node_id not in self._peers.clients}
+
     def forget_lost(self) -> None:
         """Remove the lost peers, which cannot rejoin after a secret rotation."""
         self._peers = exclude_peers(self._peers, self._lost_ids())
@@ -264,10 +269,12 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
         }
         names = previous.names | names
     addresses = dict(list(addresses.items())[:MAX_KNOWN_PEERS])
+    clients = {*previous.clients} - state.nodes.keys() | {key for key in members if state.nodes[key].facts.is_client}
     return KnownPeers(
         cluster_id=state.cluster_id,
         addresses=addresses,
         names={node_id: names.get(node_id, node_id) for node_id in addresses},
+        clients=tuple(node_id for node_id in addresses if node_id in clients),
     )
 
 
@@ -275,13 +282,14 @@ def exclude_peers(peers: KnownPeers, node_ids: set[str]) -> KnownPeers:
     """Return a copy of `peers` without the given nodes."""
     addresses = {node_id: address for node_id, address in peers.addresses.items() if node_id not in node_ids}
     names = {node_id: node_name for node_id, node_name in peers.names.items() if node_id not in node_ids}
-    return KnownPeers(cluster_id=peers.cluster_id, addresses=addresses, names=names)
+    clients = tuple(node_id for node_id in peers.clients if node_id not in node_ids)
+    return KnownPeers(cluster_id=peers.cluster_id, addresses=addresses, names=names, clients=clients)
 
 
 ISOLATION_GRACE_SECONDS, ISOLATION_CHECK_SECONDS = 10.0, 60.0
 MAX_PROBED_ADDRESSES = 16
 REJOIN_HINT = "if the cluster secret was rotated, rejoin: exo cluster leave, then exo cluster join"
-NETWORK_HINT = "diagnose with exo doctor network, or add a peer with exo node start --peer HOST:7101"
+NETWORK_HINT = "diagnose with exo doctor network, or add a peer with exo node restart --peer HOST:7101"
 
 
 class Discovery:
@@ -328,10 +336,10 @@ class Discovery:
         A node that is cut off becomes its own master, so its state looks healthy. It cannot tell whether the others
         are down or continue without it, and assumes the latter if they are the majority.
         """
-        lost = sorted(self.known_peers.lost_names.values())
+        lost = sorted(self.known_peers.missed_names.values())
         if lost and (warning := self._address_warning):
             return f"is offline: {warning}"
-        if len(lost) > len(self._replica.state.nodes):
+        if len(lost) > sum(not node.facts.is_client for node in self._replica.state.nodes.values()):
             return f"is cut off from most of its cluster: cannot reach {', '.join(lost)}"
         return ""
 

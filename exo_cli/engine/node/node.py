@@ -11,10 +11,11 @@ import trio
 from exo_cli.engine.core.consensus.conditions import name_hosts
 from exo_cli.engine.core.consensus.effects import Now, Tick
 from exo_cli.engine.core.consensus.replica import Replica
-from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.errors import ConflictError, ExoError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Submission
@@ -62,6 +63,7 @@ from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
 from exo_cli.engine.node.process_monitor import ProcessMonitor, kill_orphaned_runners
 from exo_cli.engine.node.recorder import Recorder
+from exo_cli.engine.node.restart import Restarter
 from exo_cli.engine.node.shutdown import ShutdownTrigger, shut_down
 from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versions
 from exo_cli.engine.rpc.methods import build_method_table
@@ -82,8 +84,10 @@ from exo_cli.engine.system.runner_processes import read_home_id
 TICK_SECONDS = 0.25
 
 
-def run_node(options: NodeOptions, on_ready: Callable[[rpc.Node], None] | None = None) -> None:
-    """Lock the home directory and run a node until it is stopped.
+def run_node(
+    options: NodeOptions, on_ready: Callable[[rpc.Node], None] | None = None, given_options: JsonObject | None = None
+) -> None:
+    """Lock the home directory and run a node until it is stopped. A restart with `given_options` replaces the process.
 
     Raises:
         ExoError: the home directory or ports are in use, or the event log is corrupt.
@@ -93,10 +97,12 @@ def run_node(options: NodeOptions, on_ready: Callable[[rpc.Node], None] | None =
     paths = find_paths()
     with ExitStack() as stack:
         stack.enter_context(HomeLock(paths))
-        node = Node(options, paths, on_ready)
+        node = Node(options, paths, on_ready, given_options)
         trio.run(node.main, stack)
     if node.fatal_error is not None:
         raise node.fatal_error
+    if node.restarter.next_options is not None:
+        node.restarter.execute(node.restarter.next_options)
 
 
 class Node:
@@ -114,8 +120,16 @@ class Node:
     _link_prober: LinkProber
     _facts_reporter: FactsReporter
 
-    def __init__(self, options: NodeOptions, paths: Paths, on_ready: Callable[[rpc.Node], None] | None) -> None:
+    def __init__(
+        self,
+        options: NodeOptions,
+        paths: Paths,
+        on_ready: Callable[[rpc.Node], None] | None,
+        given_options: JsonObject | None = None,
+    ) -> None:
+        """`given_options` are the typed or remembered ones among `options`; see `system/remembered_options.py`."""
         self.options, self.paths, self._on_ready = options, paths, on_ready
+        self.given_options, self.restarter = given_options or {}, Restarter()
         self._package = running_package()
         self.node_id = load_or_create_node_id(paths)
         self.secret = None if options.solo else read_secret(paths.secret)
@@ -246,8 +260,9 @@ class Node:
         nursery.start_soon(watch_peer_versions, board, lambda: self.refused_protocols, self._list_member_names)
 
     def _list_member_names(self) -> dict[str, str]:
-        """Map the IDs of current and lost members to their names."""
-        return self.discovery.known_peers.lost_names | {key: node.facts.name for key, node in self.state.nodes.items()}
+        """Map the IDs of current and lost members to their names. An outdated client is a problem only for itself."""
+        members = {key: node.facts.name for key, node in self.state.nodes.items() if not node.facts.is_client}
+        return self.discovery.known_peers.missed_names | members
 
     async def _tick(self) -> None:
         while True:
@@ -334,10 +349,20 @@ class Node:
         # A disk that hangs blocks the event loop, so the replica never hears of it.
         keys = {condition.key for condition in known}
         local = (condition for condition in self.condition_board.conditions if condition.key not in keys)
-        return [*known, *(name_hosts(condition, self.state) for condition in local)]
+        relevant = self.replica.context.conditions.without_clients(local, self.state)
+        return [*known, *(name_hosts(condition, self.state) for condition in relevant)]
 
     def request_stop(self) -> None:
         """Start a graceful shutdown; `run_node` returns when it completes."""
+        self.restarter.next_options = None
+        self._stop.requested.set()
+
+    async def request_restart(self, options: JsonObject) -> None:
+        """Start a graceful shutdown, after which the process runs a node with `options`. Raises ExoError."""
+        await self.restarter.check(options)
+        if self._stop.requested.is_set():
+            raise ConflictError("the node is already stopping or restarting", "exo node list")
+        self.restarter.next_options = options
         self._stop.requested.set()
 
     async def submit(self, submission: Submission) -> CommandResult:

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExoError
     from exo_cli.engine.core.events import Record
     from exo_cli.engine.core.health import Condition
+    from exo_cli.engine.core.lib.json_values import JsonObject
     from exo_cli.engine.core.protocol import rpc
     from exo_cli.engine.core.protocol.commands import Submission
     from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
@@ -58,6 +59,7 @@ class RpcContext(ModelHost, Protocol):
 
     name: str
     options: "NodeOptions"
+    given_options: "JsonObject"
     paths: "Paths"
     secret: "Secret | None"
     replica: "Replica"
@@ -101,5 +103,6 @@ class RpcContext(ModelHost, Protocol):
     async def measure_links(self) -> None: ...
     async def read_records(self, first_index: int) -> "list[Record]": ...
     async def request_peer(self, address: str, message: "Message", seconds: float) -> "Envelope": ...
+    async def request_restart(self, options: "JsonObject") -> None: ...
     async def submit(self, submission: "Submission") -> "CommandResult": ...
     async def wait_changed(self, seconds: float) -> None: ...

@@ -13,6 +13,7 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.model_info import ModelInfoHandlers
 from exo_cli.engine.rpc.handlers.models import model_methods
+from exo_cli.engine.rpc.handlers.restart import RestartHandlers
 from exo_cli.engine.rpc.handlers.rollout import RolloutHandlers
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
 from exo_cli.engine.rpc.handlers.self_test import SelfTestHandlers
@@ -30,7 +31,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
     event_log, logs, tasks = EventLogHandlers(node), LogFileHandlers(node), TaskHandlers(node)
     topology, watches = TopologyHandlers(node), WatchHandlers(node, tasks.list_all)
     drains, membership = DrainHandlers(node, instances), MembershipHandlers(node, nursery, instances)
-    rotation, self_test = SecretRotationHandlers(node, nursery), SelfTestHandlers(node)
+    rotation, self_test, restarts = SecretRotationHandlers(node, nursery), SelfTestHandlers(node), RestartHandlers(node)
     # Without a secret, other local users must not be able to set one and expose the node to the network.
     participant = bind(rpc.prepare_secret, rotation.prepare) | bind(rpc.commit_secret, rotation.commit)
     return {
@@ -76,6 +77,8 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.invite, membership.invite),
         **bind(rpc.dismiss, membership.dismiss),
         **bind(rpc.stop, membership.stop),
+        **bind(rpc.restart_node, restarts.restart),
+        **bind(rpc.reconfigure_node, restarts.reconfigure),
         **bind(rpc.rotate, rotation.rotate),
         **bind(rpc.cluster_models, ClusterModelHandlers(node).cluster_models),
         **bind(rpc.model_info, ModelInfoHandlers(node).show),

@@ -25,6 +25,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.system.remembered_options import format_options
 
 
 def hello_item(node: RpcContext) -> rpc.Hello:
@@ -105,7 +106,10 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
         "platform": facts.platform,
         "version": facts.version,
         "build": facts.build,
+        "client": facts.is_client,
     }
+    if node_id in state.nodes:
+        item["incarnation"] = state.nodes[node_id].incarnation
     if facts.host is not None:
         devices = device_items(state, node_id) if node_id in state.nodes else list(map(device_item, facts.devices))
         item |= {"host_id": facts.host.host_id, "devices": devices}
@@ -136,6 +140,7 @@ def local_node_item(node: RpcContext) -> rpc.Node:
         "read_only": node.log_write_error or None,
         "chaos": node.options.chaos,
         "connected": node.is_connected,
+        "options": format_options(node.given_options),
         **link,
         **node.discovery.status_item(),
     }
@@ -225,7 +230,7 @@ def _node_problems(
         yield _problem_item(node.node_id, "has lost contact with the master")
     if isolation := node.discovery.isolation_problem():
         yield _problem_item(node.node_id, isolation)
-    for member in nodes:
+    for member in (member for member in nodes if not member["client"]):
         member_id = member["node_id"]
         if impaired_links & {(node.node_id, member_id), (member_id, node.node_id)}:
             continue  # the condition says why it is silent

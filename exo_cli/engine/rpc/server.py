@@ -263,6 +263,11 @@ async def _unknown_method(_params: JsonObject, _emit: rpc.Emit[JsonObject]) -> J
     raise UsageError("unknown method: the node runs a different version", "exo node show")
 
 
+_LOCAL_METHODS = {
+    rpc.invite.name: ("join codes can only be created on the node's own machine", "exo cluster invite"),
+    rpc.reconfigure_node.name: ("a node's options can only be changed on its own machine", "exo node restart --help"),
+}
+"""The methods that remote clients may not call, with the reason and the hint."""
 MAX_BUFFERED_FRAMES = 1024
 # An image is as large as thousands of other frames, and the whole buffer must fit in one message.
 MAX_BUFFERED_IMAGES = 1
@@ -300,9 +305,9 @@ class RpcRelay:
             if (stream := self._streams.get(str(control.params.get("stream_id")))) is not None:
                 stream.scope.cancel()
             return ControlResponse(result={})
-        if control.method == rpc.invite.name:
-            reason = "join codes can only be created on the node's own machine"
-            return ErrorResponse(code="auth", reason=reason, hint="exo cluster invite", exit_code=ExitCode.AUTH)
+        if control.method in _LOCAL_METHODS:
+            reason, hint = _LOCAL_METHODS[control.method]
+            return ErrorResponse(code="auth", reason=reason, hint=hint, exit_code=ExitCode.AUTH)
         method = self._methods.get(control.method)
         if method is None:
             return ErrorResponse(

@@ -100,7 +100,7 @@ class ModelStore(ModelLibrary):
         """Reject remote code unless the node trusts it: it would give the model's author control of this machine."""
         if card.own_code and not self._trusts_code:
             raise UsageError(
-                format_remote_code_error(card.model_id), f"exo node start {TRUST_REMOTE_CODE_FLAG}", details=PERMANENT
+                format_remote_code_error(card.model_id), f"exo node restart {TRUST_REMOTE_CODE_FLAG}", details=PERMANENT
             )
 
     async def gguf_headers(self, card: ModelCard) -> list[Header]:

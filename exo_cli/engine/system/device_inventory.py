@@ -57,6 +57,8 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     Raises:
         UsageError: A selected device is unknown, or the configured `llama-server` does not run.
     """
+    if options.client:
+        return DeviceInventory()
     build = choose_build(options.llama_server)
     if build and build.program and build.fault and resolve_setting(options.llama_server) != AUTO:
         raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")

@@ -97,7 +97,7 @@ def probe_node(
     A node passes the same `monitor` each time. Without one, each call discovers the devices.
     """
     monitor = monitor or MemoryMonitor(discover_devices(options))
-    capabilities = probe_backends(cache)
+    capabilities = Backends() if options.client else probe_backends(cache)
     total, available = memory_bytes()
     host = monitor.read_host(available, runners)
     shared_bytes = capabilities.working_set_bytes or _default_gpu_limit_bytes(total)
@@ -121,7 +121,7 @@ def probe_node(
         addresses=tuple(addresses) or interface_addresses(),
         memory_bytes=total,
         memory_available_bytes=available,
-        model_memory_bytes=model_bytes,
+        model_memory_bytes=0 if options.client else model_bytes,
         gpu_limit_bytes=capabilities.working_set_bytes if "mlx_metal" in capabilities.names else None,
         bytes_per_second=capabilities.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
@@ -135,7 +135,8 @@ def probe_node(
         max_memory_bytes=options.max_memory_bytes,
         trusts_code=options.trust_remote_code or None,
         saves_prefixes=bool(options.prefix_cache_bytes),
-        votes=None if options.votes else False,
+        votes=None if options.votes and not options.client else False,
+        is_client=options.client,
         founds_strict=options.strict or None,
         protocol=PROTOCOL_VERSION,
         fast_kernels=(options.cpu_dtype is None and sys.platform == "linux" and bool(find_spec("llvmlite"))) or None,

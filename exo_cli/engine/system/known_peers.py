@@ -19,11 +19,12 @@ def peers_file(paths: Paths) -> Path:
 
 
 class KnownPeers(FrozenModel):
-    """The addresses and names of a cluster's nodes, by node ID, with the master first."""
+    """The addresses and names of a cluster's nodes, by node ID, with the master first. `clients` are IDs."""
 
     cluster_id: str = Field(default="", max_length=128)
     addresses: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
     names: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
+    clients: tuple[str, ...] = Field(default=(), max_length=MAX_KNOWN_PEERS, exclude_if=lambda value: not value)
 
 
 def read_peers(file: Path) -> KnownPeers:

@@ -70,6 +70,7 @@ class NodeOptions:
         chaos: faults to inject into received messages and outgoing requests; see `net/faults.py`.
         max_memory_bytes: the most memory that placements may reserve on this node (None: whatever is free).
         devices: the values of `--device` (empty: all GPUs).
+        client: whether the node only sends requests: it holds no shards, does not vote and does not lead others.
         llama_server: the `llama-server` program, `wheel` or `auto` (None: `EXO_LLAMA_SERVER`, else `auto`).
     """
 
@@ -96,6 +97,7 @@ class NodeOptions:
     max_memory_bytes: int | None = None
     devices: tuple[str, ...] = ()
     llama_server: str | None = None
+    client: bool = False
 
     @property
     def argv(self) -> list[str]:
@@ -119,6 +121,7 @@ class NodeOptions:
             "--no-share": not self.share,
             "--no-beacon": not self.beacon,
             "--no-vote": not self.votes,
+            "--client": self.client,
             "--rdma": self.rdma,
             "--strict": self.strict,
             TRUST_REMOTE_CODE_FLAG: self.trust_remote_code,

@@ -11,7 +11,6 @@ import pytest
 
 from exo_cli.engine.client import daemon
 from exo_cli.engine.system.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.paths import find_paths
 
 
@@ -98,6 +97,6 @@ def test_logout_warning(monkeypatch, system, release, is_ssh, is_in_cluster, war
     paths, lines = find_paths(), []
     if is_in_cluster:
         write_secret(paths.secret, generate_secret())
-    daemon.warn_if_logout_isolates(paths, NodeOptions(name="my mac", chaos="drop=0.1"), lines.append)
-    hint = "hint: exo node stop && exo node service install --system '--name=my mac'  # before you log out"
+    daemon.warn_if_logout_isolates(paths, lines.append)
+    hint = "hint: exo node stop && exo node service install --system  # before you log out"
     assert lines[1:] == [hint] * warns

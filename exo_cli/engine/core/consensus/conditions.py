@@ -90,7 +90,22 @@ class ConditionTracker:
             for condition in state.conditions
             if condition.observer_id not in observed and condition.observer_id in state.nodes
         )
-        return [*(condition for conditions in observed.values() for condition in conditions), *logged]
+        return self.without_clients(
+            [*(each for conditions in observed.values() for each in conditions), *logged], state
+        )
+
+    def without_clients(self, conditions: Iterable[Condition], state: State) -> list[Condition]:
+        """Drop the reasons to avoid another node that is a client. It holds no models, so they concern only itself."""
+
+        def is_other_client(node_id: str | None) -> bool:
+            return node_id != self._node_id and node_id in state.nodes and state.nodes[node_id].facts.is_client
+
+        return [
+            condition
+            for condition in conditions
+            if impact_of(condition) is not Impact.AVOID
+            or not (is_other_client(condition.node_id) or is_other_client(condition.peer_id))
+        ]
 
     def is_disabled(self, node_id: str, state: State, now: float) -> bool:
         """Return whether a node has a condition for which it counts as lost."""

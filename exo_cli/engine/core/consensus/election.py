@@ -121,9 +121,10 @@ class Election:
         return self._context.is_disabled(self._context.node_id, now) and bool(self._list_working_peers(now))
 
     def _list_working_peers(self, now: float) -> list[str]:
-        context = self._context
-        peers = (peer for peer in context.state.nodes if peer != context.node_id)
-        return [peer for peer in peers if context.membership.is_alive(peer, now) and not context.is_disabled(peer, now)]
+        """Return the other members that could be master."""
+        context, members = self._context, self._context.membership
+        alive = (peer for peer in context.state.nodes if peer != context.node_id and members.is_alive(peer, now))
+        return [peer for peer in alive if not members.peers[peer].is_client and not context.is_disabled(peer, now)]
 
     def _election_timeout_seconds(self) -> float:
         state = self._context.state
@@ -228,9 +229,12 @@ class Election:
     def _should_take_over(self, now: float) -> bool:
         """Return whether the quorum is lost and this node has the most up-to-date log of the live nodes.
 
-        Ties favor nodes that are eligible to vote. Nodes in another epoch do not count toward the quorum.
+        Ties favor nodes that are eligible to vote. Nodes in another epoch do not count toward the quorum. A client
+        waits instead: it holds no models, so it would only build a log to lose, or to win with, when it returns.
         """
         context, members = self._context, self._context.membership
+        if context.facts.is_client:
+            return False
         can_vote = {peer: node.facts.votes is not False for peer, node in context.state.nodes.items()}
         own_priority = (context.state.term, context.state.index, can_vote[context.node_id], context.node_id)
         live_peers = self._list_working_peers(now)

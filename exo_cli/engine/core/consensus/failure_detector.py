@@ -32,6 +32,7 @@ class PeerStatus:
     busy_instances: frozenset[str] | None = None
     unreachable_peers: frozenset[str] | None = None
     conditions: tuple[Condition, ...] | None = None
+    is_client: bool = False
 
 
 class FailureDetector:

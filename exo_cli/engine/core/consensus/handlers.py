@@ -79,7 +79,7 @@ class PeerMessageHandler:
             return
         peer.memory_available_bytes, peer.open_streams = body.memory_available_bytes, body.open_streams
         peer.busy_instances, peer.unreachable_peers = frozenset(body.busy or ()), frozenset(body.misses)
-        peer.term, peer.head, peer.follower_count = body.term, body.head, body.leads
+        peer.term, peer.head, peer.follower_count, peer.is_client = body.term, body.head, body.leads, body.is_client
         peer.conditions = tuple(condition for condition in body.conditions if condition.observer_id == envelope.source)
         self._election.handle_peer_heartbeat(envelope, body, now, effects)
         if self._context.is_master:

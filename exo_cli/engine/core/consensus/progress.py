@@ -47,6 +47,7 @@ class ProgressTracker:
             busy=self.reported_busy_instances[:MAX_REPORTED_BUSY] or None,
             misses=tuple(unreachable[:MAX_REPORTED_UNREACHABLE]),
             conditions=context.conditions.own,
+            is_client=context.facts.is_client,
         )
         effects.messages.append(Publish("gossip", heartbeat))
 

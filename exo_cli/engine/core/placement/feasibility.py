@@ -601,6 +601,11 @@ def _eligible_nodes(state: State, command: PlaceInstance) -> Sequence[str] | Rej
     if unknown := [name for name in command.nodes if name not in state.nodes]:
         return Rejection("not_found", f"node {unknown[0]!a} not found", "exo node list", ExitCode.NOT_FOUND)
     requested = tuple(dict.fromkeys(command.nodes)) or tuple(state.nodes)
+    if clients := [node_id for node_id in requested if state.nodes[node_id].facts.is_client]:
+        requested = tuple(node_id for node_id in requested if node_id not in clients)
+        if command.layers or not requested:
+            reason = f"node {clients[0]} is a client, which holds no models"
+            return reject_infeasible(reason, "exo node restart --no-client  # on that machine")
     cordoned_ids = cordoned_nodes(state, requested)
     pool = tuple(node_id for node_id in requested if node_id not in cordoned_ids)
     if cordoned_ids and (command.layers or not pool):
@@ -612,7 +617,7 @@ def _eligible_nodes(state: State, command: PlaceInstance) -> Sequence[str] | Rej
         trusting = tuple(node_id for node_id in pool if state.nodes[node_id].facts.trusts_code)
         if not trusting or (command.layers and trusting != pool):
             return reject_infeasible(
-                format_remote_code_error(command.model_card.model_id), f"exo node start {TRUST_REMOTE_CODE_FLAG}"
+                format_remote_code_error(command.model_card.model_id), f"exo node restart {TRUST_REMOTE_CODE_FLAG}"
             )
         pool = trusting
     eligible = [node_id for node_id in pool if runs_on(command.engine, state.nodes[node_id].facts)]

@@ -72,7 +72,8 @@ def link_problem_items(state: State, ignored: Container[tuple[str | None, str]] 
         if (link["source"], link["sink"]) in ignored:
             continue
         fallback = selected.get((link["source"], link["sink"]))
-        if link["state"] == "blocked":
+        has_client = any(state.nodes[end].facts.is_client for end in (link["source"], link["sink"]))
+        if link["state"] == "blocked" and not has_client:  # no ring passes through a client
             edge = state.edges[edge_key(link["source"], link["sink"], link["address"])]
             what = describe_blocked_port(state, edge).replace(link["source_name"], f"({link['source_name']})", 1)
         elif link["state"] in get_args(Impairment):

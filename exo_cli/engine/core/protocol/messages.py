@@ -222,6 +222,7 @@ class PeerHeartbeat(FrozenModel):
         busy: The instances with running requests for which the sender is rank 0, or None if there are none.
         misses: The nodes that the sender receives no heartbeats from, or that have lost contact with the master.
         conditions: The impairments that the sender observes.
+        is_client: Whether the sender never takes over. Without a master, the log may not say so yet.
     """
 
     type: Literal["Pulse"] = "Pulse"
@@ -235,6 +236,7 @@ class PeerHeartbeat(FrozenModel):
     busy: tuple[Identifier, ...] | None = Field(default=None, max_length=MAX_REPORTED_BUSY)
     misses: tuple[Identifier, ...] = Field(default=(), max_length=MAX_REPORTED_UNREACHABLE)
     conditions: tuple[Condition, ...] = Field(default=(), max_length=MAX_CONDITIONS, exclude_if=lambda value: not value)
+    is_client: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 class ControlRequest(FrozenModel):

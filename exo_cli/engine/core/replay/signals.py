@@ -300,7 +300,15 @@ def _on_task_status(state: State, event: TaskStatusUpdated) -> Signal | None:
     return Signal("task_failed", instance_id=task.instance_id, task_ids=(event.task_id,))
 
 
+def _on_node_timed_out(state: State, event: NodeTimedOut) -> Signal | None:
+    if (node := state.nodes.get(event.node_id)) is not None and node.facts.is_client:
+        return None  # a client may come and go
+    return Signal("node_lost", event.node_id, detail=event.reason, peer_id=state.master)
+
+
 def _on_node_info(state: State, event: NodeGatheredInfo) -> Signal | None:
+    if event.facts.is_client:
+        return None
     if event.facts.is_stopping:
         return Signal("node_lost", event.node_id, detail="stopped")
     node = state.nodes.get(event.node_id)
@@ -356,7 +364,7 @@ SIGNAL_EXTRACTORS: Final[Mapping[type, Callable[[State, Any], Signal | None]]] =
     NodeDownloadProgress: lambda _, event: _make_download_signal(event.download_progress),
     NodeJoined: lambda _, event: _make_node_signal(event.node_id, event.facts, event.incarnation),
     NodeGatheredInfo: _on_node_info,
-    NodeTimedOut: lambda state, event: Signal("node_lost", event.node_id, detail=event.reason, peer_id=state.master),
+    NodeTimedOut: _on_node_timed_out,
     NodeRefused: _on_node_refused,
     TopologyEdgeCreated: _on_edge_changed,
     TopologyEdgeDeleted: _on_edge_changed,

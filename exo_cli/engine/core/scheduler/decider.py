@@ -67,7 +67,8 @@ def decide_promote(state: State, command: PromoteNode) -> Decision:
     if command.node_id in (state.successor or state.master, ""):
         return ()
     if node.facts.votes is False:
-        reason = f"node {command.node_id} ({node.facts.name}) was started with --no-vote and cannot become master"
+        option = "--client" if node.facts.is_client else "--no-vote"
+        reason = f"node {command.node_id} ({node.facts.name}) was started with {option} and cannot become master"
         return Rejection("conflict", reason, "exo node list", ExitCode.CONFLICT)
     return (SuccessorNamed(node_id=command.node_id),)
 

@@ -367,7 +367,7 @@ def failure_hints(state: State, instance: Instance) -> list[str]:
         case ExitCode.CONFLICT:
             return [f"exo node restart {state.node_of_runner(failures.runner_id)}"]
         case ExitCode.AUTH:
-            return [f"exo node start {TRUST_REMOTE_CODE_FLAG}  # on the runner's machine", restart]
+            return [f"exo node restart {TRUST_REMOTE_CODE_FLAG}  # on the runner's machine", restart]
         case _:
             return [logs, restart]
 

@@ -103,6 +103,9 @@ class Node(MasterLink, Discovery, Outcome, total=False):
     platform: str
     version: str
     build: str | None
+    incarnation: int
+    client: bool
+    options: str
     pid: int
     listen: str | None
     output: str

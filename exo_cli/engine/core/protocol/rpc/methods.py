@@ -149,6 +149,24 @@ class Stopping(TypedDict):
     pid: int
 
 
+class Restarting(Stopping):
+    """The node that is restarting. It keeps its `pid`, and rejoins with a higher `incarnation`."""
+
+    node_id: str
+    incarnation: int
+
+
+class ReconfigureParams(TypedDict, total=False):
+    """Options of `exo node start`, by parameter name. With `reset`, they replace all current ones."""
+
+    options: JsonObject
+    reset: bool
+
+
+RESTART_CHECK_SECONDS = 60.0
+"""How long a node may take to check that it would start again."""
+
+
 class SpeedProbe(TypedDict):
     """Whether a speed measurement will appear in the node's facts."""
 
@@ -164,6 +182,8 @@ uncordon = Method("uncordon", NodeParams, ItemResult[items.Node], Never)
 promote = Method("promote", NodeParams, ItemResult[items.Node], ProgressEvent)
 dismiss = Method("dismiss", NodeParams, ItemResult[items.Node], Never)
 stop = Method("stop", Empty, Stopping, Never)
+restart_node = Method("restart_node", NodeParams, Restarting, Never)
+reconfigure_node = Method("reconfigure_node", ReconfigureParams, Restarting, Never)
 invite = Method("invite", Empty, ItemResult[items.Invitation], Never)
 rotate = Method("rotate", RotateParams, ItemResult[items.Rotation], Never)
 prepare_secret = Method("keep_secret", SecretParams, Empty, Never)

@@ -195,6 +195,8 @@ def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
     facts = node.state.nodes[node_id].facts
     if facts.version != __version__:
         return f"it runs exo {facts.version}, not {__version__}; install the same version everywhere"
+    if facts.is_client:
+        return "it is a client"
     if not runs_on("mlx", facts):
         return "it has no MLX backend; run exo doctor there"
     if node_id in node.state.cordons:

@@ -1,0 +1,65 @@
+"""Restart by exec. The process keeps its PID, terminal and service manager, and loads the package that is installed."""
+
+import logging
+import os
+import subprocess
+import sys
+from typing import NoReturn
+
+import trio
+
+from exo_cli.engine.client.daemon import NODE_ARGV
+from exo_cli.engine.core.errors import ExitCode, FailedError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.system.remembered_options import to_arguments
+
+_LOG = logging.getLogger(__name__)
+
+
+class Restarter:
+    """Holds what a node was started with, and the options of a requested restart in `next_options`."""
+
+    def __init__(self) -> None:
+        """Copy the environment, before the node confines it to its devices."""
+        self._environment = dict(os.environ)
+        self.next_options: JsonObject | None = None
+
+    async def check(self, options: JsonObject) -> None:
+        """Raise FailedError unless the installed package loads and accepts the options.
+
+        Nobody may be at the machine to start a node that has stopped in vain.
+        """
+        reason, exit_code = f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s", ExitCode.FAILED
+        with trio.move_on_after(rpc.RESTART_CHECK_SECONDS):
+            try:
+                process = await trio.run_process(
+                    [*_build_argv(options), "--check", "--color=never"],
+                    stdout=subprocess.DEVNULL,
+                    capture_stderr=True,
+                    check=False,
+                    env=self._environment,
+                )
+            except OSError as error:
+                reason = f"cannot run {sys.executable}: {error.strerror}"
+            else:
+                if not process.returncode:
+                    return
+                lines = process.stderr.decode(errors="replace").strip().splitlines() or ["no error message"]
+                reason = next((line for line in lines if line.startswith("error: ")), lines[-1]).removeprefix("error: ")
+                exit_code = ExitCode.USAGE if process.returncode == ExitCode.USAGE else exit_code
+        message = f"the node keeps running, because it would not start again: {reason[:500]}"
+        raise FailedError(message, "exo doctor  # on that machine", exit_code=exit_code)
+
+    def execute(self, options: JsonObject) -> NoReturn:
+        """Replace this process, whose node has stopped. Raises FailedError."""
+        _LOG.info("restarting")
+        logging.shutdown()
+        try:
+            os.execve(sys.executable, _build_argv(options), self._environment)
+        except OSError as error:
+            raise FailedError(f"cannot run {sys.executable}: {error.strerror}", "exo node start --detach") from None
+
+
+def _build_argv(options: JsonObject) -> list[str]:
+    return [*NODE_ARGV, "--reset", *to_arguments(options)]

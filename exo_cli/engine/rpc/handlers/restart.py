@@ -1,0 +1,45 @@
+"""RPC handlers that restart a node."""
+
+import os
+
+from exo_cli.engine.core.errors import ConflictError, UnavailableError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.names import resolve_node
+from exo_cli.engine.rpc.node_json import node_items
+from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, peer_address
+from exo_cli.engine.system.remembered_options import merge_options
+
+
+class RestartHandlers:
+    """Any member may restart a node. Only its own machine may change its options, some of which run programs."""
+
+    def __init__(self, node: RpcContext) -> None:
+        self._node = node
+
+    async def restart(self, params: rpc.NodeParams, _emit: object) -> rpc.Restarting:
+        """Begin to restart `node_id` (ID or name; default: this node) with the same options."""
+        node, query = self._node, params.get("node_id")
+        if query is None or (item := resolve_node(query, node_items(node)))["node_id"] == node.node_id:
+            return await self._restart_with(node.given_options)
+        seconds = rpc.RESTART_CHECK_SECONDS + PEER_TIMEOUT_SECONDS
+        try:
+            return await call_peer(node, peer_address(node, item["node_id"]), rpc.restart_node(), seconds)
+        except UnavailableError as error:
+            message = f"cannot reach node {item['node_id']}: {error.message}"
+            raise UnavailableError(message, "exo node restart  # on that machine") from None
+
+    async def reconfigure(self, params: rpc.ReconfigureParams, _emit: object) -> rpc.Restarting:
+        """Begin to restart this node with `options`, which are added to its current ones unless `reset` is set."""
+        current = {} if params.get("reset") else self._node.given_options
+        return await self._restart_with(merge_options(current, params.get("options") or {}))
+
+    async def _restart_with(self, options: JsonObject) -> rpc.Restarting:
+        node = self._node
+        if node.options.solo:
+            raise ConflictError("an open chat is running its own node", "exo node stop && exo node start --detach")
+        if node.options.peers and not node.replica.is_member:  # it is still joining
+            options = {"peer": list(node.options.peers), **options}
+        await node.request_restart(options)
+        return {"node_id": node.node_id, "incarnation": node.replica.context.incarnation, "pid": os.getpid()}

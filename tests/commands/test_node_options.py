@@ -1,0 +1,81 @@
+"""Remembered node options, and how the commands that start or restart a node use them."""
+
+import inspect
+
+import pytest
+
+from exo_cli.commands.node import start
+from exo_cli.engine.system.paths import ensure_dir, find_paths
+from exo_cli.engine.system.remembered_options import (
+    ONE_OFF_OPTIONS,
+    REMEMBERED_TYPES,
+    merge_options,
+    options_file,
+    read_options,
+    write_options,
+)
+
+LAPTOP = {"name": "my lap", "max_memory": "2GB", "vote": False, "listen": "127.0.0.1:7201"}
+LAPTOP_ARGUMENTS = ["--max-memory=2GB", "--name=my lap", "--no-vote"]
+
+
+class SpawnedError(BaseException):
+    """Carries the arguments of the node that a command would have started."""
+
+
+@pytest.fixture
+def spawn_arguments(exo, monkeypatch):
+    def start_detached_node(_log, *arguments):
+        raise SpawnedError(*arguments)
+
+    def run(*argv):
+        with pytest.raises(SpawnedError) as spawned:
+            exo(*argv)
+        return list(spawned.value.args)
+
+    for command in ("node", "cluster"):
+        monkeypatch.setattr(f"exo_cli.commands.{command}.start_detached_node", start_detached_node)
+    return run
+
+
+@pytest.fixture(autouse=True)
+def paths():
+    ensure_dir((paths := find_paths()).data)
+    write_options(paths, LAPTOP | {"chaos": "drop=1%", "peer": ["a:7101"]})
+    return paths
+
+
+def test_every_start_option_is_remembered_or_one_off(paths):
+    others = {"ctx", "detach", "solo", "check", "output", "reset"}
+    assert inspect.signature(start).parameters.keys() == {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS, *others}
+    assert read_options(paths) == LAPTOP
+
+
+def test_new_cluster_keeps_all_but_the_loopback_address(spawn_arguments):
+    assert spawn_arguments("cluster", "init") == ["--reset", *LAPTOP_ARGUMENTS]
+
+
+def test_restart_of_a_stopped_node_changes_or_resets_options(spawn_arguments):
+    arguments = spawn_arguments("node", "restart", "--listen", "127.0.0.1:7301", "--max-memory", "0")
+    assert arguments == ["--reset", "--client", "--listen=127.0.0.1:7301", *LAPTOP_ARGUMENTS]
+    assert spawn_arguments("node", "restart", "--reset") == ["--reset"]
+    assert merge_options({"client": True}, {"max_memory": "1GB"}) == {"max_memory": "1GB"}
+
+
+def test_leaving_forgets_the_address(exo, paths):
+    paths.log.mkdir()
+    assert "forgot the remembered options --listen=127.0.0.1:7201" in exo("cluster", "leave", "--yes").err
+    assert read_options(paths).keys() == {"name", "max_memory", "vote"}
+
+
+@pytest.mark.parametrize("content", ["{", "[]", '{"name": 1}', '{"device": [1]}', '{"detach": true}'])
+def test_damaged_file_is_an_error_until_it_is_reset(exo, paths, spawn_arguments, content):
+    options_file(paths).write_text(content)
+    outcome = exo("node", "start")
+    assert (outcome.code, outcome.err.splitlines()[-1]) == (12, "hint: exo node start --reset")
+    assert spawn_arguments("node", "start", "--detach", "--reset") == ["--reset"]
+
+
+def test_hint_for_a_stale_option_keeps_the_others(exo, paths):
+    write_options(paths, LAPTOP | {"engine": "gone"})
+    assert "hint: exo node restart --engine auto\n" in exo("node", "start").err

@@ -1,0 +1,75 @@
+"""What a node keeps across starts and restarts, and what it must not inherit from its previous life."""
+
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+import exo_cli
+from tests.e2e.cluster import filter_alive, wait_until
+
+pytestmark = pytest.mark.long
+
+
+def test_options_are_remembered_replaced_and_reset(new_home):
+    home = new_home()
+    home.start("--max-memory", "2GB", "--no-vote", "--chaos", "drop=1%", name="lap")
+    home.stop()
+    options = f"--listen={home.address} --max-memory=2GB --name=lap --no-vote"
+    home.node = home.spawn("node", "start")
+    node = wait_until(home.show, "the node")
+    assert (node["name"], node["options"], node["chaos"]) == ("lap", options, None)
+    assert f"using remembered options: {options}\n" in home.stop().err
+    assert home.start()["options"] == f"--listen={home.address}"
+    assert "not using remembered options: --max-memory=2GB --name=lap --no-vote\n" in home.stop().err
+
+
+def test_member_restarts_a_client_whose_absence_is_no_fault(new_home, script):
+    desk, lap = new_home(), new_home()
+    desk.start(engine=script("echo"), name="desk")
+    lap.start("--max-memory", "0", engine=script("echo"), peer=desk, name="lap")
+    before = lap.show()
+    assert lap.exo("chat", "-m", "m", "a b").ok().out == "a b\n"
+    lap.exo("place", "m", "--new", "--nodes", "lap").failed(9, "is a client")
+    desk.exo("node", "restart", "lap", "--name", "x").failed(2, "only be changed on its own machine")
+    desk.exo("node", "restart", "lap").ok()
+    after = lap.show()
+    assert (after["pid"], after["options"], after["client"]) == (before["pid"], before["options"], True)
+    assert after["incarnation"] > before["incarnation"]
+    lap.kill()
+    with desk.fast_forward():
+        wait_until(lambda: desk.exo("status", "--check").ok() and len(desk.nodes()) == 1, "the client's removal")
+    assert desk.exo("replay", "-o", "json").ok().item["incidents"] == []
+
+
+@pytest.mark.accept
+def test_runner_that_outlives_its_node_is_found_and_killed(new_home, script):
+    home = new_home(forks=False)
+    home.start(engine=script("echo"))
+    home.exo("place", "m").ok()
+    [runner] = home.runner_processes()
+    runner.send_signal(signal.SIGSTOP)
+    home.kill()
+    home.exo("doctor").failed(1, f"kill -9 {runner.pid}")
+    home.start()
+    assert filter_alive([runner]) == []
+
+
+@pytest.mark.accept
+def test_changed_package_is_reported_until_a_restart_loads_it(new_home, script, tmp_path):
+    package = shutil.copytree(Path(exo_cli.__file__).parent, tmp_path / "exo_cli")
+    home = new_home(forks=False)
+    home.environment["PYTHONPATH"] = str(tmp_path)
+    before = home.start(engine=script("echo"))
+    module = package / "engine" / "node" / "node.py"
+    source = module.read_text()
+    module.write_text("import half_installed\n")
+    home.exo("place", "m").failed(7, "the exo package has changed")
+    wait_until(lambda: "package on" in home.exo("status", "--check").err, "the condition")
+    home.exo("node", "restart").failed(1, "keeps running", "half_installed")
+    module.write_text(f"{source}# upgraded\n")
+    home.exo("node", "restart").ok()
+    assert home.show()["build"] != before["build"]
+    assert home.exo("chat", "a b").ok().out == "a b\n"
+    home.exo("status", "--check").ok()
