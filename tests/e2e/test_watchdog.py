@@ -5,7 +5,6 @@ import re
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
-from tests.support.fork_server import override_stall_timeouts
 
 # Twice the slowest step of a scripted runner's startup on two busy cores.
 STALL_SECONDS = 6
@@ -73,16 +72,14 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
 @pytest.mark.parametrize(
     ("rank", "pattern"),
     [
-        pytest.param(0, f"-0: no progress for {STALL_SECONDS} s while decoding", marks=pytest.mark.accept),
+        pytest.param(0, "-0: stalled: its process is stopped by a signal", marks=pytest.mark.accept),
         # Once rank 1 is killed, both ranks fail. The log may hold only the first failure, which must name rank 1.
-        (1, r"-1: no progress for \d+ s while stopped by a signal|-0: .*lost its connection to rank 1"),
+        (1, r"-1: stalled: its process is stopped by a signal|-0: .*lost its connection to rank 1"),
     ],
     ids=["rank0", "rank1"],
 )
 def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_home, rank, pattern):
     homes = new_home(), new_home()
-    for home in homes:
-        home.environment |= override_stall_timeouts(decoding=STALL_SECONDS)
     homes[0].start(name="first", core=0)
     homes[1].start(name="second", peer=homes[0], core=1)
     homes[0].exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline").ok()

@@ -97,6 +97,12 @@ class FakeRunner:
         self._pending_commands.append(command)
         self._wake()
 
+    def ping(self) -> None:
+        """There is no process to judge."""
+
+    def fail(self, error: str) -> None:
+        self.crash(message=error)
+
     async def stop(self) -> None:
         """Stop the runner. If it ignores Stop, kill it after `stop_seconds` to model shutdown escalation."""
         if not self.exited:

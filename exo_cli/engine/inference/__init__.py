@@ -226,6 +226,21 @@ class ElasticCache(Protocol):
 
 
 @runtime_checkable
+class RingEngine(Protocol):
+    """An engine whose ranks stay connected on the ring's TCP ports. Any thread may read its properties."""
+
+    @property
+    def awaits_ring(self) -> bool:
+        """Whether this rank may be waiting for another one."""
+        ...
+
+    @property
+    def redials(self) -> bool:
+        """Whether it replaces a dead connection by itself."""
+        ...
+
+
+@runtime_checkable
 class ParentEngine(Protocol):
     """An engine that may hold its model in a child process."""
 

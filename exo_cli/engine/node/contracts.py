@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.instance import Instance
     from exo_cli.engine.core.models.weight_files import LayerRanges
     from exo_cli.engine.runner.protocol import Assign, Report, RunnerCommand
+    from exo_cli.engine.runner.watchdog import Liveness
 
 
 class RunnerHandle(Protocol):
@@ -22,6 +23,12 @@ class RunnerHandle(Protocol):
 
     async def send(self, command: "RunnerCommand") -> None:
         """Send a command to the runner. Raises BrokenResourceError if the process has exited."""
+
+    def ping(self) -> "Liveness | None":
+        """Ask for a sign of life, and return those since the last call. None means that they cannot be judged now."""
+
+    def fail(self, error: str) -> None:
+        """Kill the runner. Its last report is RunnerFailed with this message."""
 
     async def stop(self) -> None:
         """Stop and reap the runner, escalating from a stop command to SIGTERM and SIGKILL after timeouts."""

@@ -136,6 +136,10 @@ class ActionExecutor:
         """The memory usage each live runner reported when it was last idle, by runner ID."""
         return {runner_id: process.memory for runner_id, process in self._processes.items() if process.memory}
 
+    def list_handles(self) -> list[tuple[LocalRunner, RunnerHandle]]:
+        """Return the live runners with their processes."""
+        return [(process.local, process.handle) for process in self._processes.values() if process.handle]
+
     def execute(self, action: Action | CancelDownload) -> None:
         """Start an action without waiting for it to finish."""
         match action:

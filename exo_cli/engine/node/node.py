@@ -56,6 +56,7 @@ from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.node.event_loop import Diagnostics, EventLoop
 from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.node.facts import FactsProbe, FactsReporter
+from exo_cli.engine.node.host_monitor import HostMonitor
 from exo_cli.engine.node.link_monitor import LinkMonitor
 from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
@@ -65,6 +66,7 @@ from exo_cli.engine.node.process_monitor import ProcessMonitor, kill_orphaned_ru
 from exo_cli.engine.node.recorder import Recorder
 from exo_cli.engine.node.restart import Restarter
 from exo_cli.engine.node.shutdown import ShutdownTrigger, shut_down
+from exo_cli.engine.node.stall_monitor import StallMonitor
 from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versions
 from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.rpc.node_json import hello_item, local_node_item
@@ -223,6 +225,8 @@ class Node:
             secret=lambda: self.secret,
         )
         self.requests.on_abort = self.executor.cancel_aborted_task
+        nursery.start_soon(StallMonitor(self.replica, self.condition_board, self.executor.list_handles).run)
+        nursery.start_soon(HostMonitor(self.condition_board, self.executor.list_handles).run)
 
     async def _start_services(self) -> None:
         """Accept peers, start the replica and the background tasks, and then accept clients."""

@@ -45,6 +45,7 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     ParentEngine,
     ReconnectableEngine,
+    RingEngine,
     RunnerOptions,
     create_engine,
 )
@@ -58,10 +59,12 @@ from exo_cli.engine.runner.protocol import (
     LimitCache,
     Load,
     Memory,
+    Pong,
     StatusReport,
     Stop,
     Warmup,
 )
+from exo_cli.engine.runner.ring_probe import RingProbe
 from exo_cli.engine.runner.worker import (
     EngineFailure,
     Inbox,
@@ -94,6 +97,8 @@ class RunnerLoop:
         self._reports_prefill = False
         self._model_bytes = 0
         self._note: str | None = None
+        self._ring_probe: RingProbe | None = None
+        inbox.on_ping = self._answer_ping
 
     def run(self) -> int:
         """Execute commands until Stop or a fatal error, and return the exit code."""
@@ -166,6 +171,8 @@ class RunnerLoop:
                 resources.ring_key = None if key is None else parse_secret(key)
                 resources.rdma_devices = entry.rdma_devices
                 self._engine.connect(ring, self._assigned_setting.shard.rank)
+                if len(ring) > 1 and not entry.rdma_devices and isinstance(self._engine, RingEngine):
+                    self._ring_probe = RingProbe(ring, self._assigned_setting.shard.rank)
                 self._report_status(RunnerConnected())
             case Load(model_path=model_path, draft_path=draft_path, adapter_path=adapter_path):
                 self._require_status(
@@ -205,6 +212,7 @@ class RunnerLoop:
     def _disconnect(self) -> None:
         if self._worker is None or not isinstance(engine := self._engine, ReconnectableEngine):
             raise RunnerCommandError("this runner cannot join another group")
+        self._ring_probe = None
         engine.disconnect()
         self._worker, self._inbox.is_disconnecting = None, False
         self._report_status(RunnerIdle())
@@ -244,6 +252,14 @@ class RunnerLoop:
             self._cache_limit = limit
             engine.set_spare_bytes(limit.spare_bytes)
             self._report_memory()
+
+    def _answer_ping(self) -> None:
+        """Send a Pong. The inbox's thread calls this."""
+        probe, engine, pong = self._ring_probe, self._assigned_engine, Pong()
+        if probe is not None and isinstance(engine, RingEngine):
+            rank = probe.find_unreachable_rank()
+            pong = Pong(awaits_ring=engine.awaits_ring, unreachable_rank=rank, redials=engine.redials)
+        self._writer.send(pong)
 
     def _report_if_idle(self) -> None:
         if self._status.type == "RunnerRunning" and self._inbox.is_idle():
@@ -302,8 +318,9 @@ def _run_runner(options: RunnerOptions) -> int:
     command_fd, report_fd = detach_stdio_pipes()
     writer = ReportWriter(report_fd)
     inbox = Inbox(command_fd, writer.send)
+    loop = RunnerLoop(inbox, writer, options)
     inbox.start()
-    return RunnerLoop(inbox, writer, options).run()
+    return loop.run()
 
 
 def _default_cache() -> Path:

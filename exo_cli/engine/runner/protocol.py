@@ -106,6 +106,12 @@ class Disconnect(FrozenModel):
     type: Literal["Disconnect"] = "Disconnect"
 
 
+class Ping(FrozenModel):
+    """Report a Pong at once, whatever the engine is doing."""
+
+    type: Literal["Ping"] = "Ping"
+
+
 class Stop(FrozenModel):
     """Free the model, report RunnerShutdown and exit with code 0."""
 
@@ -113,7 +119,8 @@ class Stop(FrozenModel):
 
 
 RunnerCommand = Annotated[
-    Assign | Connect | Load | Warmup | Generate | Cancel | LimitCache | Disconnect | Stop, Field(discriminator="type")
+    Assign | Connect | Load | Warmup | Generate | Cancel | LimitCache | Disconnect | Ping | Stop,
+    Field(discriminator="type"),
 ]
 
 
@@ -184,7 +191,22 @@ class Memory(FrozenModel):
     note: str | None = None
 
 
-Report = Annotated[StatusReport | Step | Done | Memory, Field(discriminator="type")]
+class Pong(FrozenModel):
+    """The answer to a Ping. It shows that the process is alive, not that it makes progress.
+
+    Attributes:
+        awaits_ring: Whether the engine may be waiting for another rank, or None if it does not tell.
+        unreachable_rank: A neighbor that has acknowledged none of this rank's data since the last Ping.
+        redials: Whether the engine replaces a dead ring connection by itself.
+    """
+
+    type: Literal["Pong"] = "Pong"
+    awaits_ring: bool | None = None
+    unreachable_rank: int | None = None
+    redials: bool = False
+
+
+Report = Annotated[StatusReport | Step | Done | Memory | Pong, Field(discriminator="type")]
 
 COMMAND_ADAPTER: TypeAdapter[RunnerCommand] = TypeAdapter(RunnerCommand)
 REPORT_ADAPTER: TypeAdapter[Report] = TypeAdapter(Report)

@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import psutil
 import trio
 from pydantic import ValidationError
 
@@ -33,13 +32,15 @@ from exo_cli.engine.runner.protocol import (
     PERMANENT_EXIT_CODES,
     REPORT_ADAPTER,
     Assign,
+    Ping,
+    Pong,
     Report,
     RunnerCommand,
     StatusReport,
     Stop,
     encode_command,
 )
-from exo_cli.engine.runner.watchdog import StallTimeouts, Watchdog
+from exo_cli.engine.runner.watchdog import Liveness, StallTimeouts, Watchdog
 from exo_cli.engine.system.build import Package
 from exo_cli.engine.system.installation import backend_install_command
 from exo_cli.engine.system.log_files import RotatingFile
@@ -272,6 +273,20 @@ class RunnerSupervisor:
         self._request_stop()
         await self._exited.wait()
 
+    def ping(self) -> Liveness | None:
+        """Return the signs of life since the last call, or None if reports are unread or the runner is stopping."""
+        if self._is_handling_reports or self._stopping.is_set():
+            return None
+        if (liveness := self._watchdog.liveness).pong is not None:
+            with suppress(trio.WouldBlock, trio.BrokenResourceError):
+                self._outbox.send_nowait(Ping())
+                self._watchdog.on_command(Ping())  # A full pipe may keep it from being written.
+        return liveness
+
+    def fail(self, error: str) -> None:
+        """Kill the runner, and report `error` as the cause."""
+        self._kill(error)
+
     async def supervise(
         self,
         assign: Assign,
@@ -335,8 +350,7 @@ class RunnerSupervisor:
             await trio.sleep(WATCHDOG_INTERVAL_SECONDS)
             # Unread reports may show progress, so do not count time while the node is behind.
             is_paused = self._is_handling_reports or self._stopping.is_set()
-            is_stopped = self._watchdog.is_following and _is_stopped(self.pid)
-            error = None if is_paused else self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS, is_stopped=is_stopped)
+            error = None if is_paused else self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS)
         self._kill(error)
 
     def _kill(self, error: str) -> None:
@@ -377,6 +391,8 @@ class RunnerSupervisor:
     async def _handle_report(self, report: Report, on_report: "Callable[[Report], Awaitable[None]]") -> None:
         """Forward a report, deferring a terminal status until the process has exited."""
         self._watchdog.on_report(report)
+        if isinstance(report, Pong):
+            return
         if not isinstance(report, StatusReport):
             await on_report(report)
         elif isinstance(report.status, RunnerFailed | RunnerShutdown):
@@ -412,12 +428,6 @@ class RunnerSupervisor:
         if self._stdin is not None:
             with trio.CancelScope(shield=True):
                 await trio.aclose_forcefully(self._stdin)
-
-
-def _is_stopped(pid: int) -> bool:
-    with suppress(psutil.Error):
-        return psutil.Process(pid).status() == psutil.STATUS_STOPPED
-    return False
 
 
 def _describe_exit(code: int | None, stderr_tail: str) -> str:

@@ -1,4 +1,4 @@
-"""Stall detection for runners, based on the time since their last progress.
+"""Timeouts for runners, based on the time since their last progress. `stall_detector.py` finds most stalls sooner.
 
 A runner that is suspended, or stuck in a system call or collective, would block its clients forever. Time is counted
 in node ticks, so system sleep does not cause a timeout.
@@ -15,6 +15,8 @@ from exo_cli.engine.runner.protocol import (
     Done,
     Generate,
     Load,
+    Ping,
+    Pong,
     Report,
     RunnerCommand,
     StatusReport,
@@ -51,11 +53,33 @@ class StallTimeouts:
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] = os.environ) -> "StallTimeouts":
         """Use EXO_STALL_SECONDS for every phase if it is positive (`inf` disables timeouts), else the defaults."""
-        try:
-            seconds = float(environ.get(STALL_VARIABLE, ""))
-        except ValueError:
-            return cls()
-        return cls(*([seconds] * len(cls.__slots__))) if seconds > 0 else cls()
+        seconds = read_stall_override(environ)
+        return cls(*([seconds] * len(cls.__slots__))) if seconds else cls()
+
+
+def read_stall_override(environ: Mapping[str, str] = os.environ) -> float | None:
+    """Return EXO_STALL_SECONDS if it is a positive number."""
+    try:
+        seconds = float(environ.get(STALL_VARIABLE, ""))
+    except ValueError:
+        return None
+    return seconds if seconds > 0 else None
+
+
+@dataclass(frozen=True, slots=True)
+class Liveness:
+    """What a runner is working on, and its signs of life.
+
+    Attributes:
+        phase: Its work, such as "decoding", or None if it has none.
+        n_reports: The number of reports that showed progress.
+        pong: Its answer to the last Ping, or None if that is outstanding.
+    """
+
+    phase: str | None
+    is_setting_up: bool
+    n_reports: int
+    pong: Pong | None
 
 
 class Watchdog:
@@ -69,6 +93,13 @@ class Watchdog:
         self._is_ready = self._awaiting_accept = False
         self._is_follower = False
         self._silent_seconds = 0.0
+        self._n_reports = 0
+        self._pong: Pong | None = Pong()
+
+    @property
+    def liveness(self) -> Liveness:
+        phase = self._phase_and_timeout()[0] or ("following rank 0" if self._tasks else None)
+        return Liveness(phase, self._pending_setup is not None, self._n_reports, self._pong)
 
     def on_command(self, command: RunnerCommand) -> None:
         if isinstance(command, Assign):
@@ -77,20 +108,25 @@ class Watchdog:
             self._is_follower = shard is not None and shard.rank > 0
         if type(command) in _SETUP_PHASES:
             self._pending_setup = type(command)
+        elif isinstance(command, Ping):
+            self._pong = None
         elif isinstance(command, Generate):
             # Every ready rank reports RunnerRunning at once, which exposes one that was suspended while idle.
             self._awaiting_accept = self._awaiting_accept or (self._is_ready and not self._tasks)
             self._tasks[command.task_id] = None
 
     def on_report(self, report: Report) -> None:
-        """Record a report as progress, except a Done for any task but the oldest, which may only have been queued."""
+        """Record a report as progress, except a Pong, or a Done for a task that may only have been queued."""
+        if isinstance(report, Pong):
+            self._pong = report
+            return
         if isinstance(report, Done):
             is_first = report.task_id == next(iter(self._tasks), None)
             self._tasks.pop(report.task_id, None)
             self._decoding.discard(report.task_id)
             if not is_first:
                 return
-        self._silent_seconds = 0.0
+        self._silent_seconds, self._n_reports = 0.0, self._n_reports + 1
         if isinstance(report, Step):
             self._decoding.update(text.task_id for text in report.texts if text.tokens)
         elif isinstance(report, StatusReport):
@@ -98,14 +134,9 @@ class Watchdog:
             if self._pending_setup and isinstance(report.status, _SETUP_PHASES[self._pending_setup][0]):
                 self._pending_setup = None
 
-    @property
-    def is_following(self) -> bool:
-        """Whether the runner has a task on a nonzero rank, where it reports no steps."""
-        return self._is_follower and bool(self._tasks)
-
-    def tick(self, seconds: float, *, is_stopped: bool = False) -> str | None:
-        """Advance the timer and return an error message on timeout. `is_stopped` means suspended by a signal."""
-        phase, limit = self._phase_and_timeout(is_stopped=is_stopped)
+    def tick(self, seconds: float) -> str | None:
+        """Advance the timer and return an error message on timeout."""
+        phase, limit = self._phase_and_timeout()
         if phase is None:
             self._silent_seconds = 0.0
             return None
@@ -114,16 +145,13 @@ class Watchdog:
             return None
         return f"no progress for {self._silent_seconds:.0f} s while {phase}"
 
-    def _phase_and_timeout(self, *, is_stopped: bool) -> tuple[str | None, float]:
+    def _phase_and_timeout(self) -> tuple[str | None, float]:
         if self._pending_setup is not None:
             _, phase, get_timeout = _SETUP_PHASES[self._pending_setup]
             return phase, get_timeout(self._timeouts)
         if self._tasks and self._awaiting_accept:
             return "accepting a request", self._timeouts.accepting
-        if self.is_following and is_stopped:
-            # Time out before rank 0, which is waiting for this rank, gets the blame.
-            return "stopped by a signal", self._timeouts.decoding / 2
-        if self.is_following or not self._tasks:
+        if self._is_follower or not self._tasks:
             return None, 0.0
         if self._tasks.keys() <= self._decoding:
             return "decoding", self._timeouts.decoding

@@ -31,6 +31,7 @@ from exo_cli.engine.runner.protocol import (
     Done,
     Generate,
     LimitCache,
+    Ping,
     RunnerCommand,
     Step,
     StepImage,
@@ -76,8 +77,8 @@ InboxEntry = RunnerCommand | SkippedTask | MalformedCommand | EngineFailure
 class Inbox:
     """A FIFO of commands, filled by a reader thread, and the set of open tasks.
 
-    The thread acts immediately on Cancel, on Stop and Disconnect (which cancel all earlier commands) and on EOF
-    (which exits the process). Only rank 0 rejects requests when the queue is full.
+    The thread acts immediately on Cancel and Ping, on Stop and Disconnect (which cancel all earlier commands) and on
+    EOF (which exits the process). Only rank 0 rejects requests when the queue is full.
     """
 
     def __init__(self, descriptor: int, send_done: Callable[[Done], None]) -> None:
@@ -93,6 +94,7 @@ class Inbox:
         self.is_disconnecting = False
         self.may_reject = True
         self.cache_limit: LimitCache | None = None
+        self.on_ping: Callable[[], None] = lambda: None
 
     def start(self) -> None:
         threading.Thread(target=self._read_commands, name="commands", daemon=True).start()
@@ -154,6 +156,8 @@ class Inbox:
         match command:
             case Cancel():
                 self._cancel(command.task_id)
+            case Ping():
+                self.on_ping()
             case Generate():
                 self._admit_request(command)
             case LimitCache():

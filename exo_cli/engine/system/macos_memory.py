@@ -12,6 +12,7 @@ _RUSAGE_FOOTPRINT = struct.Struct("=16x56xQ16x")
 _HOST_VM_INFO64 = 4
 # Revision 1 of struct vm_statistics64 in <mach/vm_statistics.h>: free, purgeable, speculative and file-backed pages.
 _VM_PAGE_COUNTS = struct.Struct("=I84xII40xI12x")
+_PRESSURE_LEVELS = {1: "normal", 2: "warning", 4: "critical"}
 
 
 @cache
@@ -42,11 +43,20 @@ def available_bytes() -> int | None:
 
 def wired_limit_mb() -> int | None:
     """Return the `iogpu.wired_limit_mb` sysctl, the user's GPU memory limit. 0 selects the system default."""
+    return _read_integer_sysctl(b"iogpu.wired_limit_mb")
+
+
+def pressure_level() -> str | None:
+    """Return the memory pressure that Activity Monitor shows: normal, warning or critical."""
+    return _PRESSURE_LEVELS.get(_read_integer_sysctl(b"kern.memorystatus_vm_pressure_level") or 0)
+
+
+def _read_integer_sysctl(name: bytes) -> int | None:
     value = ctypes.c_uint64()  # Little-endian, so a 32-bit sysctl also reads correctly.
     size = ctypes.c_size_t(ctypes.sizeof(value))
     library = _libsystem()
     if library is None or library.sysctlbyname(
-        b"iogpu.wired_limit_mb", ctypes.pointer(value), ctypes.pointer(size), None, ctypes.c_size_t(0)
+        name, ctypes.pointer(value), ctypes.pointer(size), None, ctypes.c_size_t(0)
     ):
         return None
     return value.value

@@ -32,9 +32,9 @@ def memory_cgroup_id(root: Path = ROOT) -> int | None:
     Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
     """
     tightest, inode = _host_memory_bytes(root)[0] - 1, None
-    for directory in _cgroup_dirs(root, "memory"):
+    for directory in cgroup_dirs(root, "memory"):
         for limit_name, _, _ in _CGROUP_MEMORY_FILES:
-            if (limit := _read_int(directory / limit_name)) is not None and limit <= tightest:
+            if (limit := read_int(directory / limit_name)) is not None and limit <= tightest:
                 tightest, inode = limit, directory.stat().st_ino
     return inode
 
@@ -54,7 +54,7 @@ def is_cpu_throttled(root: Path = ROOT) -> bool:
 
 
 def _host_memory_bytes(root: Path) -> tuple[int, int]:
-    meminfo = _read_stat_file(root / "proc/meminfo")
+    meminfo = read_stat_file(root / "proc/meminfo")
     if "MemTotal:" in meminfo and "MemAvailable:" in meminfo:
         return meminfo["MemTotal:"] << 10, meminfo["MemAvailable:"] << 10
     import psutil  # slow to import, and only needed without /proc
@@ -67,28 +67,45 @@ def _host_memory_bytes(root: Path) -> tuple[int, int]:
 
 def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield (limit, used) bytes for each cgroup that has a memory limit."""
-    for directory in _cgroup_dirs(root, "memory"):
+    for directory in cgroup_dirs(root, "memory"):
         for limit_name, used_name, cached_names in _CGROUP_MEMORY_FILES:
-            limit, used = _read_int(directory / limit_name), _read_int(directory / used_name)
+            limit, used = read_int(directory / limit_name), read_int(directory / used_name)
             if limit is not None:
-                cached = _read_stat_file(directory / "memory.stat")
+                cached = read_stat_file(directory / "memory.stat")
                 yield limit, max(0, (used or 0) - sum(cached.get(name, 0) for name in cached_names))
 
 
 def _cgroup_cpu_quotas(root: Path) -> Iterator[float]:
-    for directory in _cgroup_dirs(root, "cpu"):
-        with suppress(OSError, ValueError, ZeroDivisionError):
-            quota, period = (directory / "cpu.max").read_text().split()
-            yield int(quota) / int(period)
-        quota_us, period_us = _read_int(directory / "cpu.cfs_quota_us"), _read_int(directory / "cpu.cfs_period_us")
-        if quota_us and period_us:
-            yield quota_us / period_us
+    return (quota for quota in map(read_cpu_quota, cgroup_dirs(root, "cpu")) if quota is not None)
 
 
-def _cgroup_dirs(root: Path, controller: str) -> Iterator[Path]:
-    """Yield the directories of this process's v1 and v2 cgroups and their visible ancestors."""
+def read_cpu_quota(directory: Path) -> float | None:
+    """Return the number of CPUs that a cgroup may use, or None if it has no quota."""
+    with suppress(OSError, ValueError, ZeroDivisionError):
+        quota, period = (directory / "cpu.max").read_text().split()
+        return int(quota) / int(period)
+    quota_us = read_int(directory / "cpu.cfs_quota_us")
+    return quota_us / period_us if quota_us and (period_us := read_int(directory / "cpu.cfs_period_us")) else None
+
+
+def is_frozen(pid: int, root: Path = ROOT) -> bool:
+    """Return whether the cgroup freezer holds a process."""
+    with suppress(OSError):
+        if (root / f"proc/{pid}/cgroup").read_bytes() == (root / "proc/self/cgroup").read_bytes():
+            return False
+    for directory in cgroup_dirs(root, "freezer", pid):
+        with suppress(OSError):
+            if (directory / "freezer.state").read_text().strip() == "FROZEN":
+                return True
+        if read_stat_file(directory / "cgroup.events").get("frozen"):
+            return True
+    return False
+
+
+def cgroup_dirs(root: Path, controller: str, pid: int | None = None) -> Iterator[Path]:
+    """Yield the directories of a process's v1 and v2 cgroups and their visible ancestors, by default for this one."""
     try:
-        lines = (root / "proc/self/cgroup").read_text().splitlines()
+        lines = (root / f"proc/{pid or 'self'}/cgroup").read_text().splitlines()
     except OSError:
         return
     for line in lines:
@@ -104,7 +121,8 @@ def _cgroup_dirs(root: Path, controller: str) -> Iterator[Path]:
         yield mount
 
 
-def _read_int(file: Path) -> int | None:
+def read_int(file: Path) -> int | None:
+    """Return the non-negative integer in a file, or None."""
     try:
         text = file.read_text().strip()
     except OSError:
@@ -112,7 +130,8 @@ def _read_int(file: Path) -> int | None:
     return int(text) if text.isdecimal() else None
 
 
-def _read_stat_file(file: Path) -> dict[str, int]:
+def read_stat_file(file: Path) -> dict[str, int]:
+    """Parse lines of a name and a number. A missing file is empty."""
     values: dict[str, int] = {}
     with suppress(OSError):
         for line in file.read_text().splitlines():

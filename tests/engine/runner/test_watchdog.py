@@ -20,6 +20,8 @@ from exo_cli.engine.runner.protocol import (
     Generate,
     Load,
     Memory,
+    Ping,
+    Pong,
     StatusReport,
     Step,
     StepText,
@@ -45,17 +47,26 @@ def tick_until_stall(watchdog, *, max_ticks=50):
     return None
 
 
-def test_suspended_rank_times_out_before_its_waiting_peer():
+def test_follower_has_no_timeout():
     watchdog = Watchdog(TIMEOUTS)
     watchdog.on_command(Assign(instance=make_instance(node_ids=("a", "b")), runner_id="i-1", threads=1))
     watchdog.on_report(StatusReport(status=RunnerIdle()))
     watchdog.on_report(StatusReport(status=RunnerReady()))
-    assert watchdog.tick(100, is_stopped=True) is None
     watchdog.on_command(Generate(task_id="t"))
     watchdog.on_report(StatusReport(status=RunnerRunning()))
     assert watchdog.tick(100) is None
-    assert watchdog.tick(2, is_stopped=True) is None
-    assert watchdog.tick(1, is_stopped=True) == "no progress for 3 s while stopped by a signal"
+    assert watchdog.liveness.phase == "following rank 0"
+
+
+def test_pong_is_a_sign_of_life_but_no_progress():
+    watchdog = Watchdog(TIMEOUTS)
+    watchdog.on_command(Load(model_path="m"))
+    watchdog.on_command(Ping())
+    assert watchdog.tick(2) is None
+    assert watchdog.liveness.pong is None
+    watchdog.on_report(Pong())
+    assert (watchdog.liveness.pong, watchdog.liveness.n_reports) == (Pong(), 0)
+    assert watchdog.tick(1) == "no progress for 3 s while loading"
 
 
 @pytest.mark.parametrize(

@@ -89,6 +89,15 @@ class MlxEngine:
             if key and self._ring.group is not None:
                 authenticate_group(self._ring.group, key)
 
+    @property
+    def awaits_ring(self) -> bool:
+        # Any evaluation may run into a tensor-parallel group's all-reduce.
+        return self._ring is not None and (self._ring.is_waiting or bool(self._config.instance.shares))
+
+    @property
+    def redials(self) -> bool:
+        return self._tls_channel is not None
+
     def disconnect(self) -> None:
         """Leave a TLS pipeline, keeping the weights. The KV caches are useless without those of the other ranks."""
         if self._tls_channel is None:

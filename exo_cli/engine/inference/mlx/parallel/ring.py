@@ -140,6 +140,11 @@ class Ring:
         self._timeout_seconds = float(os.environ.get(RING_TIMEOUT_ENV, _TIMEOUT_SECONDS))
         threading.Thread(target=self._run_watchdog, daemon=True).start()
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a ring operation is in progress."""
+        return self._waiting_since is not None
+
     def replace_channel(self, channel: Channel) -> None:
         """Continue with a new group of the same shape. Sharded layers hold on to an MLX group, so it cannot be one."""
         self.channel = channel

@@ -1,0 +1,134 @@
+"""Reports memory pressure and CPU throttling of this node and its runners as conditions.
+
+Full memory and busy CPUs are what a model is for. The evidence is memory that is evicted and needed again, and a
+quota that leaves a fraction of what the node needs.
+"""
+
+import os
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import trio
+
+from exo_cli.engine.core.health import ConditionKind
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.scheduler.planner import LocalRunner
+from exo_cli.engine.node.conditions import ConditionBoard
+from exo_cli.engine.node.contracts import RunnerHandle
+from exo_cli.engine.system import macos_memory
+from exo_cli.engine.system.pressure import MACHINE, CpuQuota, PagingCounters, read_cpu_quotas, read_paging
+from exo_cli.engine.system.resources import ROOT, usable_cpu_count
+
+SAMPLE_SECONDS = 4.0
+RAISE_SAMPLES, CLEAR_SAMPLES = 3, 4
+MIN_MAJOR_FAULTS_PER_SECOND = 50
+"""Reading a file, as a download or a checksum does, causes no major faults. A hard disk that thrashes serves 100."""
+MIN_PAGING_BYTES_PER_SECOND = 1 << 20
+MIN_MACOS_PAGING_BYTES_PER_SECOND = 16 << 20
+"""macOS counts first reads too."""
+MIN_STALL_SHARE, SEVERE_STALL_SHARE = 0.1, 0.5
+MIN_CPUS = 0.5
+MIN_CPU_SHARE = 0.25
+"""Runners size their thread pools when they start, and spin in them. A quota cut below this share starves them."""
+_LOADING_STATUSES = frozenset({"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp"})
+
+
+@dataclass(slots=True)
+class _Alarm:
+    """`detail` is set after `RAISE_SAMPLES` findings in a row, and cleared after `CLEAR_SAMPLES` without one."""
+
+    detail: str = ""
+    _streak: int = 0
+
+    def update(self, finding: str) -> None:
+        self._streak = self._streak + 1 if bool(finding) != bool(self.detail) else 0
+        if self._streak >= (CLEAR_SAMPLES if self.detail else RAISE_SAMPLES):
+            self.detail, self._streak = finding, 0
+
+
+class HostMonitor:
+    """Samples the kernel's counters for the machine, and for the cgroups of the node and its runners."""
+
+    def __init__(
+        self,
+        board: ConditionBoard,
+        list_runners: Callable[[], Collection[tuple[LocalRunner, RunnerHandle]]],
+        root: Path = ROOT,
+    ) -> None:
+        self._board, self._list_runners, self._root = board, list_runners, root
+        self._initial_cpus = usable_cpu_count(root)
+        self._alarms = {ConditionKind.MEMORY_PRESSURE: _Alarm(), ConditionKind.CPU_THROTTLED: _Alarm()}
+        self._paging: dict[str, PagingCounters] = {}
+        self._quotas: dict[str, CpuQuota] = {}
+        self._paged_in_bytes: int | None = None
+
+    async def run(self) -> None:
+        while True:
+            started_at = trio.current_time()
+            await trio.sleep(SAMPLE_SECONDS)
+            self.check(trio.current_time() - started_at)
+
+    def check(self, seconds: float) -> None:
+        """Take a sample, `seconds` after the previous one."""
+        runners = self._list_runners()
+        pids = (os.getpid(), *(handle.pid for _, handle in runners))
+        reads_weights = any(_reads_weights(runner) for runner, _ in runners)
+        shortage = self._find_thrashing(pids, seconds, reads_weights=reads_weights)
+        shortage = shortage or self._find_macos_pressure(seconds, reads_weights=reads_weights)
+        self._alarms[ConditionKind.MEMORY_PRESSURE].update(shortage)
+        self._alarms[ConditionKind.CPU_THROTTLED].update(self._find_throttling(pids, has_runners=bool(runners)))
+        raised = (self._board.build(kind, alarm.detail) for kind, alarm in self._alarms.items() if alarm.detail)
+        self._board.report("host", *raised)
+
+    def _find_thrashing(self, pids: Iterable[int], seconds: float, *, reads_weights: bool) -> str:
+        previous, self._paging = self._paging, read_paging(pids, self._root)
+        for scope, now in self._paging.items():
+            if (before := previous.get(scope)) is None or now.reclaims == before.reclaims:
+                continue
+            # Weights that are read from disk on purpose count as refaults, but never as swapping.
+            swapped = now.swapped_in_bytes - before.swapped_in_bytes
+            rate = (swapped if reads_weights else now.refaulted_bytes - before.refaulted_bytes) / seconds
+            has_faults = now.major_faults - before.major_faults >= MIN_MAJOR_FAULTS_PER_SECOND * seconds
+            share = None if now.stall_seconds is None else (now.stall_seconds - (before.stall_seconds or 0)) / seconds
+            name = scope if scope == MACHINE else "its cgroup, at its memory limit,"
+            if has_faults and rate >= MIN_PAGING_BYTES_PER_SECOND and (share is None or share >= MIN_STALL_SHARE):
+                return f"{name} is thrashing, and pages in {format_bytes(round(rate))}/s"
+            if share is not None and share >= SEVERE_STALL_SHARE and not reads_weights:
+                return f"{name} waits for memory {min(share, 1):.0%} of the time"
+        return ""
+
+    def _find_macos_pressure(self, seconds: float, *, reads_weights: bool) -> str:
+        """A model that fills the RAM is enough for the warning level, so that needs paging as well."""
+        level, before, self._paged_in_bytes = macos_memory.pressure_level(), self._paged_in_bytes, None
+        if level == "critical":
+            return "macOS reports critical memory pressure"
+        if level == "warning" and not reads_weights:
+            with suppress(OSError, RuntimeError):
+                self._paged_in_bytes = int(psutil.swap_memory().sin)
+                rate = 0 if before is None else (self._paged_in_bytes - before) / seconds
+                if rate >= MIN_MACOS_PAGING_BYTES_PER_SECOND:
+                    return f"macOS reports memory pressure, and pages in {format_bytes(round(rate))}/s"
+        return ""
+
+    def _find_throttling(self, pids: Iterable[int], *, has_runners: bool) -> str:
+        previous, self._quotas = self._quotas, read_cpu_quotas(pids, self._root)
+        is_raised = bool(self._alarms[ConditionKind.CPU_THROTTLED].detail)
+        for scope, now in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
+            before = previous.get(scope, now)
+            is_throttled = 2 * (now.n_throttled - before.n_throttled) > now.n_periods - before.n_periods
+            # The quota is the fault, so the condition must not end with each request.
+            is_starving = is_throttled or is_raised
+            if now.cpus < MIN_CPUS and (is_starving or has_runners):
+                return f"a cgroup quota allows {now.cpus:.0%} of one CPU"
+            if now.cpus < MIN_CPU_SHARE * self._initial_cpus and is_starving:
+                return f"a cgroup quota allows {now.cpus:g} of the {self._initial_cpus} CPUs that the node started with"
+        return ""
+
+
+def _reads_weights(runner: LocalRunner) -> bool:
+    """Return whether a runner is loading, or was placed to read experts from disk."""
+    offload = runner.shard.offload
+    return runner.status_name in _LOADING_STATUSES or bool(offload and offload.mapped_bytes)

@@ -1,0 +1,100 @@
+"""Reports this node's stalled runners as conditions, and kills those that cannot recover, so that they restart."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+import trio
+
+from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.health import Condition, ConditionKind
+from exo_cli.engine.core.placement.engines import ENGINES, engine_name
+from exo_cli.engine.core.scheduler.planner import LocalRunner
+from exo_cli.engine.node.conditions import ConditionBoard
+from exo_cli.engine.node.contracts import RunnerHandle
+from exo_cli.engine.runner.stall_detector import SAMPLE_SECONDS, UNREACHABLE_SECONDS, Stall, StallDetector
+from exo_cli.engine.runner.watchdog import read_stall_override
+from exo_cli.engine.system.process_activity import ProcessSampler
+
+_FOLLOWER_DELAY_SECONDS = 2 * SAMPLE_SECONDS
+"""Both ends see a dead connection. Rank 0 gets a head start, so that one fault is one condition."""
+
+
+@dataclass(slots=True)
+class _WatchedRunner:
+    sampler: ProcessSampler
+    detector: StallDetector
+    condition: Condition | None = None
+    is_ready: bool = False
+
+
+class StallMonitor:
+    """Samples every runner process, and applies the verdicts of its `StallDetector`."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        board: ConditionBoard,
+        list_runners: Callable[[], Iterable[tuple[LocalRunner, RunnerHandle]]],
+    ) -> None:
+        self._replica, self._board, self._list_runners = replica, board, list_runners
+        self._min_kill_seconds = read_stall_override() or 0.0
+        self._watched: dict[int, _WatchedRunner] = {}
+
+    async def run(self) -> None:
+        while True:
+            await trio.sleep(SAMPLE_SECONDS)
+            self.check()
+
+    def check(self) -> None:
+        """Take one sample of every runner."""
+        previous, self._watched = self._watched, {}
+        for runner, handle in self._list_runners():
+            watched = self._watched[handle.pid] = previous.get(handle.pid) or self._watch(runner, handle.pid)
+            self._check_runner(watched, runner, handle)
+        self._board.report("stalls", *(each.condition for each in self._watched.values() if each.condition))
+
+    def _watch(self, runner: LocalRunner, pid: int) -> _WatchedRunner:
+        uses_gpu = bool(runner.shard.devices) or any(device.runs_mlx for device in self._replica.facts.devices)
+        computes_on_cpu = not uses_gpu and engine_name(runner.instance.engine) in ENGINES
+        detector = StallDetector(is_split=runner.shard.world_size > 1, computes_on_cpu=computes_on_cpu)
+        return _WatchedRunner(ProcessSampler(pid), detector)
+
+    def _check_runner(self, watched: _WatchedRunner, runner: LocalRunner, handle: RunnerHandle) -> None:
+        if (liveness := handle.ping()) is None:
+            return
+        # Engines start their children during setup.
+        activity = watched.sampler.sample(find_children=liveness.is_setting_up or not watched.is_ready)
+        watched.is_ready = runner.status_name in {"RunnerReady", "RunnerRunning"}
+        is_placed = runner.instance.instance_id in self._replica.state.instances
+        stall = watched.detector.update(liveness, activity, is_group_intact=is_placed and self._hears_group(runner))
+        if stall is None or not is_placed:  # A pause keeps its processes, whatever their state.
+            watched.condition = None
+            return
+        if watched.condition or not self._defers_to_sibling(runner, stall):
+            watched.condition = self._build_condition(runner, stall)
+        if stall.should_kill and stall.seconds >= self._min_kill_seconds:
+            cause = f"{stall.evidence} for {stall.seconds:.0f} s"
+            if stall.peer_rank is None:
+                handle.fail(f"stalled: {stall.evidence}")
+            else:
+                handle.fail(f"rank {runner.shard.rank} lost its connection to rank {stall.peer_rank}: {cause}")
+
+    def _hears_group(self, runner: LocalRunner) -> bool:
+        replica, now = self._replica, trio.current_time()
+        peers = (node_id for node_id in runner.instance.node_ids if node_id != replica.node_id)
+        return all(peer in replica.state.nodes and not replica.membership.is_suspect(peer, now) for peer in peers)
+
+    def _defers_to_sibling(self, runner: LocalRunner, stall: Stall) -> bool:
+        if stall.peer_rank is None:
+            return False
+        is_early = runner.shard.rank > 0 and stall.seconds < UNREACHABLE_SECONDS + _FOLLOWER_DELAY_SECONDS
+        return is_early or any(
+            condition.kind is ConditionKind.RUNNER_STALLED and condition.subject in runner.instance.runner_ids
+            for condition in self._replica.list_conditions(trio.current_time())
+        )
+
+    def _build_condition(self, runner: LocalRunner, stall: Stall) -> Condition:
+        peer_id = None if stall.peer_rank is None else runner.instance.node_ids[stall.peer_rank]
+        peer = self._replica.state.nodes.get(peer_id or "")
+        detail = f"{stall.evidence} on its ring connection to {peer.facts.name}" if peer else stall.evidence
+        return self._board.build(ConditionKind.RUNNER_STALLED, detail, peer_id=peer_id, subject=runner.runner_id)

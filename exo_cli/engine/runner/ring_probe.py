@@ -1,0 +1,86 @@
+"""Finds the neighboring rank that a runner's data does not reach, from the kernel's TCP counters.
+
+A kernel acknowledges data however slow, busy or suspended its process is. Data that stays unacknowledged therefore
+points to the network, while a slow link keeps acknowledging some. This covers every TCP transport, including MLX's own.
+"""
+
+import ctypes
+import os
+import socket
+import struct
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+# struct tcp_info in <linux/tcp.h>: state, unanswered probes, unacknowledged segments and acknowledged bytes.
+_LINUX_OPTION, _LINUX_ESTABLISHED, _LINUX_INFO = 11, 1, struct.Struct("=B2xB20xI92xQ")
+# struct tcp_connection_info in <netinet/tcp.h>: state, send window, buffered, sent and retransmitted bytes.
+_MACOS_OPTION, _MACOS_ESTABLISHED, _MACOS_INFO = 0x106, 4, struct.Struct("=B27xII28xQQ")
+_ADDRESS_BYTES = 128
+
+
+class Connection(NamedTuple):
+    """An established TCP connection. `delivered` is a counter that stands still while no data gets through."""
+
+    local_port: int
+    remote_port: int
+    has_unacknowledged: bool
+    delivered: int
+
+
+class RingProbe:
+    """Compares a rank's ring connections between calls."""
+
+    def __init__(self, ring: Sequence[str], rank: int) -> None:
+        """`ring` has every rank's `host:port`."""
+        self._next, self._previous = (rank + 1) % len(ring), (rank - 1) % len(ring)
+        self._own_port, self._next_port = (int(ring[each].rpartition(":")[2]) for each in (rank, self._next))
+        self._connections: set[Connection] = set()
+        self._has_dialed = False
+
+    def find_unreachable_rank(self) -> int | None:
+        """Return a neighbor that has acknowledged none of this rank's data since the last call, or is disconnected."""
+        previous, self._connections = self._connections, set(list_connections())
+        outgoing = {each for each in self._connections if each.remote_port == self._next_port}
+        incoming = {each for each in self._connections if each.local_port == self._own_port}
+        self._has_dialed |= bool(outgoing)
+        if self._has_dialed and not outgoing:
+            return self._next
+        for rank, connections in ((self._next, outgoing), (self._previous, incoming)):
+            if any(each.has_unacknowledged for each in connections & previous):
+                return rank
+        return None
+
+
+def list_connections() -> Iterator[Connection]:
+    """Yield this process's established TCP connections.
+
+    Other threads own the descriptors, so this calls libc: a Python socket could close one or change its blocking mode.
+    """
+    libc = ctypes.CDLL(None)
+    try:
+        descriptors = [int(name) for name in os.listdir("/dev/fd")]  # noqa: PTH208
+    except OSError:
+        return
+    for fd in descriptors:
+        if (counters := _read_counters(libc, fd)) is not None:
+            yield Connection(_read_port(libc.getsockname, fd), _read_port(libc.getpeername, fd), *counters)
+
+
+def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
+    is_macos = sys.platform == "darwin"
+    option, layout = (_MACOS_OPTION, _MACOS_INFO) if is_macos else (_LINUX_OPTION, _LINUX_INFO)
+    info, size = ctypes.create_string_buffer(layout.size), ctypes.c_uint32(layout.size)
+    if libc.getsockopt(fd, socket.IPPROTO_TCP, option, info, ctypes.byref(size)) or size.value < layout.size:
+        return None
+    if is_macos:
+        state, window, buffered, sent, retransmitted = layout.unpack(info.raw)
+        return (bool(window and buffered), sent - retransmitted) if state == _MACOS_ESTABLISHED else None
+    state, n_probes, n_unacknowledged, acknowledged = layout.unpack(info.raw)
+    # Data that cannot leave, because of a closed window or a local firewall, is probed for and not retransmitted.
+    return (n_unacknowledged > 0 or n_probes > 1, acknowledged) if state == _LINUX_ESTABLISHED else None
+
+
+def _read_port(get_address: Any, fd: int) -> int:
+    address, size = ctypes.create_string_buffer(_ADDRESS_BYTES), ctypes.c_uint32(_ADDRESS_BYTES)
+    return 0 if get_address(fd, address, ctypes.byref(size)) else int.from_bytes(address.raw[2:4])

@@ -1,0 +1,101 @@
+"""Tells a stalled runner from a slow one, long before the watchdog's timeouts.
+
+Silence alone proves nothing, so each verdict needs other evidence: a suspended process, a process that neither runs
+nor answers, unacknowledged ring traffic, or work that uses no CPU and no disk. A rank that waits for another is not
+blamed. Time is counted in samples, so system sleep is no stall.
+"""
+
+from dataclasses import dataclass
+
+from exo_cli.engine.runner.watchdog import Liveness
+from exo_cli.engine.system.process_activity import Activity
+
+SAMPLE_SECONDS = 2.0
+SUSPENDED_SECONDS, SUSPENDED_KILL_SECONDS = 6.0, 10.0
+UNRESPONSIVE_SECONDS, UNRESPONSIVE_KILL_SECONDS = 12.0, 16.0
+UNREACHABLE_SECONDS, UNREACHABLE_KILL_SECONDS = 10.0, 30.0
+INACTIVE_SECONDS = 14.0
+IDLE_CPU_SHARE = 0.005
+"""The share of a core that a runner's polling and heartbeats stay below."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stall:
+    """The evidence of a stall. `peer_rank` is the rank that the runner cannot reach, if that is the cause."""
+
+    evidence: str
+    seconds: float
+    should_kill: bool = False
+    peer_rank: int | None = None
+
+
+class StallDetector:
+    """Judges one runner process. Call `update` every `SAMPLE_SECONDS`."""
+
+    def __init__(self, *, is_split: bool, computes_on_cpu: bool) -> None:
+        """Unless it `computes_on_cpu`, a runner may be busy while its CPU idles."""
+        self._is_split, self._computes_on_cpu = is_split, computes_on_cpu
+        self._suspended_seconds = self._unresponsive_seconds = self._unreachable_seconds = self._outage_seconds = 0.0
+        self._inactive_seconds = self._inactive_cpu_seconds = 0.0
+        self._n_reports = 0
+
+    def update(self, liveness: Liveness, activity: Activity, *, is_group_intact: bool = True) -> Stall | None:
+        """Add a sample, and return the stall if there is one. A group is intact while all its nodes are heard."""
+        stalls = (
+            self._check_suspended(activity),
+            self._check_unresponsive(liveness, activity),
+            self._check_ring(liveness, is_group_intact=is_group_intact),
+            self._check_inactive(liveness, activity),
+        )
+        self._n_reports = liveness.n_reports
+        return next(filter(None, stalls), None)
+
+    def _check_suspended(self, activity: Activity) -> Stall | None:
+        seconds = self._suspended_seconds = self._suspended_seconds + SAMPLE_SECONDS if activity.suspension else 0.0
+        if seconds < SUSPENDED_SECONDS:
+            return None
+        return Stall(activity.suspension, seconds, should_kill=seconds >= SUSPENDED_KILL_SECONDS)
+
+    def _check_unresponsive(self, liveness: Liveness, activity: Activity) -> Stall | None:
+        """Native code can keep a healthy runner from answering, but only while it computes, reads or awaits a GPU."""
+        is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_read
+        is_silent = liveness.pong is None and not is_active and not self._may_await_device(liveness)
+        seconds = self._unresponsive_seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_silent else 0.0
+        if seconds < UNRESPONSIVE_SECONDS:
+            return None
+        # A load may be waiting for a disk to spin up, and would only wait again.
+        should_kill = seconds >= UNRESPONSIVE_KILL_SECONDS and not liveness.is_setting_up
+        return Stall("its process neither runs nor responds", seconds, should_kill)
+
+    def _check_ring(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
+        if (pong := liveness.pong) is None:
+            return None
+        if pong.unreachable_rank is None:
+            self._unreachable_seconds = self._outage_seconds = 0.0
+        elif is_group_intact:
+            self._unreachable_seconds += SAMPLE_SECONDS
+        else:
+            self._unreachable_seconds, self._outage_seconds = 0.0, self._outage_seconds + SAMPLE_SECONDS
+        if (seconds := self._unreachable_seconds) < UNREACHABLE_SECONDS:
+            return None
+        # After an outage, TCP's backoff can last as long again. A ring that redials gains nothing from a restart.
+        should_kill = seconds >= UNREACHABLE_KILL_SECONDS + self._outage_seconds and not pong.redials
+        return Stall("no data gets through", seconds, should_kill, pong.unreachable_rank)
+
+    def _check_inactive(self, liveness: Liveness, activity: Activity) -> Stall | None:
+        """Find a deadlock or a hung system call. An engine may have reasons to wait, so only the watchdog kills."""
+        may_await_rank = self._is_split and (liveness.pong is None or liveness.pong.awaits_ring is not False)
+        is_excused = liveness.phase is None or may_await_rank or self._may_await_device(liveness)
+        self._inactive_seconds += SAMPLE_SECONDS
+        self._inactive_cpu_seconds += activity.cpu_seconds
+        is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * max(self._inactive_seconds, INACTIVE_SECONDS)
+        is_active = is_computing or activity.is_runnable or activity.has_read or liveness.n_reports != self._n_reports
+        if is_excused or is_active:
+            self._inactive_seconds = self._inactive_cpu_seconds = 0.0
+        if self._inactive_seconds < INACTIVE_SECONDS:
+            return None
+        return Stall(f"it uses no CPU or disk while {liveness.phase}", self._inactive_seconds)
+
+    def _may_await_device(self, liveness: Liveness) -> bool:
+        """Return whether a GPU may be at work for a long time, which a decode step never takes."""
+        return not self._computes_on_cpu and liveness.phase not in {None, "decoding"}
