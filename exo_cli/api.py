@@ -248,6 +248,8 @@ class Host(OutputPrinter):
 
     def show_progress(self, event: rpc.ProgressEvent) -> None:
         """Display a progress event, and ignore other events."""
+        if event.get("type") == "waiting":
+            self._show_wait_notice(event.get("text", ""))
         if event.get("type") != "progress":
             return
         item = event.get("item") or {}
@@ -259,6 +261,13 @@ class Host(OutputPrinter):
             if self.console.err.isatty() and (label := views.PROGRESS_LABELS.get(str(item.get("status")))):
                 item = {**item, "status": label}
             self.console.progress(views.format_instance_progress(_shorten_model(item)))
+
+    def _show_wait_notice(self, text: str) -> None:
+        if self.console.shows_bars:
+            rows = [row for rows in self._progress_rows.values() for row in rows]
+            self.console.progress_rows([*rows, ProgressRow(self.console.names.substitute(text))])
+        else:
+            self.console.progress(text)
 
     def fail_all(self, errors: Sequence[ExoError]) -> NoReturn:
         """Print every error, then exit with the code that ranks first in `PRECEDENCE`."""

@@ -24,6 +24,8 @@ CLIENT_NAME = "exo serve"
 MAX_BUFFERED_EVENTS = 64
 # The remaining choices wait here, so that one request cannot overflow a runner's queue.
 MAX_CONCURRENT_CHOICES = 8
+# A node explains its silence every 15 seconds. Beyond this, the node itself is the problem.
+NODE_SILENCE_SECONDS = 18.0
 _LOG = logging.getLogger(__name__)
 
 
@@ -65,14 +67,26 @@ class Generation:
         self.has_output = False
         """Whether any choice has produced output."""
         self._error: ExoError | None = None
+        self._wait_reason, self._heard_at = "", 0.0
         self._scopes = [trio.CancelScope() for _ in request.choices[:MAX_CONCURRENT_CHOICES]]
         self._send, self._events = trio.open_memory_channel[GenerationEvent](MAX_BUFFERED_EVENTS)
 
     def start(self, nursery: trio.Nursery) -> None:
+        self._heard_at = trio.current_time()
         pending = iter(range(len(self.request.choices)))
         with self._send:
             for scope in self._scopes:
                 nursery.start_soon(self._stream_choices, pending, scope, self._send.clone())
+
+    @property
+    def wait_reason(self) -> str:
+        """Why there is no output, as one line. It is empty if nobody has said yet, or if this is no inference."""
+        if self.request.method not in (rpc.chat, rpc.embed, rpc.image):
+            return ""
+        seconds = trio.current_time() - self._heard_at
+        return (
+            f"no response from the exo node ({seconds:.0f} s)" if seconds >= NODE_SILENCE_SECONDS else self._wait_reason
+        )
 
     def abort(self, error: ExoError) -> bool:
         """Cancel all choices, keeping the first error. Return False, with no effect, if all have already finished."""
@@ -105,7 +119,12 @@ class Generation:
         request = self.request.method(client=CLIENT_NAME, **self.request.choices[choice])
         async with self._node.stream(request) as events:
             async for event in events:
-                if event.get("type") in {"waiting", "started"}:
+                self._heard_at = trio.current_time()
+                if event.get("type") == "waiting":
+                    self._wait_reason = "".join(char if char.isprintable() else " " for char in event["text"])
+                    continue
+                self._wait_reason = ""
+                if event.get("type") == "started":
                     continue
                 self.has_output = True
                 try:

@@ -2,10 +2,11 @@
 
 The status line is deferred, so a request that fails before its first token (unknown model, prompt too long, queue full)
 gets an error status even when streaming. After `KEEP_ALIVE_SECONDS` without output, the stream starts anyway and sends
-keep-alives; a later failure becomes its final event.
+keep-alives, with the reason for the wait; a later failure becomes its final event.
 """
 
 import json
+import logging
 import re
 import time
 from abc import ABC, abstractmethod
@@ -26,6 +27,8 @@ EMPTY_EVENT_SECONDS = 30.0
 RETRY_AFTER_SECONDS = 1
 PENDING_RETRY_AFTER_SECONDS = 10
 """A pending placement needs a node to return and the model to load."""
+WAIT_LOG_SECONDS = 20.0
+_LOG = logging.getLogger(__name__)
 _RETRYABLE_STATUSES = frozenset({429, 503})
 _OVERFLOW = re.compile(r"(?:(\d+) tokens; )?the context length is (\d+)")
 _STREAM_HEADERS = {"cache-control": "no-cache", "x-accel-buffering": "no"}
@@ -58,6 +61,10 @@ class StreamSerializer(ABC):
 
     def serialize_keep_alive(self) -> bytes:
         return b": keep-alive\n\n"  # an SSE comment, which clients ignore
+
+    def serialize_wait(self, reason: str) -> bytes:
+        """Serialize a keep-alive that says, in one line, why there is no output."""
+        return f": {reason}\n\n".encode() + self.serialize_keep_alive()
 
     def serialize_empty_event(self) -> bytes:
         """Serialize an event that reaches the client's application but adds nothing to the response."""
@@ -155,10 +162,16 @@ def _start_generation(exchange: Exchange, generation: Generation) -> None:
 
 
 async def collect_deltas(exchange: Exchange, generation: Generation) -> list[ChoiceDelta]:
-    """Run a generation to its end and return its incremental output. Raises the ExoError that aborted it."""
+    """Run a generation to its end and return its incremental output. Raises the ExoError that aborted it.
+
+    A long wait is explained in the server's log: common clients reject interim responses, and a body fixes the status.
+    """
     _start_generation(exchange, generation)
     deltas = list[ChoiceDelta]()
-    while (events := await generation.receive_events()) is not None:
+    while (events := await generation.receive_events(WAIT_LOG_SECONDS)) is not None:
+        if not events and (reason := generation.wait_reason):
+            _LOG.warning("%s: %s", generation.generation_id, reason)
+            exchange.headers["x-exo-wait-reason"] = reason.encode("ascii", "replace").decode().strip()
         deltas += (event for event in events if isinstance(event, ChoiceDelta))
     return deltas
 
@@ -179,7 +192,8 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
             if data := b"".join(_serialize_event(serializer, event) for event in events):
                 last_output_at = now
             elif now >= keep_alive_at:
-                data = serializer.serialize_keep_alive()
+                reason = generation.wait_reason
+                data = serializer.serialize_wait(reason) if reason else serializer.serialize_keep_alive()
                 data += serializer.serialize_empty_event() if now - last_output_at >= EMPTY_EVENT_SECONDS else b""
             if data:
                 keep_alive_at = now + KEEP_ALIVE_SECONDS

@@ -3,6 +3,7 @@
 import shlex
 import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from queue import Queue
@@ -20,6 +21,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 DEFAULT_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 _MAX_LINE_BYTES = 1 << 20
 _TASKS_PER_REPLICA = 3
+_QUIET_SECONDS = 10.0
 T = TypeVar("T")
 Line = tuple[int, str]
 
@@ -114,17 +116,27 @@ def _embed_lines(
     host: Host, lines: Iterator[Line], params: rpc.EmbeddingRequest, place: bool, n_tasks: int
 ) -> Iterator[tuple[list[Line], rpc.Generation]]:
     """Yield each batch with its result, in order, with up to `n_tasks` tasks in flight."""
+    quiet_since = time.monotonic()
 
     def show_progress(event: rpc.GenerationEvent) -> None:
         if event["type"] == "waiting":
             host.console.progress(event["text"])
 
+    def show_delay(event: rpc.GenerationEvent) -> None:
+        """Say why no task finishes. It is normal for one to wait behind the others."""
+        nonlocal quiet_since
+        if event["type"] == "waiting" and time.monotonic() - quiet_since >= _QUIET_SECONDS:
+            quiet_since = time.monotonic()
+            host.console.info(event["text"])
+
     def run_task(batch: list[Line], *, is_first: bool = False) -> Iterator[tuple[list[Line], rpc.Generation]]:
+        nonlocal quiet_since
         with host.connect() as client:
             stream = client.stream(
                 rpc.embed(**params | {"inputs": [text for _, text in batch], "place": place and is_first})
             )
-            reply = host.follow(stream, show_progress if is_first else lambda _event: None)
+            reply = host.follow(stream, show_progress if is_first else show_delay)
+        quiet_since = time.monotonic()
         yield batch, reply["item"]
 
     # Only the first task places the model, so that deleting the instance ends the command.

@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 from enum import StrEnum
 from typing import TYPE_CHECKING, cast
 
@@ -12,6 +13,8 @@ from exo_cli.ui.console import PROSE_CONTROLS, Console, sanitize, should_use_col
 
 if TYPE_CHECKING:
     from exo_cli.ui.markdown_stream import MarkdownStream
+
+_QUIET_SECONDS = 15.0
 
 
 class AnswerFormat(StrEnum):
@@ -47,11 +50,19 @@ class AnswerWriter:
             and should_use_color(console.out, console.color, os.environ)
         )
         self._markdown: MarkdownStream | None = None
+        self._started_at = time.monotonic()
 
     @property
     def has_output(self) -> bool:
         """Whether any text, reasoning or tool call has been received."""
         return bool(self.text or self.reasoning or self.calls)
+
+    def update_progress(self) -> None:
+        """Erase the progress line before new output. A JSON document is written last, so a slow one keeps a line."""
+        if self.form is AnswerFormat.JSON and time.monotonic() - self._started_at >= _QUIET_SECONDS:
+            self.console.progress(f"generating: {len(self.text) + len(self.reasoning)} characters so far")
+        else:
+            self.console.end_progress()
 
     def write_text(self, piece: str, logprobs: list[rpc.Logprob] | None = None) -> None:
         """Write a text delta, with the logprobs (if requested) of the tokens that end in it."""

@@ -202,6 +202,9 @@ class OllamaSerializer(ResponseSerializer):
         """Encode an empty delta, because NDJSON has no comments."""
         return self._encode_line([], done=False)
 
+    def serialize_wait(self, reason: str) -> bytes:
+        return self._encode_line([], done=False, status=reason)
+
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         return self._encode_line([piece], done=False)
 

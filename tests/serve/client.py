@@ -62,7 +62,7 @@ def parse_sse(data: bytes) -> list[Any]:
     assert rest == "", "truncated event"
     assert events.pop() == "data: [DONE]", "the stream must end with [DONE]"
     assert "data: [DONE]" not in events, "[DONE] must appear only once"
-    while events[-1:] == [": keep-alive"]:  # tests that shorten the interval can get these after the result
+    while events and events[-1].startswith(":"):  # tests that shorten the interval can get these after the result
         events.pop()
     return [event if event.startswith(":") else json.loads(event.removeprefix("data: ")) for event in events]
 

@@ -283,7 +283,7 @@ def _show_prefill(host: Host, event: rpc.GenerationEvent) -> None:
 
 def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, event: rpc.GenerationEvent) -> None:
     if event.get("type") in {"chunk", "reasoning", "call"}:
-        host.console.end_progress()
+        writer.update_progress()
     match event.get("type"):
         case "waiting":
             writer.pause()

@@ -1,12 +1,17 @@
 """The `place` call that `exo place`, `exo apply` and `exo chat` share."""
 
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from itertools import count
 from typing import Never
 
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
+
+_NOTICE_SECONDS = 15
 
 
 def call_place(
@@ -19,7 +24,8 @@ def call_place(
     require_option_support(client, request.params)
     while True:
         try:
-            reply = client.call(rpc.place(**request.params, retry_hashing=True), deadline_seconds=60)
+            with _report_delay(on_progress) if on_progress else nullcontext():
+                reply = client.call(rpc.place(**request.params, retry_hashing=True), deadline_seconds=60)
         except UnavailableError as error:
             if error.code != "hashing":
                 raise
@@ -29,6 +35,24 @@ def call_place(
             if on_progress is not None and (note := reply.get("item", {}).get("format_note")):
                 on_progress(note)
             return reply
+
+
+@contextmanager
+def _report_delay(on_progress: Callable[[str], None]) -> Iterator[None]:
+    """Say at intervals what the block is waiting for, since `place` has no events."""
+    is_done = threading.Event()
+
+    def report() -> None:
+        for seconds in count(_NOTICE_SECONDS, _NOTICE_SECONDS):
+            if is_done.wait(_NOTICE_SECONDS):
+                return
+            on_progress(f"waiting for the node to inspect the model and plan its placement ({seconds} s)")
+
+    threading.Thread(target=report, daemon=True).start()
+    try:
+        yield
+    finally:
+        is_done.set()
 
 
 def require_option_support(client: Client, params: Mapping[str, object]) -> None:

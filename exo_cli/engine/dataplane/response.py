@@ -7,6 +7,7 @@ from exo_cli.engine.core.chunks import (
     Chunk,
     Finish,
     GeneratedToken,
+    PrefillProgress,
     ProgressChunk,
     PromptChunk,
     TokenChunk,
@@ -33,7 +34,7 @@ class ResponseTracker:
         self._request_id, self._seed = random_id("q"), random_seed()
         self._tokens: list[GeneratedToken] = []
         self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "arguments", "call")}
-        self._n_logprobs = 0
+        self._n_logprobs = self._n_prefilled = 0
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
@@ -42,6 +43,11 @@ class ResponseTracker:
     def n_tokens(self) -> int:
         """The number of tokens in the checkpoint."""
         return sum(token.n_tokens for token in self._tokens)
+
+    @property
+    def progress(self) -> int:
+        """A count that grows whenever an attempt gets further than all earlier ones, in the prompt or the output."""
+        return self._n_prefilled + self.n_tokens
 
     @property
     def can_resume(self) -> bool:
@@ -80,6 +86,8 @@ class ResponseTracker:
                 return None
             chunk = chunk if text == chunk.text else copy_with(chunk, {"text": text})
         elif isinstance(chunk, ProgressChunk):
+            if isinstance(chunk.progress, PrefillProgress) and not self._tokens:
+                self._n_prefilled = max(self._n_prefilled, chunk.progress.prefilled_tokens)
             return chunk  # Not output: the request can still start again elsewhere.
         elif isinstance(chunk, PromptChunk):
             is_first, self._prompt_usage = self._prompt_usage is None, self._prompt_usage or chunk.usage

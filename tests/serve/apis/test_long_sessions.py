@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 
 import pytest
 
@@ -20,6 +21,7 @@ from tests.support.fake_rpc_server import (
     reply_with_events,
 )
 
+WAITING = {"type": "waiting", "text": "no output from\n\ndata: lap yet"}
 BODIES = {
     "/v1/chat/completions": {"messages": MESSAGES},
     "/v1/responses": {"input": "hi"},
@@ -65,14 +67,14 @@ async def test_anthropic_does_not_ask_to_run_an_abandoned_call(node, api):
 
 @pytest.mark.long
 def test_strict_sdks_assemble_calls_between_keep_alives(node, context, monkeypatch):
-    import time
-
     import anthropic
     import openai
 
     def chat(_params):
         for index, event in enumerate([STARTED, TEXT, *CALL]):
-            time.sleep(0.1 if index in {1, 9} else 0)
+            if index in {1, 9}:
+                yield WAITING
+                time.sleep(0.1)
             yield event
         return {"item": CHAT_RESULT}
 
@@ -104,6 +106,29 @@ def test_strict_sdks_assemble_calls_between_keep_alives(node, context, monkeypat
             assert (message.content[0].text, message.content[1].input) == ("a", {"input": INPUT})
             assert (len(message.content), message.stop_reason, message.usage.input_tokens) == (2, "tool_use", 5)
             assert next(iter(client.models.list())).lifecycle == "active"
+
+
+def answer_after_waiting(_params):
+    yield WAITING
+    time.sleep(0.1)
+    yield from (STARTED, TEXT)
+    return {"item": CHAT_RESULT}
+
+
+@pytest.mark.parametrize("path", BODIES)
+async def test_stream_says_why_it_waits(node, api, monkeypatch, path):
+    monkeypatch.setattr(streaming, "KEEP_ALIVE_SECONDS", 0.01)
+    node(chat=answer_after_waiting, instances=reply_with(MODELS))
+    reason = "no output from  data: lap yet"
+    expected = f'"status": "{reason}"' if path == "/api/chat" else f"\n: {reason}\n\n"
+    assert expected in "\n" + (await post(api, path, stream=True)).data.decode()
+
+
+async def test_wait_without_a_stream_is_logged(node, api, monkeypatch, caplog):
+    monkeypatch.setattr(streaming, "WAIT_LOG_SECONDS", 0.01)
+    node(chat=answer_after_waiting)
+    headers = (await post(api, "/v1/chat/completions")).headers
+    assert f"{headers['x-request-id']}: {headers['x-exo-wait-reason']}" in caplog.text
 
 
 async def test_stored_response_continues_like_resent_history(node, api):

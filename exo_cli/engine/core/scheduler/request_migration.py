@@ -11,6 +11,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import MigrationCause
 
 MAX_MIGRATIONS = 3
+"""How often a request resumes in a row without getting any further."""
 MAX_WAIT_SECONDS = 300.0
 SETTLE_SECONDS = 3.0
 """How long the local state and failure detector may lag behind an interruption."""
@@ -62,7 +63,7 @@ class MigrationPolicy:
     def __init__(self, state: State, instance: Instance, timeout_seconds: float | None = None) -> None:
         """`timeout_seconds` limits how long the request waits for a node that may return."""
         self._timeout_seconds = MAX_WAIT_SECONDS if timeout_seconds is None else timeout_seconds
-        self.interruptions = self._crashes = 0
+        self.interruptions = self._crashes = self._progress = self._interruptions_in_a_row = 0
         self.cause: MigrationCause | None = None
         self._interrupted_at = 0.0
         self._paused_at: float | None = None
@@ -77,10 +78,13 @@ class MigrationPolicy:
         self._runner_attempts = _runner_attempts(state, instance)
         self._incarnations = _incarnations(state, instance)
 
-    def interrupt(self, code: str, now: float) -> None:
-        """Record that the attempt ended with an error in `CAUSE_BY_ERROR_CODE`."""
+    def interrupt(self, code: str, now: float, progress: int = 0) -> None:
+        """Record that the attempt ended with an error in `CAUSE_BY_ERROR_CODE`, after `progress` tokens in all."""
         self.cause, self._interrupted_at = CAUSE_BY_ERROR_CODE[code], now
+        if progress > self._progress:
+            self._progress, self._interruptions_in_a_row = progress, 0
         self.interruptions += self.cause is not None
+        self._interruptions_in_a_row += self.cause is not None
         if self.cause is not None or self._paused_at is None:
             self._paused_at = now
         if self.cause == "runner_failed" and not self._crashes:
@@ -96,8 +100,8 @@ class MigrationPolicy:
         is_deleted = is_deleted_by_user(state, source_id, self.instance.placement_id)
         if is_deleted or (self.cause == "instance_deleted" and is_settled and not is_removed):
             return Abort(f"instance {source_id} was deleted", is_deleted=True)
-        if self.interruptions > MAX_MIGRATIONS:
-            return Abort(f"the request was interrupted {self.interruptions} times")
+        if self._interruptions_in_a_row > MAX_MIGRATIONS:
+            return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
         if now - self._paused_at >= MAX_WAIT_SECONDS:
             return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
         if self.cause == "runner_failed" and _incarnations(state, self.instance) != self._incarnations:

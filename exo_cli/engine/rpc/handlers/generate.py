@@ -30,6 +30,7 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.context_fit import fit_conversation
 from exo_cli.engine.rpc.handlers.presets import warning_field
+from exo_cli.engine.rpc.handlers.request_progress import RequestProgress
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
 from exo_cli.engine.store.presets import Preset
@@ -54,6 +55,7 @@ class GenerationHandlers:
         With `stream_calls`, `call_start` and `arguments` events may precede a `call` with the same ID and give a prefix
         of its arguments. No such `call` follows if the model's output is truncated or malformed.
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
+        After every 15 seconds without output, a `waiting` event says why.
         """
         request = ChatParams.model_validate(
             {"messages": None} | _select_fields(ChatParams, params) | {"checkpoint": None, "benchmark": None}
@@ -89,12 +91,19 @@ class GenerationHandlers:
         self, instance: Instance, request: ChatParams, client: str, emit: rpc.Emit[rpc.GenerationEvent]
     ) -> rpc.ItemResult[rpc.Generation]:
         """Like `chat`, but on the given instance and without migration."""
-        generation = _Generation(self._node, self._router, request, {"client": client}, None, emit)
+        progress = RequestProgress(self._node, emit)
+        generation = _Generation(self._node, self._router, request, {"client": client}, None, progress)
         response = ResponseTracker(request, trio.current_time())
         return await generation.stream_task(random_id("t"), self._router.route_to(instance), response)
 
     async def _generate(
         self, request: GenerationParams, params: rpc.RoutingParams, emit: rpc.Emit[rpc.GenerationEvent]
+    ) -> rpc.ItemResult[rpc.Generation]:
+        progress = RequestProgress(self._node, emit)
+        return await progress.notifier.run(partial(self._resolve_and_run, request, params, progress))
+
+    async def _resolve_and_run(
+        self, request: GenerationParams, params: rpc.RoutingParams, progress: RequestProgress
     ) -> rpc.ItemResult[rpc.Generation]:
         if model := params.get("model"):
             model = await resolve_request_target(self._node, model)
@@ -103,7 +112,7 @@ class GenerationHandlers:
         if preset and isinstance(request, ChatParams):
             request = preset.apply_defaults(request)
         check_generation(request)
-        return await _Generation(self._node, self._router, request, params, preset, emit).run()
+        return await _Generation(self._node, self._router, request, params, preset, progress).run()
 
 
 class _Generation:
@@ -116,9 +125,10 @@ class _Generation:
         request: GenerationParams,
         params: rpc.RoutingParams,
         preset: Preset | None,
-        emit: rpc.Emit[rpc.GenerationEvent],
+        progress: RequestProgress,
     ) -> None:
-        self._node, self._router, self._request, self._preset, self._emit = node, router, request, preset, emit
+        self._node, self._router, self._request, self._preset = node, router, request, preset
+        self._progress, self._emit = progress, progress.emit
         self._model, self._client = params.get("model"), _client_name(params)
         self._reports_progress = bool(params.get("report_progress"))
         options = (params.get("placement") or {}).items()
@@ -163,7 +173,8 @@ class _Generation:
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Return the length of a prompt: infinite if it is too long to count, and 0 after any other error."""
         request = request.model_copy(update={"count_only": True, "report_prompt": None})
-        counter = _Generation(self._node, self._router, request, {"client": self._client}, None, _discard_event)
+        progress = RequestProgress(self._node, _discard_event)
+        counter = _Generation(self._node, self._router, request, {"client": self._client}, None, progress)
         try:
             result = await counter.stream_task(random_id("t"), route, ResponseTracker(request, trio.current_time()))
         except ExoError as error:  # The request itself reports the error or recovers from it.
@@ -210,7 +221,7 @@ class _Generation:
     async def _recover(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
         """Return the route for the next attempt, or raise the error that ends the request."""
         if error.code in CAUSE_BY_ERROR_CODE:
-            policy.interrupt(error.code, trio.current_time())
+            policy.interrupt(error.code, trio.current_time(), response.progress)
             if policy.cause is not None:
                 self._interruption = error
             error = self._interruption or error  # An attempt that was not admitted must not hide the cause.
@@ -248,6 +259,7 @@ class _Generation:
     ) -> rpc.ItemResult[rpc.Generation]:
         """Run one attempt and return its result."""
         requests, instance = self._node.requests, route.instance
+        self._progress.start_task(task_id, instance)
         warning = await warning_field(self._node, instance.model_card)
         request, is_finished = self._omit_unreadable_images(response.start_attempt(instance.engine), instance), False
         try:
@@ -281,9 +293,9 @@ class _Generation:
                     if isinstance(frame, Finish):
                         is_finished = True
                         return _result_or_raise(response.finish(frame, trio.current_time()), task_id, instance)
-                    if isinstance(frame, ProgressChunk) and not self._reports_progress:
-                        continue
-                    if (chunk := response.add_chunk(frame, trio.current_time())) is not None:
+                    self._progress.add_frame(frame)
+                    chunk = response.add_chunk(frame, trio.current_time())
+                    if chunk is not None and (self._reports_progress or not isinstance(chunk, ProgressChunk)):
                         await self._emit(_chunk_event(chunk, next(self._sequence)))
         except ExoError as error:
             # An unreachable node ends the task by itself, and must not log it as cancelled by the client.

@@ -21,6 +21,7 @@ from exo_cli.engine.core.errors import (
     UsageError,
 )
 from exo_cli.engine.core.events import PendingReason
+from exo_cli.engine.core.health import Condition, Impact, impact_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
@@ -40,6 +41,7 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
+from exo_cli.engine.rpc.wait_notices import affects, require_enabled
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
@@ -162,6 +164,7 @@ class RequestRouter:
                 _require_single_model([*(ready or instances), *(item.instance for item in pending)], request.capability)
             if ready:
                 return self._choose(ready, request)
+            require_enabled(self._node)
             starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
             if not instances and awaited_id and is_deleted_by_user(state, awaited_id, placement_id):
                 raise instance_deleted_error(awaited_id)  # do not undo a user's deletion by placing it again
@@ -191,7 +194,7 @@ class RequestRouter:
                 text = placement
             if text != last_message:
                 last_message = text
-                await emit({"type": "waiting", "text": text})
+                await emit({"type": "waiting", "text": text, "instance_id": awaited_id})
             await self._node.wait_changed(1.0)
 
     async def reroute(
@@ -204,10 +207,11 @@ class RequestRouter:
             decision = policy.decide(
                 self._node.state, trio.current_time(), self._suspects(), min_context=min_context, has_quorum=has_quorum
             )
-            if isinstance(decision, Abort):
-                return decision
             if isinstance(decision, Resume):
                 return self._choose(decision.instances, request)
+            require_enabled(self._node)
+            if isinstance(decision, Abort):
+                return decision
             # A deletion is explained as soon as the local state catches up.
             if decision.reason != last_reason and policy.cause != "instance_deleted":
                 last_reason = decision.reason
@@ -318,13 +322,26 @@ class RequestRouter:
         state, suspects = self._node.state, self._suspects()
         if isinstance(request, ChatParams) and request.images:
             ready = [instance for instance in ready if "vision" in instance_capabilities(state, instance)] or ready
-        responsive = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)]
-        return self.route_to(self.balancer.choose(prefer_not_draining(state, responsive or ready), request, state))
+        ready = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)] or ready
+        if len(ready) > 1:
+            ready = _prefer_unimpaired(ready, self._node.list_conditions())
+        return self.route_to(self.balancer.choose(prefer_not_draining(state, ready), request, state))
 
     def route_to(self, instance: Instance) -> Route:
         """Return the route to an instance. Raises UnavailableError if its rank 0 has no known address."""
         node_id = instance.shards[0].node_id
         return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id))
+
+
+def _prefer_unimpaired(instances: Sequence[Instance], conditions: Sequence[Condition]) -> list[Instance]:
+    """Return the instances without conditions, or else those that are only slow and not stuck, or else all."""
+
+    def rate_impairment(instance: Instance) -> int:
+        impacts = (impact_of(condition) for condition in conditions if affects(condition, [instance]))
+        return max((1 if impact is Impact.AVOID else 2 for impact in impacts), default=0)
+
+    least = min(map(rate_impairment, instances))
+    return [instance for instance in instances if rate_impairment(instance) == least]
 
 
 def _can_serve(

@@ -8,6 +8,7 @@ import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from difflib import get_close_matches
+from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, TypeVar, cast
 
 import trio
@@ -48,6 +49,7 @@ from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.progress import node_progress_items
+from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice
 
 _STOPPED_RUNNER_STATUSES = {"RunnerShuttingDown", "RunnerShutdown", "RunnerFailed"}
 _STARTED_TASK_STATUSES = {TaskStatus.RUNNING, TaskStatus.COMPLETE}
@@ -429,12 +431,36 @@ class WatchHandlers:
     async def wait(self, params: rpc.WaitParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.WaitResult:
         """Wait until targets meet a condition; return those that do as `items`, and the first as `item`.
 
-        Emits `begun`, whose `after` and `term` resume the same wait, then `progress`.
+        Emits `begun`, whose `after` and `term` resume the same wait, then `progress`. After every 15 seconds without
+        progress, a `waiting` event says why.
         """
         deadline = WaitDeadline(params)
         targets = await self._parse_targets(params)
         cursor = await self._open_cursor(params)
         await emit({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
+
+        async def emit_progress(event: rpc.ProgressEvent) -> None:
+            notifier.reset()
+            await emit(event)
+
+        notifier = WaitNotifier(emit, partial(self._build_notice, targets))
+        return await notifier.run(partial(self._await_targets, params, targets, cursor, deadline, emit_progress))
+
+    def _build_notice(self, targets: list[WaitTarget], seconds: float) -> rpc.ProgressEvent:
+        state, unsatisfied = self._node.state, [target for target in targets if not target.is_done]
+        placements = (placement_status(state, str(target.item.get("instance_id"))) for target in unsatisfied)
+        instances = [placement.latest_instance for placement in placements if placement.latest_instance]
+        status = ", ".join(target.status_line for target in unsatisfied)
+        return {"type": "waiting", "text": format_notice(self._node, f"still waiting: {status}", seconds, instances)}
+
+    async def _await_targets(
+        self,
+        params: rpc.WaitParams,
+        targets: list[WaitTarget],
+        cursor: StateCursor,
+        deadline: WaitDeadline,
+        emit: rpc.Emit[rpc.ProgressEvent],
+    ) -> rpc.WaitResult:
         last_events: list[rpc.ProgressEvent | None] = [None] * len(targets)
         while True:
             for target in targets:

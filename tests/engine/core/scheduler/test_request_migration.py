@@ -111,6 +111,18 @@ def test_crash_never_spreads_to_the_last_healthy_replica():
     assert policy.decide(state, 10 + SETTLE_SECONDS, ()) == Abort("a runner failed twice during this request")
 
 
+def test_request_that_advances_survives_any_number_of_drops():
+    state, policy = interrupt("node_lost")
+    for n_tokens in range(1, 3 * MAX_MIGRATIONS):
+        policy.start(state, SOURCE)
+        policy.interrupt("node_lost", 0, n_tokens)
+        assert policy.decide(state, SETTLE_SECONDS, ()) == Resume((SOURCE,))
+    for _ in range(MAX_MIGRATIONS):
+        policy.start(state, SOURCE)
+        policy.interrupt("node_lost", 0, n_tokens)
+    assert policy.decide(state, SETTLE_SECONDS, ()) == Abort("the request was interrupted 4 times without progress")
+
+
 def test_attempts_and_waiting_are_bounded():
     state, policy = interrupt("node_lost")
     assert isinstance(policy.decide(state, MAX_WAIT_SECONDS, {"a"}), Abort)

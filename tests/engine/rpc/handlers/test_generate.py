@@ -43,7 +43,7 @@ class FakeNode:
     def __init__(self, status, *events, streams=()):
         self.state = make_state(nodes="a", instances=[make_instance("i", ("a",))], runners={"i-0": status})
         self.replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
-        self.requests, self.abandoned = self, []
+        self.requests, self.abandoned, self.list_conditions = self, [], list
         self._events, self._streams, self.admitted = list(events), list(streams), []
 
     async def wait_changed(self, _seconds):

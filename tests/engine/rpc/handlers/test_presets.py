@@ -37,7 +37,9 @@ def node(tmp_path):
         instances=[small, make_instance("large", card=card)], runners={"small-0": "Ready", "large-0": "Ready"}
     )
     replica = SimpleNamespace(membership=FailureDetector())
-    return SimpleNamespace(node_id="a", secret=None, state=state, replica=replica, store=make_store(tmp_path))
+    return SimpleNamespace(
+        node_id="a", secret=None, state=state, replica=replica, store=make_store(tmp_path), list_conditions=list
+    )
 
 
 async def add_preset(node, **params):

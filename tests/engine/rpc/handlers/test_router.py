@@ -119,7 +119,7 @@ class FakeNode:
             gguf_headers=return_none,
             check_model=pass_check,
         )
-        self.events, self.clients = events, []
+        self.events, self.clients, self.list_conditions = events, [], list
 
     async def resolve(self, name):
         return make_card(f"org/{name.removeprefix('org/')}", layer_bytes=LAYER_MIB << 20)

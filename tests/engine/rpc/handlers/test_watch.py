@@ -52,11 +52,13 @@ class FakeNode:
 
     def __init__(self, *batches, **state_fields):
         self.replica = SimpleNamespace(
-            state=make_state(**state_fields), membership=SimpleNamespace(peers={}, is_suspect=lambda *_: False)
+            is_master=True,
+            state=make_state(**state_fields),
+            membership=SimpleNamespace(peers={}, is_suspect=lambda *_: False),
         )
         self.event_loop = EventLoop(self.replica, self._make_log(), *[None] * 6, writes_to_disk=False)
         self.event_log, self.read_records = self.event_loop.log, self.event_loop.read_records
-        self.batches, self.processes = list(batches), set()
+        self.batches, self.processes, self.list_conditions = list(batches), set(), list
 
     def _make_log(self):
         return MemoryLog(self.build_header())

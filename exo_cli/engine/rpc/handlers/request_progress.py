@@ -1,0 +1,95 @@
+"""Follows a generation request, so that it can say at any time what the request is waiting for."""
+
+from itertools import takewhile
+
+from exo_cli.engine.core.chunks import Frame, PrefillProgress, ProgressChunk, PromptChunk
+from exo_cli.engine.core.images import ImageProgress
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice, host_name, require_enabled
+
+_INVISIBLE_EVENTS = frozenset({"started", "prompt"})
+
+
+class RequestProgress:
+    """Passes a request's events to its client, and adds `waiting` events when there are none."""
+
+    def __init__(self, node: RpcContext, emit: rpc.Emit[rpc.GenerationEvent]) -> None:
+        self._node, self._emit = node, emit
+        self.notifier = WaitNotifier(emit, self._build_notice)
+        self._status = "looking for an instance of the model"
+        self._instance: Instance | None = None
+        self._task_id: str | None = None
+        self._frame: Frame | None = None
+        self._has_output = self._has_new_frame = False
+
+    async def emit(self, event: rpc.GenerationEvent) -> None:
+        kind = event["type"]
+        if kind == "waiting":
+            self._status, self._task_id = event["text"], None
+            self._instance = self._find_instance(event.get("instance_id", "")) or self._instance
+        # Clients show no prefill in the middle of a response.
+        if kind not in _INVISIBLE_EVENTS and not (kind == "prefill" and self._has_output):
+            self._has_output |= kind not in {"waiting", "prefill"}
+            self._has_new_frame = False
+            self.notifier.reset()
+        await self._emit(event)
+
+    def start_task(self, task_id: str, instance: Instance) -> None:
+        self._task_id, self._instance, self._frame = task_id, instance, None
+
+    def add_frame(self, frame: Frame) -> None:
+        if not isinstance(frame, PromptChunk):
+            self._frame, self._has_new_frame = frame, True
+
+    def _find_instance(self, instance_id: str) -> Instance | None:
+        state = self._node.state
+        pending = (item.instance for item in state.pending_placements.values())
+        return state.instances.get(instance_id) or next((i for i in pending if i.instance_id == instance_id), None)
+
+    def _build_notice(self, seconds: float) -> rpc.GenerationEvent:
+        if not self._has_new_frame and not self._is_supervised():
+            require_enabled(self._node)
+        instances = [self._instance] if self._instance else []
+        status = self._describe_task(self._instance) if self._instance and self._task_id else self._status
+        self._has_new_frame = False
+        return {"type": "waiting", "text": format_notice(self._node, status, seconds, instances)}
+
+    def _is_supervised(self) -> bool:
+        """Return whether the task will end by itself even if this node's state is stale."""
+        if self._instance is None or self._task_id is None:
+            return False
+        if self._node.node_id not in self._instance.node_ids:
+            return True
+        runner = self._node.replica.reconciler.local.runners.get(self._instance.runner_ids[0])
+        is_running = runner is not None and runner.status_name in SERVING and self._task_id in runner.forwarded
+        return is_running and len(self._instance.shards) == 1
+
+    def _describe_task(self, instance: Instance) -> str:
+        hosts = ", ".join(host_name(self._node, node_id) for node_id in instance.node_ids)
+        match self._frame:
+            case ProgressChunk(progress=PrefillProgress(prefilled_tokens=done, prompt_tokens=total)):
+                return f"prefilling {done}/{total} tokens on {hosts}"
+            case ProgressChunk(progress=ImageProgress(step=step, steps=steps)):
+                return f"at step {step}/{steps} on {hosts}"
+            case None if n_ahead := self._count_earlier_tasks(instance):
+                return f"waiting behind {format_count(n_ahead, 'earlier request')} on {hosts}"
+            case None:
+                return f"no output from {hosts} yet"
+            case _ if self._has_new_frame:
+                return f"generating on {hosts}, with nothing to show yet"
+            case _:
+                return f"no further output from {hosts}"
+
+    def _count_earlier_tasks(self, instance: Instance) -> int:
+        earlier = takewhile(lambda task: task.task_id != self._task_id, self._node.state.tasks.values())
+        return sum(
+            task.instance_id == instance.instance_id
+            and task.task_status in ACTIVE_TASK_STATUSES
+            and type(task) in GENERATION_TYPES
+            for task in earlier
+        )

@@ -1,0 +1,89 @@
+"""Tells a client why it is waiting, whenever a streaming method has had nothing to show for a while."""
+
+from collections.abc import Awaitable, Callable, Collection
+from typing import Generic, TypeVar
+
+import trio
+
+from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.health import Condition, ConditionKind, Impact, describe_condition, impact_of, suggest_remedy
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.system.concurrency import run_with_background
+
+NOTICE_SECONDS = 15.0
+MAX_CAUSES = 2
+_ResultT = TypeVar("_ResultT")
+_EventT = TypeVar("_EventT")
+
+
+class WaitNotifier(Generic[_EventT]):
+    """Sends a notice after every `NOTICE_SECONDS` of silence. Call `reset` whenever the client sees progress."""
+
+    def __init__(self, emit: rpc.Emit[_EventT], build_notice: Callable[[float], _EventT]) -> None:
+        """`build_notice` takes the seconds of silence. If it raises an error, that ends the wait."""
+        self._emit, self._build_notice = emit, build_notice
+        self.reset()
+
+    def reset(self) -> None:
+        self._silent_since = self._told_at = trio.current_time()
+
+    async def run(self, operation: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
+        """Return the result of `operation`, and send notices while it runs."""
+        results: list[_ResultT] = []
+
+        async def run_operation() -> None:
+            results.append(await operation())
+
+        await run_with_background(run_operation, self._send_notices)
+        return results[0]
+
+    async def _send_notices(self) -> None:
+        while True:
+            await trio.sleep_until(self._told_at + NOTICE_SECONDS)
+            if (now := trio.current_time()) >= self._told_at + NOTICE_SECONDS:
+                self._told_at = now
+                await self._emit(self._build_notice(now - self._silent_since))
+
+
+def format_notice(node: RpcContext, status: str, seconds: float, instances: Collection[Instance]) -> str:
+    """Add to a wait's status how long it has lasted, and what is wrong with this node or those of `instances`."""
+    now, membership = trio.current_time(), node.replica.membership
+    peers = {node_id for instance in instances for node_id in instance.node_ids} - {node.node_id}
+    causes = [
+        f"{host_name(node, node_id)} is not responding"
+        for node_id in sorted(peers)
+        if node_id in node.state.nodes and membership.is_suspect(node_id, now)
+    ]
+    if not node.replica.is_master and not node.replica.follower.hears_master(now):
+        causes.append("this node does not hear a master")
+    causes += (
+        describe_condition(condition)
+        for condition in node.list_conditions()
+        if affects(condition, instances, via=node.node_id)
+    )
+    return "; ".join([f"{status} ({seconds:.0f} s)", *causes[:MAX_CAUSES]])
+
+
+def affects(condition: Condition, instances: Collection[Instance], *, via: str | None = None) -> bool:
+    """Return whether a condition concerns a runner, node or link that `instances`, or a client on `via`, depend on."""
+    if condition.kind in {ConditionKind.RUNNER_STALLED, ConditionKind.RUNNER_MISSING, ConditionKind.RUNNER_UNTRACKED}:
+        return any(condition.subject in instance.runner_ids for instance in instances)
+    node_ids = {via, *(node_id for instance in instances for node_id in instance.node_ids)}
+    if condition.peer_id is not None and impact_of(condition) is not Impact.DISABLE:
+        return {condition.node_id, condition.peer_id} <= node_ids
+    return condition.node_id in node_ids
+
+
+def host_name(node: RpcContext, node_id: str) -> str:
+    """Return a node's name, or its ID if it is not a member."""
+    return member.facts.name if (member := node.state.nodes.get(node_id)) else node_id
+
+
+def require_enabled(node: RpcContext) -> None:
+    """Raise UnavailableError if this node cannot apply the log, so that it would wait on a stale state forever."""
+    for condition in node.list_conditions():
+        if condition.node_id == node.node_id and impact_of(condition) is Impact.DISABLE:
+            hint = f"exo status --check  # first {suggest_remedy(condition).advice}"
+            raise UnavailableError(describe_condition(condition), hint, code="node_impaired")
