@@ -4,11 +4,13 @@ import json
 import shlex
 import shutil
 import subprocess
+from datetime import datetime
 from typing import Annotated, Literal, get_args
 
 import typer
 
 from exo_cli.api import EndpointOption, FailedError, Host, NotFoundError, UsageError
+from exo_cli.cmdutil.log_position import parse_position
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption
 from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -26,11 +28,10 @@ def events(
         list[str] | None, typer.Option("--type", metavar="TYPE", help="Filter by event type; repeatable.")
     ] = None,
     after: Annotated[
-        int | None,
+        str | None,
         typer.Option(
-            min=-1,
-            metavar="INDEX",
-            help="Start after this log index.",
+            metavar="INDEX|TIME",
+            help="Start after this log index or time (e.g. 20:21, or 10m for 10 minutes ago).",
             show_default="the oldest record; with --follow, now",
         ),
     ] = None,
@@ -51,11 +52,20 @@ def events(
     host = Host.of(ctx)
     _check_types(types or [])
     argv = None if command is None else _parse_exec_command(command)
-    request = rpc.events(follow=follow, after=after, whole=not follow and after is None)
+    start = None if after is None else parse_position(after, "--after")
+    if isinstance(start, int) and start < -1:
+        raise UsageError(f"--after: {start} is not a log index or -1", "exo events --after 10m")
+    index, since = (None, start) if isinstance(start, datetime) else (start, None)
+    request = rpc.events(follow=follow, after=index, whole=index is None and (since is not None or not follow))
     n_failed = 0
     with host.connect() as client:
         for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream(request):
-            if message.get("type") != "record" or (types and message["record"]["event"]["type"] not in types):
+            if message.get("type") != "record":
+                continue
+            if since is not None and datetime.fromisoformat(message["record"]["at"]) <= since:
+                continue
+            since = None  # Later records follow even if the clock was set back.
+            if types and message["record"]["event"]["type"] not in types:
                 continue
             if argv is None:
                 host.console.json_line(message["record"])

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 import typer
 
 from exo_cli.api import EndpointOption, Host, NotFoundError, UsageError
+from exo_cli.cmdutil.log_position import parse_stop_point
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.protocol import rpc
 
@@ -17,10 +18,13 @@ def state(
     path: Annotated[
         str, typer.Argument(metavar="PATH", help="Path to print, e.g. .instances.", show_default="the whole state")
     ] = "",
-    index: Annotated[
-        int | None,
+    at: Annotated[
+        str | None,
         typer.Option(
-            "--at", metavar="INDEX", help="Log index; negative values count from the end.", show_default="now"
+            "--at",
+            metavar="INDEX|TIME",
+            help="Log index (-1 is the last) or time (e.g. 20:21, or 10m for 10 minutes ago).",
+            show_default="now",
         ),
     ] = None,
     output: Annotated[Literal["json"], typer.Option("--output", "-o", help="Output format (always JSON).")] = "json",
@@ -31,18 +35,18 @@ def state(
     With --at, the state is rebuilt from the local event log, which does not require a running node.
     """
     host = Host.of(ctx)
-    if index is None:
+    if at is None:
         document: object = host.call(rpc.state())["item"]
     else:
-        document = _replay_state(host, index)
+        document = _replay_state(host, parse_stop_point(at, "--at"))
     value = get_json_path(document, path)
     if value is None:
         raise NotFoundError(f"path {path!a} not found in the state", "exo state")
     host.console.document(value)
 
 
-def _replay_state(host: Host, index: int) -> object:
-    """Replay the local log up to `index`. Raises UsageError for another node, NotFoundError for a missing record."""
+def _replay_state(host: Host, at: int | str) -> object:
+    """Replay the local log up to `at`. Raises UsageError for another node, NotFoundError for a missing record."""
     from exo_cli.engine.replay import replay
 
     if host.endpoint.socket_path != str(host.paths.control_socket):
@@ -50,4 +54,4 @@ def _replay_state(host: Host, index: int) -> object:
     log = host.paths.log
     if not log.exists():
         raise NotFoundError(f"no event log on this machine yet ({log})", "exo node start --detach")
-    return get_json_path(replay(str(log), at=index, cache=host.paths.sidecars), "item.state")
+    return get_json_path(replay(str(log), at=at, cache=host.paths.sidecars), "item.state")

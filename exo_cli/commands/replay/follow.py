@@ -23,7 +23,7 @@ def run_follow(args: ReplayArgs) -> int:
         if state == "finding":
             args.print_lines(map(sanitize, ui_replay.format_remedy(finding)))
 
-    query = ReplayQuery(filters=args.filters or (), first=args.first)
+    query = ReplayQuery(filters=args.filters or (), first=args.first_index)
     query.on_event = lambda row: print_event(args, row, query.names)
     replay_follow.follow_log(args.path, query, print_finding)
     return 0

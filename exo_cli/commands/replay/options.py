@@ -2,13 +2,16 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from datetime import datetime
 from enum import StrEnum
+from functools import cached_property
 from itertools import chain
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 import typer
 
 from exo_cli.api import Host
+from exo_cli.cmdutil.log_position import parse_position, parse_stop_point
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.replay.reports import Result
 from exo_cli.ui import views
@@ -38,10 +41,14 @@ class ReplayOptions:
         ),
     ] = None
     at: Annotated[
-        str | None, typer.Option(metavar="INDEX|TIME", help="Stop at this record or time; -1 is the last record.")
+        str | None,
+        typer.Option(
+            metavar="INDEX|TIME",
+            help="Stop at this record (-1 is the last) or time (e.g. 20:21, or 10m for 10 minutes ago).",
+        ),
     ] = None
-    first: Annotated[int | None, typer.Option("--from", metavar="INDEX", help="First record to include.")] = None
-    last: Annotated[int | None, typer.Option("--to", metavar="INDEX", help="Last record to include.")] = None
+    first: Annotated[str | None, typer.Option("--from", metavar="INDEX|TIME", help="First record to include.")] = None
+    last: Annotated[str | None, typer.Option("--to", metavar="INDEX|TIME", help="Last record to include.")] = None
     show: Annotated[
         str | None,
         typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.HOST.facts)."),
@@ -166,11 +173,37 @@ class ReplayArgs(ReplayOptions):
 
     @property
     def stop_point(self) -> int | str | None:
-        """The --at value: an integer index, or a string to parse as a timestamp."""
-        try:
-            return None if self.at is None else int(self.at)
-        except ValueError:  # not a number, or over Python's digit limit
-            return self.at
+        """The --at value: an index or a timestamp."""
+        return None if self.at is None else parse_stop_point(self.at, "--at")
+
+    @cached_property
+    def first_index(self) -> int | None:
+        """The --from value as an index. For a time after the log's end, that is the next record to be written."""
+        if not isinstance(self._range_start, datetime):
+            return self._range_start
+        from exo_cli.engine.replay.time_range import find_first_index, find_last_index
+
+        if (index := find_first_index(self.path, self._range_start)) is not None:
+            return index
+        if not self.follow:
+            self.host.console.info(f"the log has no record since {self._range_start.isoformat(timespec='seconds')}")
+        return find_last_index(self.path, self._range_start) + 1
+
+    @cached_property
+    def last_index(self) -> int | None:
+        """The --to value as an index."""
+        end = None if self.last is None else parse_position(self.last, "--to", after=self._range_start)
+        if not isinstance(end, datetime):
+            return end
+        if isinstance(self._range_start, datetime) and end < self._range_start:
+            raise UsageError("--to is earlier than --from", "exo replay --events --from 1h --to 10m")
+        from exo_cli.engine.replay.time_range import find_last_index
+
+        return find_last_index(self.path, end)
+
+    @cached_property
+    def _range_start(self) -> int | datetime | None:
+        return None if self.first is None else parse_position(self.first, "--from")
 
 
 _SKIP_OPTIONS: Final = ("skip_bad", "skip_unknown")

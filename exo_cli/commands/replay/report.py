@@ -30,8 +30,8 @@ def run_report(args: ReplayArgs) -> int:
         node=args.node,
         stats=args.stats,
         filters=args.filters or (),
-        first=args.first,
-        last=args.last,
+        first=args.first_index,
+        last=args.last_index,
     )
     if args.prints_events and args.output is ReplayFormat.JSON:
         query.on_event = records.append
@@ -48,7 +48,7 @@ def run_report(args: ReplayArgs) -> int:
 
 def run_show(args: ReplayArgs) -> int:
     """Print the part of the state selected by --show as JSON."""
-    result = replay_log(args, ReplayQuery(last=args.last))
+    result = replay_log(args, ReplayQuery(last=args.last_index))
     state = result["item"]["state"]
     path = Names(result["item"]["hosts"]).resolve_path(args.show or "", state["downloads"])
     if (part := get_json_path(state, path)) is None:

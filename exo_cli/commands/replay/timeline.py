@@ -12,8 +12,9 @@ from exo_cli.engine.core.replay.cursor import LogCursor
 from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.replay import debug_modes
 from exo_cli.engine.replay.names import Names
-from exo_cli.engine.replay.query import ReplayQuery, resolve_negative_indexes
+from exo_cli.engine.replay.query import ReplayQuery, parse_timestamp, resolve_negative_indexes
 from exo_cli.engine.replay.source import STANDARD_INPUT, is_url
+from exo_cli.engine.replay.time_range import find_last_index
 from exo_cli.engine.system.files import check_new_file, open_atomic, quote_path, write_error
 from exo_cli.ui import replay_timeline, views
 from exo_cli.ui.console import should_use_color
@@ -69,7 +70,7 @@ def run_stepper(args: ReplayArgs) -> int:
         raise UsageError("--step requires stdin and stdout to be a terminal", "exo replay LOG --events")
     index, _, _ = resolve_negative_indexes(args.path, args.stop_point, None, None)
     if isinstance(index, str):
-        raise UsageError("--step requires --at to be an index, not a timestamp", "exo replay LOG --step --at 97")
+        index = find_last_index(args.path, parse_timestamp(index))
     log, names = debug_modes.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
     if not log.placed:
         raise BadDataError(f"{args.path} contains no records", "exo replay --help")
@@ -140,7 +141,7 @@ def run_timeline(args: ReplayArgs) -> int:
     path = args.path
     if args.html is not None and args.html != STANDARD_OUTPUT:
         validate_html_target(args.html, args.paths)
-    query = ReplayQuery(timeline=True, first=args.first, last=args.last)
+    query = ReplayQuery(timeline=True, first=args.first_index, last=args.last_index)
     result = replay_log(args, query)
     item = result["item"]
     timeline = query.build_timeline(item, path)

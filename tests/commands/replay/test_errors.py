@@ -78,7 +78,7 @@ def bad_inputs(tmp_path, monkeypatch, zstd_bomb):
         (("empty", "--export", "-"), 12, "empty contains no event log"),
         ((STALE, "--at", "-99999"), 3, "has fewer than 99999 records"),
         ((STALE, "--at", str(1 << 64)), 3, "has no record 18446744073709551616"),
-        ((STALE, "--at", "9" * 5000), 2, "use a record index"),
+        ((STALE, "--at", "9" * 5000), 2, "invalid index or timestamp"),
         ((STALE, "--events", "--from", "9" * 4200, "--to", "x"), 2, "--to"),
         ((STALE, "--explain", "x", "--from", "9" * 4200), 3, "no ID in the log matches"),
         ((STALE, "--with", "9" * 5000 + "=deep.json"), 2, "expected INDEX=FILE"),

@@ -1,0 +1,52 @@
+"""Find the records that begin and end a range of time."""
+
+from datetime import UTC, datetime
+
+from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.events import Record
+from exo_cli.engine.log.reader import ScannedLine
+from exo_cli.engine.replay.query import make_no_timestamps_error
+from exo_cli.engine.replay.source import LogSource, SkipPolicy, is_pipe
+from exo_cli.engine.system.files import quote_path
+
+
+def find_first_index(path: str, since: datetime) -> int | None:
+    """Return the index of the first record at or after a time, or None if the log ends before it.
+
+    Raises:
+        UsageError: the log is a pipe, or has no timestamps.
+    """
+    return _find_boundary(path, since, is_inclusive=False)[1]
+
+
+def find_last_index(path: str, until: datetime) -> int:
+    """Return the index of the record before the first that is later than a time.
+
+    Raises:
+        UsageError: the log is a pipe, or has no timestamps.
+        NotFoundError: the log begins later.
+    """
+    if (index := _find_boundary(path, until, is_inclusive=True)[0]) is None:
+        message = f"the log {path} has no record up to {until.isoformat(timespec='seconds')}"
+        raise NotFoundError(message, f"exo replay {quote_path(path)} --events")
+    return index
+
+
+def _find_boundary(path: str, at: datetime, *, is_inclusive: bool) -> tuple[int | None, int | None]:
+    """Return the indexes of the records on either side of a time. The replay itself reports damaged lines."""
+    if is_pipe(path):
+        raise UsageError("a range of times requires a file, not a pipe", "exo replay --help")
+    previous = None
+    with LogSource(path) as source:
+        if source.is_upstream:
+            raise make_no_timestamps_error()
+        for entry in source.iter_lines(SkipPolicy(skip_bad=True, skip_unknown=True)):
+            line = entry.line if isinstance(entry, ScannedLine) else None
+            if isinstance(line, Record):
+                record_at = line.at if line.at.tzinfo else line.at.replace(tzinfo=UTC)
+                if record_at > at or (record_at == at and not is_inclusive):
+                    return previous, line.index
+                previous = line.index
+            elif not getattr(line, "timed", True):  # the header of an exported upstream log
+                raise make_no_timestamps_error()
+    return previous, None
