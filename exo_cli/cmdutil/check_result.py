@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from exo_cli.ui.hints import split_comment
+
 OK, WARNING, FAILED = "ok", "warning", "failed"
 
 
@@ -13,3 +15,10 @@ class CheckResult:
     status: str
     detail: str
     remedy: str | None = None
+
+    def __post_init__(self) -> None:
+        """Move a remedy's comment to the detail, so that the remedy can be pasted into any shell."""
+        command, comment = split_comment(self.remedy or "")
+        if comment:
+            object.__setattr__(self, "remedy", command)
+            object.__setattr__(self, "detail", f"{self.detail} (remedy: {comment})")

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, TextIO
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.display_names import DisplayNames
+from exo_cli.ui.hints import split_comment
 from exo_cli.ui.progress import ProgressRow
 from exo_cli.ui.table import Table, align_rows, truncate
 
@@ -304,8 +305,13 @@ class Console:
         lines = [part for line in lines for part in wrap_prose(line, self._terminal_width() if self.can_redraw else 0)]
         lines[0] = self._colorize("error:", 31) + lines[0].removeprefix("error:")
         lines += [f"{self._colorize('caused by:', 31)} {sanitize(cause)}" for cause in causes]
-        lines += [f"{self._colorize('hint:', 36)} {sanitize(hint)}" for hint in error.hints[:2]]
+        lines += [line for hint in error.hints[:2] for line in self._format_hint(hint)]
         print("\n".join(lines), file=self.err, flush=True)
+
+    def _format_hint(self, hint: str) -> list[str]:
+        """On a terminal, where hints are pasted from, put a command's comment on a line of its own."""
+        command, comment = split_comment(hint) if self.can_redraw else (hint, "")
+        return [f"{self._colorize('hint:', 36)} {sanitize(command)}", *[f"      ({sanitize(comment)})"] * bool(comment)]
 
     def _colorize(self, word: str, color: int) -> str:
         return f"\x1b[{color}m{word}\x1b[0m" if should_use_color(self.err, self.color, os.environ) else word

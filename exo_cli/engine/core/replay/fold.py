@@ -104,7 +104,7 @@ class LogFold:
             self.state.index += 1
             message = f"record {self.state.index} has an unknown event type"
             self.findings.add(
-                make_log_finding("unknown_event", self.state.index, message, "exo --version  # needs a newer exo")
+                make_log_finding("unknown_event", self.state.index, message, "upgrade exo", "exo --version")
             )
 
     def record_torn_tail(self, path: str, offset: int, n_bytes: int) -> None:
@@ -285,8 +285,8 @@ class LogFold:
             return
         self.diverged = True
         message = f"state hash mismatch at record {index}: computed {computed}, recorded {recorded}"
-        remedy = f"exo --version  # replay with version {version!a}" if version else "exo --version"
-        self.findings.add(make_log_finding("diverged", index, message, remedy))
+        remedy = f"replay with version {version!a}" if version else "replay with the version that wrote the log"
+        self.findings.add(make_log_finding("diverged", index, message, remedy, "exo --version"))
 
     def _count_skipped(self, name: str) -> None:
         self._skipped[name] = self._skipped.get(name, 0) + 1
