@@ -4,7 +4,7 @@
   const data = JSON.parse(document.getElementById("data").textContent);
   const SVG = "http://www.w3.org/2000/svg";
   const ROW_HEIGHT = 22, HEADING_HEIGHT = 28, INSTANCE_GAP = 8, AXIS_HEIGHT = 30, CHAR_WIDTH = 7.3;
-  const HEIGHTS = { node: 8, instance: 8, runner: 14 };
+  const HEIGHTS = { node: 14, instance: 8, runner: 14 };
   const INCIDENT_HEIGHT = 16, MIN_INCIDENT_WIDTH = 6;
 
   // Times are shown in the reader's time zone.
@@ -173,7 +173,7 @@
       addItem(lane, { lane, element, records: [rejection.index, rejection.index + 1], info: rejection, isRejection: true });
     }
     // Later elements paint on top, so append failures, findings and rejections last.
-    const zOrder = (item) => (item.isRejection ? 3 : item.hatch ? 2 : item.info.status === "Failed" ? 1 : 0);
+    const zOrder = (item) => (item.isRejection ? 3 : item.hatch ? 2 : ["Failed", "Lost", "Impaired"].includes(item.info.status) ? 1 : 0);
     for (const item of [...lane.items].sort((a, b) => zOrder(a) - zOrder(b))) {
       lane.group.append(item.element, ...(item.hatch ? [item.hatch] : []));
     }
@@ -255,7 +255,7 @@
       shape.setAttribute("width", size.toFixed(2));
     }
     const visibleWidth = Math.min(right, width) - Math.max(left, 0);
-    const texts = item.isIncident ? [item.info.title, item.info.host] : item.lane.entity_type === "runner" ? [item.info.status] : [];
+    const texts = item.isIncident ? [item.info.title, item.info.host] : ["Present", "Placed"].includes(item.info.status) ? [] : [item.info.status];
     const text = texts.find((candidate) => candidate && visibleWidth > 14 + candidate.length * 6.5);
     // Incidents of one kind can overlap; the later one is on top.
     const next = item.isIncident && item.lane.items[item.indexInLane + 1];
@@ -475,7 +475,7 @@
   }
 
   function renderLegend() {
-    const order = ["Present", "Placed", "Idle", "Connecting", "Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running", "ShuttingDown", "Failed"];
+    const order = ["Present", "Impaired", "Lost", "Stopped", "Placed", "Idle", "Connecting", "Connected", "Loading", "Loaded", "WarmingUp", "Ready", "Running", "ShuttingDown", "Failed"];
     const used = new Set(allItems.filter((item) => !item.isRejection && !item.isIncident).map((item) => item.info.status));
     const statuses = [...order.filter((status) => used.has(status)), ...[...used].filter((status) => !order.includes(status))];
     const entries = statuses.map((status) => [{ info: { status } }, status]);

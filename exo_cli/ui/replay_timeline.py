@@ -165,6 +165,9 @@ class Glyph(NamedTuple):
 # In runner lifecycle order, which is also the legend order.
 STATUS_GLYPHS: Final[Mapping[str, Glyph]] = {
     "Present": Glyph("=", "90"),
+    "Impaired": Glyph("~", "1;33"),
+    "Lost": Glyph("x", "31"),
+    "Stopped": Glyph(".", "37"),
     "Placed": Glyph("-", "34"),
     "Idle": Glyph("i", "37"),
     "Connecting": Glyph("c", "36"),
@@ -215,7 +218,7 @@ def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph 
         status = segment.span["status"]
         for column in range(int(left), min(columns, int(right) + (right > int(right)))):
             coverage = min(right, column + 1) - max(left, column)
-            priority = (bool(segment.finding_kinds), status == "Failed", coverage)
+            priority = (bool(segment.finding_kinds), status in {"Failed", "Lost", "Impaired"}, coverage)
             if priority > best_priority[column]:
                 best_priority[column] = priority
                 # Alternate with the status letter so that the stale status remains readable.

@@ -7,6 +7,8 @@ from datetime import datetime
 from typing import Any
 
 from exo_cli.engine.core.events import (
+    ConditionCleared,
+    ConditionRaised,
     InstanceCreated,
     InstanceDeleted,
     NodeGatheredInfo,
@@ -14,6 +16,7 @@ from exo_cli.engine.core.events import (
     NodeTimedOut,
     RunnerStatusUpdated,
 )
+from exo_cli.engine.core.health import Condition, describe_condition
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.findings import FindingJson, FindingRange, get_exclusive_end
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
@@ -23,9 +26,20 @@ from exo_cli.engine.core.state import State
 
 MAX_CLOSED_SPANS = 4000
 _TIMELINE_EVENTS = frozenset(
-    {RunnerStatusUpdated, InstanceCreated, InstanceDeleted, NodeJoined, NodeGatheredInfo, NodeTimedOut}
+    {
+        RunnerStatusUpdated,
+        InstanceCreated,
+        InstanceDeleted,
+        NodeJoined,
+        NodeGatheredInfo,
+        NodeTimedOut,
+        ConditionRaised,
+        ConditionCleared,
+    }
 )
-PRESENT, PLACED = "Present", "Placed"
+PRESENT, IMPAIRED, LOST, PLACED = "Present", "Impaired", "Lost", "Placed"
+# By the reason of `NodeTimedOut`. The lane of a node that left for good ends.
+_ABSENCES = {"stopped": "Stopped", "impaired": IMPAIRED, "left": None, "retired": None}
 
 Key = tuple[str, str]
 
@@ -63,6 +77,12 @@ class Span:
         }
 
 
+def _describe_member(node_id: str, conditions: Iterable[Condition]) -> tuple[str, str | None]:
+    """Return the status of a member's lane, and what impairs it."""
+    error = "; ".join(describe_condition(condition) for condition in conditions if condition.node_id == node_id)
+    return (IMPAIRED, error) if error else (PRESENT, None)
+
+
 def _overlaps_finding(span: Span, finding: FindingRange) -> bool:
     until = get_exclusive_end(finding["since_index"], finding["until_index"])
     begins_before = span.to_index is None or finding["since_index"] < span.to_index
@@ -85,12 +105,17 @@ class TimelineBuilder:
     _lanes: dict[Key, list[Span]] = field(default_factory=dict[Key, list[Span]])
     _instance_by_runner: dict[str, str] = field(default_factory=dict[str, str])
     _instances: dict[str, Instance] = field(default_factory=dict[str, Instance])
+    _absences: dict[str, Span] = field(default_factory=dict[str, Span])
     _n_closed: int = 0
     _last_state: State | None = None
 
     def observe(self, state: State, entry: IndexedEvent) -> None:
         """Update the spans for an event. `state` is the state before the event."""
         if self.from_index is not None and entry.index < self.from_index:
+            if type(entry.event) is NodeTimedOut:
+                self._absences.pop(entry.event.node_id, None)
+                if status := _ABSENCES.get(entry.event.reason, LOST):
+                    self._absences[entry.event.node_id] = Span(status, entry.index, entry.at)
             return
         if self.first_index is None:
             self._open_initial_spans(state, entry.index)
@@ -113,10 +138,13 @@ class TimelineBuilder:
             case InstanceDeleted(instance_id=name):
                 self._close_span(("instance", name), entry)
             case NodeJoined(node_id=name) | NodeGatheredInfo(node_id=name):
-                if isinstance(entry.event, NodeJoined) or self._get_open_span(("node", name)) is None:
-                    self._start_span(("node", name), PRESENT, state, entry)
-            case NodeTimedOut(node_id=name):
-                self._close_span(("node", name), entry)
+                if isinstance(entry.event, NodeJoined) or name not in state.nodes:
+                    status, error = _describe_member(name, state.conditions)
+                    self._start_span(("node", name), status, state, entry, error)
+            case NodeTimedOut(node_id=name, reason=reason):
+                self._on_node_lost(state, entry, name, _ABSENCES.get(reason, LOST))
+            case ConditionRaised(condition=condition) | ConditionCleared(condition=condition):
+                self._on_condition(state, entry, condition)
             case _:
                 pass
 
@@ -152,6 +180,7 @@ class TimelineBuilder:
     def _open_initial_spans(self, state: State, index: int) -> None:
         """Open a span for each entity that exists before the first event, which is at `index`."""
         self.first_index = index if self.from_index is None else max(self.from_index, index)
+        self._lanes |= {("node", name): [span] for name, span in self._absences.items()}
         self._lanes |= {key: [span] for key, span in self._iter_state_spans(state)}
 
     def _install_snapshot(self, state: State, entry: IndexedEvent) -> None:
@@ -173,7 +202,8 @@ class TimelineBuilder:
     def _iter_state_spans(self, state: State) -> Iterator[tuple[Key, Span]]:
         """Yield an open span for each node, instance and runner in a state."""
         for name, node in state.nodes.items():
-            yield ("node", name), Span(PRESENT, node.since_index)
+            status, error = _describe_member(name, state.conditions)
+            yield ("node", name), Span(status, node.since_index, error=error)
         for instance in state.instances.values():
             self._register_runners(instance)
             yield ("instance", instance.instance_id), Span(PLACED, state.index)
@@ -185,6 +215,21 @@ class TimelineBuilder:
     def _register_runners(self, instance: Instance) -> None:
         self._instances[instance.instance_id] = instance
         self._instance_by_runner.update((runner_id, instance.instance_id) for runner_id in instance.runner_ids)
+
+    def _on_node_lost(self, state: State, entry: IndexedEvent, node_id: str, status: str | None) -> None:
+        key = ("node", node_id)
+        if status is None:
+            self._close_span(key, entry)
+        elif (span := self._get_open_span(key)) is not None and span.status != status:
+            self._start_span(key, status, state, entry)
+
+    def _on_condition(self, state: State, entry: IndexedEvent, condition: Condition) -> None:
+        """Show a member as impaired while it has a condition. An absent node keeps its span."""
+        if condition.node_id in state.nodes:
+            others = [other for other in state.conditions if other.key != condition.key]
+            conditions = [*others, condition] if isinstance(entry.event, ConditionRaised) else others
+            status, error = _describe_member(condition.node_id, conditions)
+            self._start_span(("node", condition.node_id), status, state, entry, error)
 
     def _on_runner_status(self, state: State, entry: IndexedEvent, event: RunnerStatusUpdated) -> None:
         key, status = ("runner", event.runner_id), event.runner_status.type.removeprefix("Runner")

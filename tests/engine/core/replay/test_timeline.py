@@ -2,7 +2,16 @@
 
 import pytest
 
-from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, NodeTimedOut, RunnerStatusUpdated
+from exo_cli.engine.core.events import (
+    ConditionCleared,
+    ConditionRaised,
+    InstanceCreated,
+    InstanceDeleted,
+    NodeJoined,
+    NodeTimedOut,
+    RunnerStatusUpdated,
+)
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.replay import timeline
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.history import IndexedEvent
@@ -15,6 +24,7 @@ def status_event(name, runner_id="i-0", **fields):
     return RunnerStatusUpdated(runner_id=runner_id, runner_status=make_status(name, **fields), attempt=1)
 
 
+FULL_DISK = Condition(kind="log_unwritable", node_id="a", observer_id="a")
 JOINED = NodeJoined(node_id="a", facts=make_node_facts("a"), incarnation=1)
 PLACED = InstanceCreated(instance=make_instance("i"))
 
@@ -36,7 +46,13 @@ def build_lanes(events, findings=(), rejections=(), window=()):
     ("events", "name", "spans"),
     [
         ([JOINED], "a", [("Present", 0, None)]),
-        ([JOINED, NodeTimedOut(node_id="a")], "a", [("Present", 0, 1)]),
+        ([JOINED, NodeTimedOut(node_id="a")], "a", [("Present", 0, 1), ("Lost", 1, None)]),
+        ([JOINED, NodeTimedOut(node_id="a", reason="left")], "a", [("Present", 0, 1)]),
+        (
+            [JOINED, ConditionRaised(condition=FULL_DISK), ConditionCleared(condition=FULL_DISK)],
+            "a",
+            [("Present", 0, 1), ("Impaired", 1, 2), ("Present", 2, None)],
+        ),
         ([PLACED, InstanceDeleted(instance_id="i")], "i", [("Placed", 0, 1)]),
         ([PLACED, status_event("Idle"), status_event("Ready")], "i-0", [("Idle", 1, 2), ("Ready", 2, None)]),
         (
