@@ -52,7 +52,8 @@ def format_alignment(item: reports.LogComparison) -> Iterator[str]:
 
 def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
     if log["divergence_index"] is not None:
-        outcome = "were discarded" if log["divergence"] == "abandoned" else "conflict with another log of the same term"
+        outcome = "are of another term, as during a partition" if log["current"] else "were discarded"
+        outcome = outcome if log["divergence"] == "abandoned" else "conflict with another log of the same term"
         yield f"{log['path']}: records {log['divergence_index']} to {log['last_index']} {outcome}"
     if (previous := log["adopted_from"]) is not None and previous.get("index", -1) >= 0:
         extent = f"up to record {previous.get('index')} of term {previous.get('term')}"

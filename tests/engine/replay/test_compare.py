@@ -132,8 +132,10 @@ def test_same_term_conflict_is_contested_and_majority_wins(write_home):
     assert [log["divergence"] for log in item["logs"]] == ["contested", None, None]
 
 
-def test_abandoned_records_are_listed_without_divergence(write_home):
+@pytest.mark.parametrize("losing_term", [1, 3])
+def test_abandoned_records_are_listed_without_divergence(write_home, losing_term):
     records = make_records(EVENTS)
+    records[5:] = [record.model_copy(update={"term": losing_term}) for record in records[5:]]
     newer = [*records[:5], *[record.model_copy(update={"term": 2}) for record in records[5:7]]]
     adopter = write_home("b", newer[6:], base=newer[:6], abandoned=records[:8], adopted={"index": 7, "term": 1})
     item, exit_code = run_compare(write_home("a", newer), adopter)

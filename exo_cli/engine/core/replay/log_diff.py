@@ -1,6 +1,7 @@
 """Compare several nodes' logs index by index to find lag, divergence and unreported failures.
 
 Where records differ, the higher term is authoritative and the other log has an "abandoned" suffix (Raft, section 5.3).
+A suffix that a node has already given up may have either term, because the larger side of a partition wins.
 Different records with the same index and term imply two masters in one term and are marked "contested".
 """
 
@@ -131,7 +132,7 @@ class LogDiff:
     ) -> None:
         log = self.logs[log_number]
         log.divergence_index = record.index
-        log.divergence_kind = "abandoned" if record.term < authoritative.term else "contested"
+        log.divergence_kind = "contested" if record.term == authoritative.term else "abandoned"
         if log.is_current and self.first_difference is None:
             records = [_record_to_dict(self.logs[n].path, other) for n, other in row.items() if self.logs[n].is_current]
             self.first_difference = {"index": record.index, "records": records}
