@@ -154,6 +154,12 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
         assert (first.paths.models / "org--tiny" / WEIGHTS_FILE).read_bytes() == files[WEIGHTS_FILE]
         assert [item["failures"] for item in first.runners()] == [0, 0]
         assert hub.served_bytes == len(files[WEIGHTS_FILE]), "other copies came from the peer"
+        weights = second.paths.models / "org--tiny" / WEIGHTS_FILE
+        weights.write_bytes(files[WEIGHTS_FILE][:-4] + b"bad!")
+        first.exo("runners", "restart", placement.item["instance_id"]).ok()
+        incidents = first.exo("replay", "-o", "json").ok().item["incidents"]
+        cause = f"{WEIGHTS_FILE} was deleted or corrupt"
+        assert [(item["host"], item["cause"]) for item in incidents] == [("a", cause), ("b", cause)]
 
         first.clear()
         assert first.exo("models", "rm", "org/tiny").code == 0

@@ -155,6 +155,7 @@ class DownloadProgress(FrozenModel):
 
     `permanent` marks a failure as not retryable. `layers` lists the available layer ranges of a partial model; it is
     null for a complete model and in older logs. `missing_disk_bytes` is set if the files do not fit on the disk.
+    `damaged_files` names the first files that are fetched again because they were deleted or corrupt.
     """
 
     node_id: Identifier
@@ -166,6 +167,7 @@ class DownloadProgress(FrozenModel):
     permanent: bool = False
     layers: LayerRanges | None = None
     missing_disk_bytes: int = omitted_if_unset(0)
+    damaged_files: tuple[str, ...] = omitted_if_unset(())
 
     def has_layers(self, layers: range | None) -> bool:
         """Return whether the node has the files for `layers`, or for the whole model if `layers` is None."""
@@ -206,7 +208,8 @@ class NodeGatheredInfo(FrozenModel):
 class NodeTimedOut(FrozenModel):
     """A node missed its heartbeat deadline or left. Its node entry, downloads and edges are removed.
 
-    `reason` is `silent`, `stopped` (it had announced its shutdown), `left`, or `impaired` (by a logged condition).
+    `reason` is `silent`, `stopped` (it had announced its shutdown), `left`, `impaired` (by a logged condition), or
+    `retired` (it was lost earlier, and will not return).
     """
 
     type: Literal["NodeTimedOut"] = "NodeTimedOut"

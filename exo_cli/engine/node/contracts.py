@@ -69,6 +69,9 @@ class Store(Protocol):
     def download_progress(self, card: "ModelCard", layers: range | None = None) -> tuple[int, int]:
         """Return (downloaded, total) bytes of the files for `layers`, or (0, 0) if not yet known."""
 
+    def list_incomplete_files(self, card: "ModelCard", layers: range | None) -> list[str]:
+        """Return the files for `layers` that a local copy lacks, or has only in part."""
+
     async def fetch(
         self, card: "ModelCard", on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:

@@ -226,6 +226,11 @@ class KnownPeerTracker:
         """Like `lost_names`, but without clients, which may come and go."""
         return {node_id: name for node_id, name in self.lost_names.items() if node_id not in self._peers.clients}
 
+    async def retired_addresses(self) -> tuple[str, ...]:
+        """Return the last addresses of the nodes that left for good."""
+        await self._refresh()
+        return self._peers.retired
+
     def forget_lost(self) -> None:
         """Remove the lost peers, which cannot rejoin after a secret rotation."""
         self._peers = exclude_peers(self._peers, self._lost_ids())
@@ -246,7 +251,9 @@ class KnownPeerTracker:
             while records := await self._event_loop.read_records(index + 1):
                 events = (record.event for record in records)
                 departed |= {
-                    event.node_id for event in events if isinstance(event, NodeTimedOut) and event.reason == "left"
+                    event.node_id
+                    for event in events
+                    if isinstance(event, NodeTimedOut) and event.reason in {"left", "retired"}
                 }
                 index = records[-1].index
         except NotFoundError:
@@ -260,8 +267,10 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
     members = replica.membership.peer_addresses(state, replica.node_id)
     addresses = dict(sorted(members.items(), key=lambda entry: (entry[0] != state.master, entry[0])))
     names = {node_id: state.nodes[node_id].facts.name for node_id in addresses}
+    retired: tuple[str, ...] = ()
     if previous.cluster_id == state.cluster_id:
         used_addresses = {replica.address, *addresses.values()}
+        retired = tuple(address for address in previous.retired if address not in used_addresses)
         addresses |= {
             node_id: address
             for node_id, address in previous.addresses.items()
@@ -275,15 +284,23 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
         addresses=addresses,
         names={node_id: names.get(node_id, node_id) for node_id in addresses},
         clients=tuple(node_id for node_id in addresses if node_id in clients),
+        retired=retired,
     )
 
 
 def exclude_peers(peers: KnownPeers, node_ids: set[str]) -> KnownPeers:
-    """Return a copy of `peers` without the given nodes."""
+    """Return a copy of `peers` in which the given nodes are retired."""
     addresses = {node_id: address for node_id, address in peers.addresses.items() if node_id not in node_ids}
     names = {node_id: node_name for node_id, node_name in peers.names.items() if node_id not in node_ids}
     clients = tuple(node_id for node_id in peers.clients if node_id not in node_ids)
-    return KnownPeers(cluster_id=peers.cluster_id, addresses=addresses, names=names, clients=clients)
+    retired = (*peers.retired, *(address for node_id, address in peers.addresses.items() if node_id in node_ids))
+    return KnownPeers(
+        cluster_id=peers.cluster_id,
+        addresses=addresses,
+        names=names,
+        clients=clients,
+        retired=retired[-MAX_KNOWN_PEERS:],
+    )
 
 
 ISOLATION_GRACE_SECONDS, ISOLATION_CHECK_SECONDS = 10.0, 60.0

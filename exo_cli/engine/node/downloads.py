@@ -20,10 +20,12 @@ from exo_cli.engine.node.contracts import Store
 from exo_cli.engine.system.concurrency import run_with_background
 
 if TYPE_CHECKING:
+    from exo_cli.engine.core.cards import ModelCard
     from exo_cli.engine.core.models.weight_files import LayerRanges
 
 PROGRESS_SECONDS = 1.0
 SPARE_SCAN_SECONDS = 5.0
+MAX_DAMAGED_FILES = 4
 _LOG = logging.getLogger(__name__)
 
 
@@ -43,6 +45,8 @@ class DownloadManager:
         """Progress and outcomes reach the replica through `enqueue`."""
         self._store, self._node_id, self._enqueue = store, node_id, enqueue
         self._active: dict[str, _ActiveDownload] = {}
+        # The last shard of each model that was complete. A file that it lacks later was deleted or truncated.
+        self._completed: dict[str, tuple[ModelCard, range | None]] = {}
 
     async def find(self, instance: Instance) -> Path | None:
         """Return the path of the local shard's files (the script, for a scripted engine), or None if missing."""
@@ -136,8 +140,7 @@ class DownloadManager:
     async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
         missing_disk_bytes = 0
         try:
-            if self._is_split(instance) or (instance.model_card.digest and await self.find(instance) is None):
-                await self._check_files(instance)
+            tracker.damaged_files = await self._find_damaged_files(instance)
             await self._load_existing_progress(instance, tracker)
             if await self.find(instance) is None:
                 await self._fetch(instance, tracker)
@@ -147,6 +150,7 @@ class DownloadManager:
                 await self._store.compare_ranks(instance)
                 tracker.layers = layers
             path = await self.find(instance)
+            self._completed[instance.model_card.model_id] = instance.model_card, self._shard_layers(instance)
             await self._enqueue(DownloadChanged(tracker.complete()))
             return path
         except ExoError as error:
@@ -164,6 +168,19 @@ class DownloadManager:
         failure = tracker.failed_progress(message, permanent=permanent)
         await self._enqueue(DownloadChanged(failure.model_copy(update={"missing_disk_bytes": missing_disk_bytes})))
         return None
+
+    async def _find_damaged_files(self, instance: Instance) -> tuple[str, ...]:
+        """Verify a shard's files where that is needed, and return some of those that were lost or are corrupt."""
+        card, layers = instance.model_card, self._shard_layers(instance)
+        if await self.find(instance) is not None and not self._is_split(instance):
+            return ()
+        list_incomplete = partial(trio.to_thread.run_sync, self._store.list_incomplete_files, card, layers)
+        never_fetched = [] if self._completed.get(card.model_id) == (card, layers) else await list_incomplete()
+        if self._is_split(instance) or card.digest:
+            await self._check_files(instance)
+        if await self.find(instance) is not None:
+            return ()
+        return tuple(name for name in await list_incomplete() if name not in never_fetched)[:MAX_DAMAGED_FILES]
 
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
@@ -211,6 +228,7 @@ class DownloadTracker:
         self._downloaded, self._total = 0, 0
         self._last_reported = (-1, -1)
         self.layers: LayerRanges | None = None
+        self.damaged_files: tuple[str, ...] = ()
 
     def update(self, downloaded_bytes: int, total_bytes: int) -> None:
         """Record the store's byte counts. Safe to call from a worker thread."""
@@ -248,4 +266,5 @@ class DownloadTracker:
             downloaded_bytes=self._downloaded,
             total_bytes=self._total,
             layers=self.layers or None,
+            damaged_files=self.damaged_files,
         )

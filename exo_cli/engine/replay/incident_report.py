@@ -146,6 +146,8 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
         yield "it ended when its machine was retired"
     if incident.end is not None and incident.end.has_clock_step_since(incident.start):
         yield "the clock was set back meanwhile, so the duration is unknown"
+    if incident.kind == "files_damaged" and incident.cleared is not None:
+        yield f"{incident.node_id} fetched the files again"
     if incident.kind == "download_failed" and not incident.outages:
         yield "the model's files are incomplete" if incident.cleared is None else "a later attempt succeeded"
 

@@ -30,6 +30,7 @@ from exo_cli.engine.store.locations import (
 from exo_cli.engine.store.manifest import (
     Manifest,
     count_downloaded_bytes,
+    file_size,
     read_manifest,
     runnable_layers,
     total_weight_bytes,
@@ -144,6 +145,13 @@ class ModelLookup:
             required = manifest.select(file_selection(card, layers))
             return count_downloaded_bytes(folder, required), required.total_bytes
         return (card.storage_bytes, card.storage_bytes) if complete else (0, 0)
+
+    def list_incomplete_files(self, card: ModelCard, layers: range | None) -> list[str]:
+        """Return the files for `layers` that are in the local copy's manifest, but missing or of another size."""
+        if (copy := self.describe_copy(card, layers)) is None:
+            return []
+        sizes = copy[1].select(file_selection(card, layers)).files
+        return [name for name, size in sizes.items() if file_size(copy[0] / name) != size]
 
     def describe_copy(self, card: ModelCard, layers: range | None) -> tuple[Path, Manifest] | None:
         """Return the directory that `layers` are loaded from or downloaded to, and its manifest."""

@@ -19,12 +19,16 @@ def peers_file(paths: Paths) -> Path:
 
 
 class KnownPeers(FrozenModel):
-    """The addresses and names of a cluster's nodes, by node ID, with the master first. `clients` are IDs."""
+    """The addresses and names of a cluster's nodes, by node ID, with the master first. `clients` are IDs.
+
+    `retired` holds the addresses of nodes that left for good, which `--peer` or a stale beacon may still name.
+    """
 
     cluster_id: str = Field(default="", max_length=128)
     addresses: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
     names: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
     clients: tuple[str, ...] = Field(default=(), max_length=MAX_KNOWN_PEERS, exclude_if=lambda value: not value)
+    retired: tuple[str, ...] = Field(default=(), max_length=MAX_KNOWN_PEERS, exclude_if=lambda value: not value)
 
 
 def read_peers(file: Path) -> KnownPeers:

@@ -38,6 +38,9 @@ class FailingStore:
     def download_progress(self, card, layers):
         return 0, 0
 
+    def list_incomplete_files(self, card, layers):
+        return []
+
     async def check_files(self, card, on_progress, layers):
         pass
 

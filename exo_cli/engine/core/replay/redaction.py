@@ -46,6 +46,7 @@ _KNOWN_LITERALS: Final = (
     "left",
     "stopped",
     "impaired",
+    "retired",
     "created",
     "deleted",
     "changed",

@@ -66,6 +66,7 @@ SignalKind = Literal[
     "placement_blocked",
     "placement_deleted",
     "runner_failed",
+    "files_damaged",
     "download_failed",
     "download_completed",
     "task_failed",
@@ -89,6 +90,7 @@ class Signal(NamedTuple):
         is_repeat: The failure was already reported, by another rank or before a snapshot.
         is_timeout: The runner or download failed because it made no progress.
         task_ids: The requests that were running on the instance.
+        files: The damaged files that a download replaces.
         conditions: As JSON, the condition that was raised or cleared, or all those of a snapshot.
     """
 
@@ -113,6 +115,7 @@ class Signal(NamedTuple):
     runner_ids: tuple[str, ...] = ()
     task_ids: tuple[str, ...] = ()
     is_timeout: bool = False
+    files: tuple[str, ...] = ()
     conditions: tuple[str, ...] = ()
 
 
@@ -233,6 +236,14 @@ def _make_download_signal(progress: DownloadProgress) -> Signal | None:
     if progress.kind is DownloadKind.COMPLETED:
         return Signal("download_completed", progress.node_id, model_id=progress.model_id)
     return None
+
+
+def _on_download_progress(_state: State, event: NodeDownloadProgress) -> Signal | None:
+    progress, signal = event.download_progress, _make_download_signal(event.download_progress)
+    if not progress.damaged_files:
+        return signal
+    signal = signal or Signal("files_damaged", progress.node_id, model_id=progress.model_id)
+    return signal._replace(files=progress.damaged_files)
 
 
 def _list_active_requests(state: State, instance_id: str) -> tuple[str, ...]:
@@ -361,7 +372,7 @@ SIGNAL_EXTRACTORS: Final[Mapping[type, Callable[[State, Any], Signal | None]]] =
     ),
     TaskCreated: _on_task_created,
     TaskStatusUpdated: _on_task_status,
-    NodeDownloadProgress: lambda _, event: _make_download_signal(event.download_progress),
+    NodeDownloadProgress: _on_download_progress,
     NodeJoined: lambda _, event: _make_node_signal(event.node_id, event.facts, event.incarnation),
     NodeGatheredInfo: _on_node_info,
     NodeTimedOut: _on_node_timed_out,

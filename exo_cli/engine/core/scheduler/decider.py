@@ -171,7 +171,7 @@ def _decide_node_report(state: State, report: ReportNode) -> Decision:
 
 def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
     if report.node_id not in state.nodes:
-        return ()
+        return (NodeTimedOut(node_id=report.node_id, reason=report.reason),) if report.reason == "retired" else ()
     events: list[Event] = _fail_node_tasks(state, report.node_id, f"node {report.node_id} was lost")
     events += _shut_down_node_runners(state, report.node_id)
     deleted_task_ids = {event.task_id for event in events if isinstance(event, TaskDeleted)}

@@ -180,9 +180,11 @@ class MembershipHandlers:
 
     async def dismiss(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
         """Remove the departed node `node_id` and its instances without waiting for its heartbeat to time out."""
-        nodes = node_items(self._node)
+        lost = await self._node.discovery.known_peers.lost_peers()
+        nodes = node_items(self._node) + [rpc.Node(node_id=node_id, name=name) for node_id, name in lost.items()]
         item = resolve_item(params.get("node_id") or "", nodes, ("node_id",), "node", "exo node list")
-        await self._commands.submit(ReportNodeLost(node_id=item["node_id"], reason="left"), params)
+        reason = "retired" if item["node_id"] in lost else "left"
+        await self._commands.submit(ReportNodeLost(node_id=item["node_id"], reason=reason), params)
         return {"revision": self._node.state.index, "item": item}
 
     async def stop(self, _params: rpc.Empty, _emit: object) -> rpc.Stopping:

@@ -14,17 +14,21 @@ import trio
 from exo_cli import __version__
 from exo_cli.engine.client.port_probe import PORT_HEALTHY, probe_node_ports
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
+from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import ReportNodeLost, Submission
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import call_peer
 from exo_cli.engine.system.cluster_files import generate_secret, read_secret, write_secret
 from exo_cli.engine.system.known_peers import peers_file, read_peers
+from exo_cli.engine.system.random_ids import random_id
 
 COMMIT_TIMEOUT_SECONDS, RECONNECT_TIMEOUT_SECONDS = 1.0, 10.0
 RECOVERY_POLL_SECONDS, HEARTBEAT_GRACE_SECONDS = 3.0, 3.0
 PREPARE_LEASE_SECONDS = 30.0  # blocks rotations by other coordinators
+RETIREMENT_WAIT_SECONDS, RETIREMENT_TIMEOUT_SECONDS = 3.0, 120.0
 _RESPONSE_FLUSH_SECONDS = 0.1  # time for a response to be sent before its connection is closed
 _LOG = logging.getLogger(__name__)
 
@@ -53,6 +57,11 @@ class SecretRotationHandlers:
         self._activate(secret)
         node.discovery.known_peers.forget_lost()
         unconfirmed = await self._await_confirmations(alive, commit)
+        if excluded:
+            is_logged = trio.Event()
+            self._nursery.start_soon(self._retire, [peer["node_id"] for peer in excluded], is_logged)
+            with trio.move_on_after(RETIREMENT_WAIT_SECONDS):  # An election may take longer.
+                await is_logged.wait()
         item: rpc.Rotation = {
             "cluster_id": node.state.cluster_id or None,
             "fingerprint": secret.fingerprint,
@@ -64,6 +73,24 @@ class SecretRotationHandlers:
             "excluded": [_format_node(peer) for peer in excluded],
         }
         return {"revision": node.state.index, "item": item}
+
+    async def _retire(self, node_ids: list[str], is_logged: trio.Event) -> None:
+        """Log that locked-out nodes will not return, retrying while the cluster has no master."""
+        with trio.move_on_after(RETIREMENT_TIMEOUT_SECONDS):
+            for node_id in node_ids:
+                report = ReportNodeLost(node_id=node_id, reason="retired")
+                submission = Submission(command_id=random_id("x"), by=By(node=self._node.node_id), command=report)
+                while not await self._is_accepted(submission):  # noqa: ASYNC110 - a retry
+                    await trio.sleep(RECOVERY_POLL_SECONDS)
+            is_logged.set()
+        if not is_logged.is_set():
+            _LOG.warning("no master logged the retirement of %s", ", ".join(node_ids))
+
+    async def _is_accepted(self, submission: Submission) -> bool:
+        try:
+            return (await self._node.submit(submission)).status not in {"refused", "unknown"}
+        except ExoError:
+            return False
 
     async def _partition_peers(self) -> tuple[list[rpc.Node], list[rpc.Node]]:
         """Split the peers into alive and unreachable, with a grace period for late heartbeats, e.g. after sleep."""

@@ -128,7 +128,8 @@ class StatusHandlers:
         query = params.get("node_id")
         item = None if query is None else resolve_node(query, node_items(self._node))
         if item is None or item["node_id"] == self._node.node_id:
-            item = local_node_item(self._node)
+            retired = await self._node.discovery.known_peers.retired_addresses()
+            item = _omit_addresses(local_node_item(self._node), retired)
         return {"revision": self._node.state.index, "item": item}
 
     async def runners(self, params: rpc.RunnersParams, _emit: object) -> rpc.ListResult[rpc.Runner]:
@@ -216,3 +217,13 @@ class StatusHandlers:
         short_names = sorted({*models, *map(shorten_model_name, stored)}) if kind in lines.keys() - {"node"} else []
         aliases = [name.partition("/")[2] for name in short_names if "/" in name]
         return {"lines": [*dict.fromkeys([*names.get(kind, ()), *lines.get(kind, list)(), *aliases])][:200]}
+
+
+def _omit_addresses(item: rpc.Node, retired: tuple[str, ...]) -> rpc.Node:
+    """Drop the addresses of retired machines from a node's peers, since nothing is expected to answer there."""
+    if item.get("phase") in {"master", "following"}:
+        item["peer_errors"] = {address: why for address, why in item["peer_errors"].items() if address not in retired}
+        item["uncontacted_seeds"] = [seed for seed in item["uncontacted_seeds"] if seed not in retired]
+        if beacon := item.get("beacon"):
+            beacon["peers"] = [address for address in beacon["peers"] if address not in retired]
+    return item

@@ -61,7 +61,15 @@ def make_rotation(nursery):
             FakePeers({f"at_{name}": response for name, response in responses.items()}, since),
             FakeLostPeers(),
         )
+        submitted = []
+
+        async def submit(submission):
+            submitted.append(submission.command)
+            return SimpleNamespace(status="applied")
+
         node = SimpleNamespace(
+            submit=submit,
+            submitted=submitted,
             node_id="a",
             name="a",
             secret=generate_secret(),

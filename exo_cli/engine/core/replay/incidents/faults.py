@@ -36,7 +36,7 @@ IncidentKind = Literal[
     "condition",
 ]
 RootCause = Literal[
-    "host", "stop", "partition", "version", "address", "link", "firewall", "memory", "disk", "runner", "other"
+    "host", "stop", "partition", "version", "address", "link", "firewall", "memory", "disk", "files", "runner", "other"
 ]
 ABSENCE_KINDS: Final = frozenset({"node_lost", "node_stopped", "version_mismatch"})
 HOST_KINDS: Final = ABSENCE_KINDS | {"node_left", "node_restarted"}

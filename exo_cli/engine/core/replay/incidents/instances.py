@@ -180,8 +180,25 @@ def _find_runner_incident(
     return None
 
 
+def on_files_damaged(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Open one incident for the files that a download replaces. Each report of the download names them."""
+    known = ((incident.node_id, incident.model_id) for incident in history.iter_uncleared("files_damaged"))
+    if signal.files and (signal.node_id, signal.model_id) not in known:
+        cause = f"{', '.join(signal.files)} {'was' if len(signal.files) == 1 else 'were'} deleted or corrupt"
+        incident = Incident("files_damaged", "files", now, signal.node_id, cause, model_id=signal.model_id)
+        _open_download_outages(history, history.add_incident(incident))
+
+
+def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
+    for instance_id, instance in history.instances.items():
+        is_waiting = not instance.was_ready or instance.down_since is not None
+        if is_waiting and instance.model_id == incident.model_id and incident.node_id in instance.node_ids:
+            history.open_outage(incident, instance_id, instance)
+
+
 def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open or continue a download's incident, with the instances that wait for it."""
+    on_files_damaged(history, signal, now)
     for incident in history.iter_uncleared("download_failed"):
         if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id) and incident.end is None:
             incident.cause, incident.count = signal.detail, incident.count + (not signal.is_repeat)
@@ -189,16 +206,14 @@ def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> 
     root_cause: RootCause = "disk" if signal.is_exhausted else "other"
     incident = Incident("download_failed", root_cause, now, signal.node_id, signal.detail, model_id=signal.model_id)
     incident.is_timeout = signal.is_timeout
-    for instance_id, instance in history.instances.items():
-        is_waiting = not instance.was_ready or instance.down_since is not None
-        if is_waiting and instance.model_id == signal.model_id and signal.node_id in instance.node_ids:
-            history.open_outage(incident, instance_id, instance)
+    _open_download_outages(history, incident)
     if incident.outages or not signal.is_repeat:
         history.add_incident(incident)
 
 
 def on_download_completed(history: FaultHistory, signal: Signal, now: Position) -> None:
     """End the faults of a download."""
-    for incident in history.iter_uncleared("download_failed"):
+    on_files_damaged(history, signal, now)
+    for incident in history.iter_uncleared("download_failed", "files_damaged"):
         if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id):
             incident.cleared = now

@@ -1,0 +1,89 @@
+"""Replay's incidents for recurring, simultaneous and retired faults of real nodes in network namespaces. Needs root."""
+
+import signal
+import time
+
+import pytest
+
+from tests.accept.home_network import boot, power_off
+from tests.e2e.cluster import wait_until
+from tests.e2e.link_faults import refuse_incoming
+from tests.e2e.namespaces import Machine, create_lan
+
+TIMEOUT_SECONDS = 90
+
+
+def list_members(machine: Machine) -> set[str]:
+    return {node["name"] for node in machine.nodes()}
+
+
+def wait_for_members(machine: Machine, *names: str) -> None:
+    wait_until(lambda: time.sleep(0.5) or list_members(machine) == set(names), f"the members {names}", TIMEOUT_SECONDS)
+
+
+def read_incidents(machine: Machine) -> list[dict]:
+    print(machine.exo("replay", seconds=TIMEOUT_SECONDS).out)
+    return machine.exo("replay", "-o", "json", seconds=TIMEOUT_SECONDS).ok().item["incidents"]
+
+
+@pytest.fixture
+def machines(tmp_path):
+    """`desk`, the master, and `lap` and `mini`."""
+    with create_lan(tmp_path, "desk", "lap", "mini") as machines:
+        desk = machines[0]
+        desk.exo("cluster", "init", seconds=TIMEOUT_SECONDS).ok()
+        desk.exo("node", "stop", seconds=TIMEOUT_SECONDS).ok()
+        boot(desk)
+        for machine in machines[1:]:
+            machine.paths.secret.parent.mkdir(parents=True, exist_ok=True)
+            machine.paths.secret.touch(mode=0o600)
+            machine.paths.secret.write_bytes(desk.paths.secret.read_bytes())
+            machine.node = machine.spawn("node", "start", "--name", machine.name, "--peer", f"{desk.ip}:7101")
+        wait_for_members(desk, "desk", "lap", "mini")
+        yield machines
+
+
+def test_wifi_drops_are_one_incident(machines):
+    desk, lap, _ = machines
+    for _ in range(3):
+        lap.set_connected(False)
+        wait_for_members(desk, "desk", "mini")
+        time.sleep(4)
+        lap.set_connected(True)
+        wait_for_members(desk, "desk", "lap", "mini")
+        time.sleep(5)
+    [incident] = read_incidents(desk)
+    assert (incident["host"], incident["root_cause"], incident["count"]) == ("lap", "partition", 3)
+    assert incident["pattern"]["typical_seconds"] > 10
+    comparison = desk.exo("replay", "--check", desk.path, lap.path, seconds=TIMEOUT_SECONDS).ok().out
+    assert "were discarded" in comparison
+    assert "same term" not in comparison
+
+
+def test_restart_behind_a_firewall_is_one_incident(machines):
+    desk, lap, _ = machines
+    with refuse_incoming(lap):
+        lap.exo("node", "stop", seconds=TIMEOUT_SECONDS).ok()
+        boot(lap)
+        time.sleep(60)
+        incident = read_incidents(desk)[-1]
+    assert (incident["host"], incident["kind"], incident["status"]) == ("lap", "link_refused", "ongoing")
+
+
+def test_restart_and_kill_are_two_incidents_until_the_machines_are_retired(machines):
+    desk, lap, mini = machines
+    lap.node.process.send_signal(signal.SIGTERM)
+    lap.node.wait()
+    power_off(desk)
+    boot(lap)
+    wait_for_members(mini, "lap", "mini")
+    incidents = {item["host"]: (item["kind"], item["status"]) for item in read_incidents(mini)}
+    assert incidents == {"lap": ("node_stopped", "ended"), "desk": ("node_lost", "ongoing")}
+
+    mini.exo("cluster", "rotate", "--yes", seconds=TIMEOUT_SECONDS).ok()
+    lap.exo("cluster", "leave", "--yes", seconds=TIMEOUT_SECONDS).ok()
+    assert [item["status"] for item in read_incidents(mini)] == ["ended", "ended"]
+    mini.exo("replay", "--check", seconds=TIMEOUT_SECONDS).ok()
+    mini.exo("doctor", "network", seconds=TIMEOUT_SECONDS).ok()
+    assert mini.exo("events", "--after", "1h").ok().out == mini.exo("events").ok().out
+    assert mini.exo("state", "--at", "1s").ok().out
