@@ -74,7 +74,7 @@ DISK = raised("log_unwritable")
 MTU = raised("link_mtu", "n-b", "n-a")
 REFUSED = raised("link_refused", "n-b", "n-a")
 LOSSY = raised("link_lossy", "n-b", "n-a")
-STALL = raised("runner_stalled", "n-a", subject="i-old-0")
+STALL = raised("runner_stalled", "n-a", "n-b", observer_id="n-a", subject="i-old-0")
 WATCHDOG = report("i-old-0", "Failed", error_message="no progress for 60 s while decoding")
 FLAP = [lost(), join("n-b"), 10]
 ONGOING, RECOVERED, ENDED = "ongoing", "recovered", "ended"
@@ -112,6 +112,10 @@ SCENARIOS = {
     "stall and loss before a timeout": (
         [STALL, LOSSY, 4, *LOSS, cleared(STALL), cleared(LOSSY)],
         [("node_lost", "n-b", ONGOING)],
+    ),
+    "stall, then the model moves off the lost node": (
+        [STALL, 4, *LOSS, cleared(STALL), place("i-new", ("n-a", "n-c")), *ready("i-new")],
+        [("node_lost", "n-b", RECOVERED)],
     ),
     "restart as the remedy": (
         [

@@ -96,7 +96,7 @@ def _is_same_impairment(first: Incident, second: Incident, one: Condition, other
         return False
     began_together = _are_close(first.start, second.start, CONDITION_DETECTION_SECONDS)
     is_same_kind = one.kind is other.kind
-    if one.peer_id and other.peer_id:
+    if first.peer_id and second.peer_id:
         shared = {one.node_id, one.peer_id} & {other.node_id, other.peer_id}
         if len(shared) == 2:
             return is_same_kind or began_together
@@ -106,7 +106,7 @@ def _is_same_impairment(first: Incident, second: Incident, one: Condition, other
 
 def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instances: Instances) -> bool:
     """Return whether a condition can hold up the node or the instance that shows a symptom."""
-    if not (condition.peer_id or cause.runner_id or impact_of(condition) is not Impact.NONE):
+    if not (cause.peer_id or cause.runner_id or impact_of(condition) is not Impact.NONE):
         return False
     if cause.root_cause == "version":
         return False
@@ -164,7 +164,7 @@ def _explains_condition(cause: Incident, symptom: Incident, condition: Condition
         return is_during and any(outage.instance_ids[0] in symptom.exposed for outage in cause.outages)
     if condition.kind is ConditionKind.LOG_LAGGING:
         return is_during and cause.kind in _LINK_KINDS and symptom.node_id in {cause.node_id, cause.peer_id}
-    if not condition.peer_id or CONDITION_TYPES[condition.kind].needs_action:
+    if not symptom.peer_id or CONDITION_TYPES[condition.kind].needs_action:
         return False
     # Probes fail while a node is silent, before it times out.
     began_in_silence = _are_close(cause.detected, symptom.start, LOST_SECONDS)

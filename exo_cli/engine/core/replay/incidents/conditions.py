@@ -5,7 +5,7 @@ from dataclasses import replace
 from datetime import UTC
 from typing import Final
 
-from exo_cli.engine.core.health import Condition, ConditionKind, Impact, describe_condition, impact_of
+from exo_cli.engine.core.health import LINK_KINDS, Condition, ConditionKind, Impact, describe_condition, impact_of
 from exo_cli.engine.core.replay.incidents.faults import Incident, InstanceInfo, Position, RootCause
 from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory
 from exo_cli.engine.core.replay.signals import Signal
@@ -30,7 +30,7 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
     if fault is None or not _continues(history, fault, condition, now):
         start = _find_onset(condition, signal.peer_id, now)
         fault = Incident("condition", _classify(condition), start, condition.node_id, "", logged=now)
-        fault.peer_id = condition.peer_id or ""
+        fault.peer_id = (condition.peer_id or "") if condition.kind in LINK_KINDS else ""
         fault.runner_id = condition.subject if fault.root_cause == "runner" else ""
         history.add_incident(fault)
     fault.condition, fault.cleared, fault.awaited_ids = condition, None, []
@@ -110,5 +110,7 @@ def _find_onset(condition: Condition, master: str, now: Position) -> Position:
 
 
 def _classify(condition: Condition) -> RootCause:
-    default: RootCause = "link" if condition.peer_id else "runner" if condition.kind.startswith("runner_") else "host"
+    default: RootCause = (
+        "link" if condition.kind in LINK_KINDS else "runner" if condition.kind.startswith("runner_") else "host"
+    )
     return _ROOT_CAUSES.get(condition.kind, default)

@@ -210,9 +210,13 @@ class Incident:
         ends = [occurrence.end for occurrence in self.occurrences]
         ends = ends or [
             *(outage.end for outage in self.outages),
-            *(fault.cleared for fault in self.faults if fault.condition is not None),
+            *(fault.cleared for fault in self.faults if self.condition and fault.condition),
         ]
-        ends = ends or [fault.start if fault.kind == "node_stopped" else fault.cleared for fault in self.faults]
+        ends = ends or [
+            fault.start if fault.kind == "node_stopped" else fault.cleared
+            for fault in self.faults
+            if fault.condition is None
+        ]
         return None if None in ends else max(filter(None, ends), key=lambda end: end.index)
 
     def add_requests(self, task_ids: Iterable[str]) -> None:
