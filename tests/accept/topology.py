@@ -204,7 +204,8 @@ def test_one_way_link_is_named_and_avoided(lan):
     lan.desk.exo("cluster", "promote", "desk").ok()
     run_ip("-n", lan.mini.namespace, "rule", "add", *rule)
     wait_for(lambda: links(lan.desk)["mini", lan.laptop.ip]["state"] == "one-way", "a one-way link")
-    problem = f"(mini) cannot reach laptop at {lan.laptop.ip}:7101: one-way link"
+    problem = "mini cannot connect to laptop"
+    wait_for(lambda: problem in str(lan.desk.call("status")["item"]["faults"]), "the condition")
     lan.desk.exo("status", "--check").failed(8, problem)
     assert problem in lan.desk.exo("doctor", seconds=120).out
     plan = lan.desk.exo("place", "smollm2", "--nodes", "mini,laptop", "--min-nodes", 2, "--dry-run", seconds=60)

@@ -48,7 +48,7 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
     started_at, counters = time.monotonic(), _read_interface_counters() if handshakes > 1 else {}
     connection, times, error = _connect(stack, host, port, handshakes)
     if connection is None:
-        return PathSample(handshakes, handshakes, f"{error} at {join_address(host, port)}")
+        return PathSample(handshakes, handshakes, f"{error} ({join_address(host, port)})")
     rtt_seconds = median_low(times or [0.0])
     timeout_seconds = _ACK_SECONDS + 4 * rtt_seconds
     small_seconds, _ = _send(connection, _RECORD_HEADER + bytes(_SMALL_BYTES), timeout_seconds)
@@ -113,6 +113,8 @@ def _describe_error(code: int) -> str:
     error = OSError(code, os.strerror(code))
     if code in _LOCAL_ERRORS:
         raise error
+    if code in {errno.EACCES, errno.EPERM}:
+        return "the sender's own rules deny connections"
     message = describe_network_error(error)
     return message[0].lower() + message[1:]
 

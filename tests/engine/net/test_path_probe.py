@@ -19,7 +19,7 @@ def test_kernel_answers_for_a_process_that_never_accepts():
 def test_closed_port_is_named():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         host, port = listener.getsockname()
-    assert probe_path(host, port).error == f"connection refused at {host}:{port}"
+    assert probe_path(host, port).error == f"connection refused ({host}:{port})"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs sock_diag")

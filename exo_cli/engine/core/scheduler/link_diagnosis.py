@@ -24,8 +24,10 @@ _DELAY_SECONDS = 0.005
 _RETRANSMIT_SECONDS = 0.15
 _CONFIRMATIONS, _REFUTATIONS = 3, 2
 _CONTACT_SPAN_SECONDS = 2.0  # longer than a stopped peer still counts as alive
-_MIN_BACKOFF_SECONDS, _URGENT_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 4.0, 20.0, 600.0
-_CALM_PROBES = 5
+_MIN_BACKOFF_SECONDS = 4.0
+# The longest backoff between thorough probes, by the strength of the suspicion.
+_LOSS_BACKOFF_SECONDS, _DELAY_BACKOFF_SECONDS, _JITTER_BACKOFF_SECONDS = 8.0, 20.0, 600.0
+_CALM_PROBES = 3
 _ETHERNET_BYTES = 1500
 _N_PORTS, _PUBLISH_PORT = 3, 1
 
@@ -153,9 +155,9 @@ class PathDiagnosis:
             self._port_offset = _PUBLISH_PORT if self.is_connectable else self._port_offset
             self._is_thorough_due |= self.fault is not None and not self.fault.is_fatal
 
-    def suspect(self, now: float, *, is_urgent: bool = True) -> None:
+    def suspect(self, now: float, max_backoff_seconds: float = _LOSS_BACKOFF_SECONDS) -> None:
         """Ask for a thorough probe. Those that find nothing back off, so that a jittery link costs little traffic."""
-        backoff_seconds = min(self._backoff_seconds, _URGENT_BACKOFF_SECONDS if is_urgent else inf)
+        backoff_seconds = min(self._backoff_seconds, max_backoff_seconds)
         is_idle = self._next_probe_at < inf and self.fault is None and self.is_connectable
         if is_idle and now >= self._thorough_at + backoff_seconds:
             self._next_probe_at, self._is_thorough_due, self.is_settled = now, True, False
@@ -189,6 +191,8 @@ class PathDiagnosis:
             if self._refutations >= _REFUTATIONS:
                 self.fault, self._refutations = None, 0
         kind = symptom.kind if symptom else None
+        if self._symptom is ConditionKind.LINK_LOSSY and sample.lost == _LOSSY_HANDSHAKES - 1:
+            return  # neither confirms nor refutes it
         if kind != self._symptom:
             self._symptom, self._symptom_since, self._confirmations, self._first_contact_at = kind, now, 0, inf
         self._confirmations += 1
@@ -215,17 +219,25 @@ class PathDiagnosis:
             self.is_settled = not self._refutations
             self._next_probe_at = now if self._refutations else now + FAULT_CHECK_SECONDS
             if fault.kind is ConditionKind.LINK_SLOW and not self._refutations:  # A train takes much of such a link.
-                wait_seconds = _URGENT_BACKOFF_SECONDS if is_delayed else _MIN_BACKOFF_SECONDS
+                wait_seconds = _DELAY_BACKOFF_SECONDS if is_delayed else _MIN_BACKOFF_SECONDS
                 self._is_thorough_due = now >= self._thorough_at + wait_seconds
                 self._next_probe_at = now if self._is_thorough_due else self._next_probe_at
             else:
                 self._is_thorough_due = not fault.is_fatal
         elif sample.is_thorough:
-            self._backoff_seconds = min(_MAX_BACKOFF_SECONDS, max(_MIN_BACKOFF_SECONDS, 2 * self._backoff_seconds))
+            # Beside a download, probes cost little, and backing off would delay the next real fault.
+            factor = 2 if sample.traffic_bytes_per_second < SLOW_BYTES_PER_SECOND else 1
+            self._backoff_seconds = min(
+                _JITTER_BACKOFF_SECONDS, max(_MIN_BACKOFF_SECONDS, factor * self._backoff_seconds)
+            )
             self._calm_probes = 0
+        elif sample.lost:
+            self.suspect(now)
         elif is_delayed:
             self._calm_probes = 0
-            self.suspect(now, is_urgent=sample.lost > 0 or delay_seconds > _RETRANSMIT_SECONDS)
+            self.suspect(
+                now, _DELAY_BACKOFF_SECONDS if delay_seconds > _RETRANSMIT_SECONDS else _JITTER_BACKOFF_SECONDS
+            )
         else:
             self._calm_probes += 1
             self._backoff_seconds /= 2 if self._calm_probes >= _CALM_PROBES else 1

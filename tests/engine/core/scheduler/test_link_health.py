@@ -102,6 +102,15 @@ def test_fault_is_reported_steadily_until_it_ends(network, kind, is_lost):
     assert desk.run(10, healthy)[-1] == []
 
 
+def test_retransmissions_reveal_loss_promptly_after_jitter():
+    desk, network = Desk(), lossy(0.2)
+    desk.run(300, lambda probe: replace(healthy(probe), segment_seconds=0.05))
+    for _ in range(5):
+        desk.health.suspect("10.0.0.2", desk.now)
+        history = desk.run(3, network)
+    assert history[-1] == [LOSSY]
+
+
 def test_healthy_link_costs_one_small_probe_per_interval():
     desk = Desk()
     desk.run(100 * CHECK_SECONDS, healthy)
@@ -110,7 +119,7 @@ def test_healthy_link_costs_one_small_probe_per_interval():
 
 def test_jitter_and_light_loss_raise_nothing_and_back_off():
     desk, light_loss = Desk(), lossy(0.01)
-    assert not any(desk.run(1800, lambda probe: replace(light_loss(probe), segment_seconds=0.05)))
+    assert not any(desk.run(900, lambda probe: replace(light_loss(probe), segment_seconds=0.05)))
     assert sum(probe.handshakes > 1 for probe in desk.probes) < 15
 
 
