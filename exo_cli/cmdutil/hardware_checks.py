@@ -21,13 +21,18 @@ from exo_cli.engine.system.installation import backend_install_command
 from exo_cli.engine.system.llama_server import LLAMA_SERVER_ENV, LlamaBuild
 from exo_cli.engine.system.memory_monitor import MemoryMonitor
 from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.remembered_options import read_options
 
-_RESTART_COMMAND = "exo node restart"
+_RESTART_COMMAND = "exo node stop && exo node start --detach"
+"""Unlike `exo node restart`, this gives the node the environment of this shell."""
 
 
 def check_hardware(host: Host) -> Iterator[CheckResult]:
     """Report the engines and GPUs of this machine, and the idle GPUs of the others. Raises UsageError."""
-    options = _load_configured_options()
+    options = _load_start_options(host)
+    if options.client:
+        yield CheckResult("engine", OK, "none is needed: this machine is a client")
+        return
     inventory = discover_devices(NodeOptions(llama_server=options.llama_server))
     selected = discover_devices(options) if options.devices else inventory
     os.environ.update(inventory.environment)  # The backend probe must see the same llama.cpp.
@@ -101,6 +106,16 @@ def check_wsl_network() -> Iterator[CheckResult]:
     else:
         detail = f"WSL2 uses {mode} networking; if peers cannot connect, open the Hyper-V firewall"
         yield CheckResult("network", OK, detail, command)
+
+
+def _load_start_options(host: Host) -> NodeOptions:
+    """Return the hardware options that `exo node start` would use."""
+    configured, remembered = _load_configured_options(), read_options(host.paths)
+    return NodeOptions(
+        devices=tuple(remembered.get("device", configured.devices)),
+        llama_server=remembered.get("llama_server", configured.llama_server),
+        client=remembered.get("client", False),
+    )
 
 
 def _load_configured_options() -> NodeOptions:

@@ -751,8 +751,17 @@ def _restart(
     if mismatch:
         host.console.info(f"warning: {sanitize(mismatch)}; it rejoins once all nodes run the same version")
     elif is_connected:
-        host.console.info(f"options: {sanitize(host.call(rpc.node())['item']['options']) or 'none'}")
+        _describe_restarted(host, host.call(rpc.node())["item"], is_local=is_local)
     host.console.data(f"restarted {sanitize(old['node_id'])}")
+
+
+def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
+    from exo_cli.engine.system.build import running_package
+
+    host.console.info(f"options: {sanitize(item.get('options') or 'none')}")
+    if is_local and item.get("build") != running_package().build:
+        host.console.info("warning: the node runs another installation of exo than this command")
+        host.console.info("hint: exo node stop && exo node start --detach  # to switch to this one")
 
 
 def _request_restart(client: Client, query: str | None, typed: JsonObject, *, reset: bool) -> rpc.Restarting:

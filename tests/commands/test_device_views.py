@@ -144,7 +144,7 @@ def test_doctor_warns_only_about_accidents():
     [(status, remedy)] = check(idle)
     assert (status, "llama" in remedy) == ("warning", True)
     assert check(usable) == check(idle, selected=()) == check(idle, [make_pc()]) == [("ok", None)]
-    assert check(usable, [idle]) == [("warning", "exo node restart")]
+    assert check(usable, [idle]) == [("warning", "exo node stop && exo node start --detach")]
 
 
 @pytest.mark.parametrize(("mode", "status"), [("nat", "warning"), (None, "warning"), ("mirrored", "ok")])

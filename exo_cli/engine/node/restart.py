@@ -31,6 +31,7 @@ class Restarter:
         Nobody may be at the machine to start a node that has stopped in vain.
         """
         reason, exit_code = f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s", ExitCode.FAILED
+        hint = "exo doctor"
         with trio.move_on_after(rpc.RESTART_CHECK_SECONDS):
             try:
                 process = await trio.run_process(
@@ -42,6 +43,7 @@ class Restarter:
                 )
             except OSError as error:
                 reason = f"cannot run {sys.executable}: {error.strerror}"
+                hint = "exo node stop && exo node start --detach"
             else:
                 if not process.returncode:
                     return
@@ -49,7 +51,7 @@ class Restarter:
                 reason = next((line for line in lines if line.startswith("error: ")), lines[-1]).removeprefix("error: ")
                 exit_code = ExitCode.USAGE if process.returncode == ExitCode.USAGE else exit_code
         message = f"the node keeps running, because it would not start again: {reason[:500]}"
-        raise FailedError(message, "exo doctor  # on that machine", exit_code=exit_code)
+        raise FailedError(message, f"{hint}  # on that machine", exit_code=exit_code)
 
     def execute(self, options: JsonObject) -> NoReturn:
         """Replace this process, whose node has stopped. Raises FailedError."""

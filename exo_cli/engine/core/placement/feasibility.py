@@ -512,9 +512,11 @@ def build_problem(state: State, command: PlaceInstance, *, counts_disk: bool = F
     # With several nodes available, explain why two fail: the error for one node is uninformative.
     error = validate_sharding(command, strategy, max(min_nodes, min(2, max_nodes))) if not sizes else None
     if error is None and len(eligible) < min_nodes:
+        clients = (node_id for node_id in command.nodes or state.nodes if state.nodes[node_id].facts.is_client)
         error = (
             f"{min_nodes} nodes requested, but {len(eligible)} can "
             f"run {card.model_id}{format_cordon_suffix(state, command)}"
+            + "".join(f"; node {node_id} is a client" for node_id in clients)
         )
     if error is not None:
         return reject_infeasible(error, "exo node list")
