@@ -14,12 +14,12 @@ def main() -> None:
     """Call `run()` in each selected benchmark module and report its results."""
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="benchmark to run")
-    parser.add_argument("--baseline", metavar="EXO", help="compare with another exo executable (serve only)")
+    parser.add_argument("--baseline", metavar="EXO", help="compare with another exo executable (serve or idle)")
     args = parser.parse_args()
     options = {}
     if args.baseline is not None:
-        if args.names != ["serve"]:
-            parser.error("--baseline applies only to the serve benchmark")
+        if args.names not in (["serve"], ["idle"]):
+            parser.error("--baseline applies only to the serve or idle benchmark")
         if (program := shutil.which(args.baseline)) is None:
             parser.error(f"{args.baseline} is not an executable")
         options["baseline"] = Path(program).absolute()
