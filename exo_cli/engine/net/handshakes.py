@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 MAX_PENDING_HANDSHAKES = 128
 _SCAN_INTERVAL_SECONDS = 5.0
-_POLL_SECONDS, _OVERLOADED_POLL_SECONDS = 0.1, 0.01
+_IDLE_POLL_SECONDS, _POLL_SECONDS, _OVERLOADED_POLL_SECONDS = 0.5, 0.1, 0.01
 _MAX_LOGGED_HOSTS = 256
 _LOG = logging.getLogger(__name__)
 _MAX_SCANNED_FDS = 1 << 16
@@ -55,7 +55,8 @@ class HandshakeReaper:
         self._next_scan_at = now + _SCAN_INTERVAL_SECONDS
         self._fd_budget = len(fds) - len(pending) + MAX_PENDING_HANDSHAKES
         self._overloaded_until = self._next_scan_at if excess else self._overloaded_until
-        self.poll_seconds = _OVERLOADED_POLL_SECONDS if now < self._overloaded_until else _POLL_SECONDS
+        poll_seconds = _POLL_SECONDS if pending else _IDLE_POLL_SECONDS
+        self.poll_seconds = _OVERLOADED_POLL_SECONDS if now < self._overloaded_until else poll_seconds
         closed = [key for key in (*expired, *excess) if _shut_down_connection(pending[key], key)]
         for _, host, _ in closed:
             if host not in self._logged_hosts and len(self._logged_hosts) < _MAX_LOGGED_HOSTS:

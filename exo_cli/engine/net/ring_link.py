@@ -31,7 +31,7 @@ class RingLink:
     nearly double the length of an outage. Call `send` and `receive` from one thread.
     """
 
-    _POLL_SECONDS = 0.2
+    _POLL_SECONDS, _IDLE_POLL_SECONDS = 0.2, 0.75
     _REDIAL_SECONDS = 3.0
     _GIVE_UP_SECONDS = PAUSE_SECONDS + 40.0
     _SEQUENCE_BYTES = 8
@@ -142,7 +142,8 @@ class RingLink:
         self._newest_incoming_pipe = pipe.id
 
     def _maintain(self) -> None:
-        while not self._closed.wait(self._POLL_SECONDS):
+        n_received, is_idle = 0, False
+        while not self._closed.wait(self._IDLE_POLL_SECONDS if is_idle else self._POLL_SECONDS):
             with contextlib.suppress(pynng.NNGException, ConnectionError):
                 self._exchange_acknowledgments()
                 self._replace_dead_connections()
@@ -151,6 +152,10 @@ class RingLink:
                         self._flush(block=False)
                     finally:
                         self._send_lock.release()
+            # Each round wakes nng's threads a dozen times, so a quiet link that works sends only heartbeats.
+            is_heard = time.monotonic() - self._heard_at < self._REDIAL_SECONDS / 2
+            is_idle = is_heard and not self._unacknowledged and n_received == self._received
+            n_received = self._received
 
     def _exchange_acknowledgments(self) -> None:
         with contextlib.suppress(pynng.TryAgain):
