@@ -23,6 +23,7 @@ from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
+from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.net.addresses import find_free_base_port, join_address, parse_advertised_address
 from exo_cli.engine.net.addresses import parse_address_option as parse_address_option
 from exo_cli.engine.net.contract import Transport
@@ -39,6 +40,9 @@ SOLO_ADDRESS = "127.0.0.1:1"
 _VOTE_FILE = "vote"
 _MAX_OPEN_FILES = 10240  # the per-process maximum on macOS
 _LOG = logging.getLogger(__name__)
+
+_MEMORY_SEGMENT_BYTES = 1 << 20
+"""A log in memory keeps up to two segments, each of about a thousand requests."""
 
 
 def initial_header(node_id: str) -> SegmentHeader:
@@ -77,7 +81,7 @@ def open_log(directory: Path | None, node_id: str, *, fsync: bool) -> tuple[Disk
         BadDataError, ConflictError, OSError: see `DiskLog.open_or_create`.
     """
     if directory is None:
-        return MemoryLog(initial_header(node_id)), State()
+        return MemoryLog(initial_header(node_id), limits=LogLimits(segment_bytes=_MEMORY_SEGMENT_BYTES)), State()
     builder = StateBuilder()
     try:
         log = DiskLog.open_or_create(directory, lambda: initial_header(node_id), visit=builder.visit, sync=fsync)

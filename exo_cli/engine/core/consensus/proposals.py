@@ -34,10 +34,12 @@ class PendingProposals:
     def __init__(self, context: ReplicaContext) -> None:
         self._context = context
         self._pending: list[PendingRequest] = []
-        self._result_cache: dict[str, CommandResult] = {}
+        # Every request adds a result, and its field values take a tenth of the memory of the model.
+        self._result_cache: dict[str, tuple[object, ...]] = {}
 
     def cached_result(self, command_id: str) -> CommandResult | None:
-        return self._result_cache.get(command_id)
+        values = self._result_cache.get(command_id)
+        return None if values is None else _restore_result(values)
 
     def register(self, request: PendingRequest) -> None:
         """Track a request until all of its commands are answered or its deadline passes."""
@@ -47,7 +49,7 @@ class PendingProposals:
         """Deliver a command's result to every request waiting for it, and cache it for retries."""
         self._context.acknowledge_report(result.command_id, result.index)
         if result.refusal is None or result.refusal.code not in _TRANSIENT_CODES:
-            self._result_cache[result.command_id] = result
+            self._result_cache[result.command_id] = tuple(value for _, value in result)
         if len(self._result_cache) > MAX_CACHED_RESULTS:
             del self._result_cache[next(iter(self._result_cache))]
         for request in list(self._pending):
@@ -94,9 +96,9 @@ class PendingProposals:
     def discard_results_after(self, index: int) -> None:
         """On becoming master, drop cached results that the local log, which ends at `index`, does not contain."""
         self._result_cache = {
-            command_id: result
-            for command_id, result in self._result_cache.items()
-            if result.index is not None and result.index <= index
+            command_id: values
+            for command_id, values in self._result_cache.items()
+            if (result := _restore_result(values)).index is not None and result.index <= index
         }
 
     def step_down(self, effects: Effects) -> list[Submission]:
@@ -108,6 +110,10 @@ class PendingProposals:
             self._context.reply(request.reply_to, rejection, effects)
         self._result_cache.clear()  # another master may have decided otherwise
         return [entry for request in self._pending for entry in request.submissions]
+
+
+def _restore_result(values: tuple[object, ...]) -> CommandResult:
+    return CommandResult.model_validate(dict(zip(CommandResult.model_fields, values, strict=True)))
 
 
 def rejected_result(command_id: str, error: Rejection) -> CommandResult:
