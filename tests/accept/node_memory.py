@@ -37,7 +37,9 @@ def test_memory_is_flat_on_the_serving_and_the_forwarding_node(new_home, script,
             list(pool.map(send_requests, [*homes.values()] * (N_CLIENTS // 2), shares, [deadline] * N_CLIENTS))
         for role, home in homes.items():
             resident_mib[role].append(psutil.Process(home.pid).memory_info().rss / (1 << 20))
-        print(f"MiB after {start + size} requests:", {role: round(sizes[-1], 1) for role, sizes in resident_mib.items()})
+        print(
+            f"MiB after {start + size} requests:", {role: round(sizes[-1], 1) for role, sizes in resident_mib.items()}
+        )
     for role, sizes in resident_mib.items():
         label = f"MiB of the {role} node every {size:,} requests"
         record_metric(label, " ".join(f"{each:.1f}" for each in sizes), f"at most +{MAX_GROWTH_MIB}")

@@ -1,0 +1,125 @@
+"""The explanation of a request's latency, and the listing of finished requests, from a log."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from exo_cli.engine.core import events
+from exo_cli.engine.core.health import Condition, ConditionKind
+from exo_cli.engine.core.instance import Placement
+from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.slow_requests import RequestAnalyzer
+from exo_cli.engine.core.tasks import Migration, RequestTiming, TaskStatus
+from exo_cli.engine.rpc.handlers.finished_tasks import FinishedTaskHandlers
+from exo_cli.ui.requests import format_request_report
+from tests.support.builders import make_card, make_instance, make_record, make_status, make_task
+from tests.support.machines import make_machine
+
+SPLIT = make_instance("i", ["a", "b"], placement=Placement(placement_id="i"))
+
+
+class Log:
+    """A log in which `tiny` is split over a and b, `other` runs on c, and three requests took the usual time."""
+
+    def __init__(self):
+        self.records = []
+        for name in "abc":
+            self.add(0, events.NodeJoined(node_id=name, facts=make_machine(name, 16), incarnation=1))
+        for instance in (SPLIT, make_instance("j", ["c"], make_card("other"))):
+            self.start(0, instance)
+        for number in range(3):
+            self.finish(10 + 5 * number, f"t-usual{number}")
+
+    def add(self, seconds, *added):
+        for event in added:
+            self.records.append(make_record(event, len(self.records), seconds=seconds))
+
+    def start(self, seconds, instance):
+        self.add(seconds, events.InstanceCreated(instance=instance))
+        for key in instance.runner_ids:
+            self.add(seconds, events.RunnerStatusUpdated(runner_id=key, runner_status=make_status("Ready"), attempt=1))
+
+    def finish(self, seconds, task_id, instance_id="i", tokens=11, migration=None, **phases):
+        timing = RequestTiming(**{"prefill_seconds": 1, "decode_seconds": 1, "prompt_tokens": 100} | phases)
+        self.add(
+            seconds,
+            events.TaskCreated(task_id=task_id, task=make_task(task_id, instance_id, migration=migration)),
+            events.TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.COMPLETE, tokens=tokens, timing=timing),
+            events.TaskDeleted(task_id=task_id),
+        )
+
+    def fold(self, *observers):
+        fold = LogFold()
+        for observer in observers:
+            fold.add_observer(observer)
+        for record in self.records:
+            fold.feed(record)
+        return fold
+
+    def explain(self, query):
+        analyzer = RequestAnalyzer(query)
+        self.fold(analyzer.observe)
+        return "\n".join(format_request_report(analyzer.build_report(str), str))
+
+
+def test_long_request_at_the_usual_rates_is_not_slow():
+    log = Log()
+    log.finish(100, "t-long", tokens=101, prompt_tokens=1100, cached_tokens=100, prefill_seconds=10, decode_seconds=10)
+    assert "20.0 s is usual for its size" in log.explain("t-lo")
+    assert "nothing else on its hosts" in log.explain("t-lo")
+
+
+def test_slow_request_names_only_what_overlapped_it_on_its_hosts():
+    log = Log()
+    slow_link = Condition(kind=ConditionKind.LINK_SLOW, node_id="b", peer_id="a", observer_id="a", detail="96 kbit/s")
+    elsewhere = Condition(kind=ConditionKind.CPU_THROTTLED, node_id="c", observer_id="c", detail="elsewhere")
+    log.add(95, events.ConditionRaised(condition=slow_link), events.ConditionRaised(condition=elsewhere))
+    log.finish(98, "t-elsewhere", "j")
+    log.finish(100, "t-slow", decode_seconds=7)
+    log.finish(101, "t-beside")
+    log.finish(110, "t-later")
+    report = log.explain("t-slow")
+    assert "took 8.0 s instead of the usual 2.0 s; decode added 6.0 s" in report
+    condition, request = report.partition("meanwhile, on its hosts:\n")[2].splitlines()
+    assert condition.endswith("96 kbit/s (for 5.0 s)")
+    assert request == "  request: t-beside on tiny, 100 tokens to prefill (for 1.0 s)"
+
+
+def test_migrated_request_links_its_tasks_and_names_the_pause():
+    log = Log()
+    log.add(50, events.TaskCreated(task_id="t-first", task=make_task("t-first", status=TaskStatus.RUNNING)))
+    assert "when the log ends" in log.explain("t-first")
+    log.add(
+        60,
+        events.TaskStatusUpdated(task_id="t-first", task_status=TaskStatus.FAILED, error_message="node_lost"),
+        events.InstanceDeleted(instance_id="i", reason=events.DeleteReason.NODE_LOST, is_paused=True),
+        events.NodeTimedOut(node_id="b"),
+    )
+    log.add(80, events.NodeJoined(node_id="b", facts=make_machine("b", 16), incarnation=1))
+    log.start(80, SPLIT.model_copy(update={"is_resumed": True}))
+    migration = Migration(task_id="t-first", instance_id="i", cause="node_lost", tokens=5, pause_seconds=28, attempt=1)
+    log.finish(82, "t-second", tokens=16, migration=migration)
+    assert "the request continued as t-second" in log.explain("t-first")
+    report = log.explain("t-second")
+    assert "took 30.0 s instead of the usual 2.0 s; pause added 28.0 s" in report
+    assert "pause: tiny (i) was paused (for 20.0 s)" in report
+    assert "node lost: b was out of the cluster (silent) (for 20.0 s)" in report
+
+
+@pytest.mark.parametrize(("first_index", "last", "n_listed"), [(0, 2, 2), (0, 1000, 103), (12, 1000, 101)])
+async def test_finished_requests_are_read_backwards_across_windows(first_index, last, n_listed):
+    log = Log()
+    for number in range(100):
+        log.finish(100 + number, f"t-{number}")
+    state = log.fold().state
+    del state.instances["i"]
+
+    async def read_records(index):
+        return log.records[index : index + 100]
+
+    node = SimpleNamespace(state=state, event_log=SimpleNamespace(first_index=first_index), read_records=read_records)
+    listing = await FinishedTaskHandlers(node).list_finished({"last": last}, None)
+    assert (len(listing["items"]), "note" in listing) == (n_listed, first_index > 0)
+    latest = listing["items"][-1]
+    assert (latest["task_id"], latest["seconds"], latest["tokens_per_second"]) == ("t-99", 2, 10)
+    assert latest["model"] == (None if first_index else "tiny")
