@@ -207,7 +207,8 @@ class StatusHandlers:
             ],
             "node": lambda: [f"{node_id}\t{node.facts.name}" for node_id, node in state.nodes.items()],
             "runner": lambda: [
-                f"{item['runner_id']}\t{item['model']} {item['status']}" for item in runner_items_with_logs(self._node)
+                f"{item['runner_id']}\t{item['model']} {item['status']}"
+                for item in runner_items_with_logs(self._node, state)
             ],
             "model": lambda: sorted({instance.served_card.model_id for instance in desired_instances(state)} | stored),
         }
