@@ -1,26 +1,13 @@
 """The conditions that a node knows of: its own, those in its peers' heartbeats, and those in the log."""
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 
 from exo_cli.engine.core.consensus.effects import Now
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS, FailureDetector
 from exo_cli.engine.core.events import ConditionCleared, ConditionRaised, Event
 from exo_cli.engine.core.health import MAX_CONDITIONS, Condition, ConditionKind, Impact, impact_of
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.state import State
-
-LAG_SECONDS = 15.0
-"""How long a follower that is behind may apply no record. This exceeds two timeouts of a request for the log's tail."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Lag:
-    """The log position at which a follower has stayed since `since`, although the master has later records."""
-
-    position: tuple[int, int, int]
-    since: float
 
 
 class ConditionTracker:
@@ -29,39 +16,27 @@ class ConditionTracker:
     `own` is published in each heartbeat. It has what the node's monitors report and, on the master, lagging followers.
     """
 
-    def __init__(self, node_id: str, membership: FailureDetector) -> None:
-        self._node_id, self._membership = node_id, membership
+    def __init__(self, node_id: str, name: str, membership: FailureDetector) -> None:
+        self._node_id, self._name, self._membership = node_id, name, membership
         self.own: tuple[Condition, ...] = ()
         self._reported: tuple[Condition, ...] = ()
         self._lagging: tuple[Condition, ...] = ()
-        self._lags: dict[str, _Lag] = {}
-        self._unlogged: dict[tuple[str, ...], Condition] = {}
+        self._is_master = False
+        self._unlogged: Condition | None = None
 
     def set_reported(self, conditions: Iterable[Condition], state: State, now: Now) -> None:
         """Replace the conditions that the node's monitors report."""
         self._reported = tuple(conditions)
         self._update_own(state, now)
 
-    def check_followers(self, state: State, now: Now, *, is_master: bool) -> None:
-        """As master, find the live followers that are behind and apply nothing."""
-        previous, self._lags = self._lags, {}
-        lagging: list[Condition] = []
-        for node_id, peer in self._membership.peers.items() if is_master else ():
-            is_behind = (peer.term, peer.head) < (state.term, state.index)
-            is_known = node_id in state.nodes or any(condition.node_id == node_id for condition in self._lagging)
-            is_following = self._membership.is_alive(node_id, now.seconds) and not peer.follower_count
-            if not (is_behind and is_known and is_following) or _is_disabled_by(peer.conditions or (), node_id):
-                continue
-            position, lag = (peer.incarnation, peer.term, peer.head), previous.get(node_id)
-            lag = self._lags[node_id] = lag if lag and lag.position == position else _Lag(position, now.seconds)
-            if now.seconds - lag.since >= LAG_SECONDS:
-                detail = f"it is {format_count(max(1, state.index - peer.head), 'record')} behind"
-                lagging.append(
-                    Condition(kind=ConditionKind.LOG_LAGGING, node_id=node_id, observer_id=self._node_id, detail=detail)
-                )
-        if lagging or self._lagging:
-            self._lagging = tuple(lagging)
+    def tick(self, lagging: tuple[Condition, ...] | None, state: State, now: Now) -> None:
+        """Replace the conditions of this master's lagging followers. Pass None unless it is master."""
+        self._is_master = lagging is not None
+        if (lagging or ()) != self._lagging:
+            self._lagging = lagging or ()
             self._update_own(state, now)
+        if state.master != self._node_id or any(map(self._is_own_disk, state.conditions)):
+            self._unlogged = None
 
     def _update_own(self, state: State, now: Now) -> None:
         """Give each new condition its host names and start time, and keep them for the others."""
@@ -70,14 +45,15 @@ class ConditionTracker:
         own = [
             copy_with(previous[key], {"detail": condition.detail})
             if key in previous
-            else copy_with(name_hosts(condition, state), {"since": now.at})
+            else copy_with(name_hosts(condition, state, {self._node_id: self._name}), {"since": now.at})
             for key, condition in current.items()
         ]
         self.own = tuple(sorted(own, key=lambda condition: impact_of(condition) is not Impact.DISABLE))[:MAX_CONDITIONS]
-        if state.is_sole_member(self._node_id):
-            # No peer can log it for this node, so it is logged once the disk works again.
-            unwritable = (condition for condition in self.own if condition.kind is ConditionKind.LOG_UNWRITABLE)
-            self._unlogged |= {condition.key: condition for condition in unwritable}
+        # A master that nobody replaces logs this itself, once its disk works again.
+        self._unlogged = self._unlogged or next(filter(self._is_own_disk, self.own), None)
+
+    def _is_own_disk(self, condition: Condition) -> bool:
+        return condition.kind is ConditionKind.LOG_UNWRITABLE and condition.node_id == self._node_id
 
     def list_current(self, state: State, now: float) -> list[Condition]:
         """Return the conditions that hold now. The log speaks only for the nodes whose heartbeats do not arrive."""
@@ -85,14 +61,19 @@ class ConditionTracker:
         for node_id, peer in self._membership.peers.items():
             if peer.conditions is not None and now - peer.seen_at <= LOST_SECONDS:
                 observed[node_id] = peer.conditions
+        # A follower may never have heard of an observer that was removed, so it leaves those to the master.
         logged = (
             condition
             for condition in state.conditions
-            if condition.observer_id not in observed and condition.observer_id in state.nodes
+            if condition.observer_id not in observed and (condition.observer_id in state.nodes or not self._is_master)
         )
-        return self.without_clients(
-            [*(each for conditions in observed.values() for each in conditions), *logged], state
-        )
+        current = [*(condition for conditions in observed.values() for condition in conditions), *logged]
+        return self.without_clients((each for each in current if not self._is_from_other_master(each)), state)
+
+    def _is_from_other_master(self, condition: Condition) -> bool:
+        """Return whether a condition measures lag behind the log of a rival or predecessor of this master."""
+        is_lag = condition.kind is ConditionKind.LOG_LAGGING
+        return self._is_master and is_lag and condition.observer_id != self._node_id
 
     def without_clients(self, conditions: Iterable[Condition], state: State) -> list[Condition]:
         """Drop the reasons to avoid another node that is a client. It holds no models, so they concern only itself."""
@@ -109,7 +90,10 @@ class ConditionTracker:
 
     def is_disabled(self, node_id: str, state: State, now: float) -> bool:
         """Return whether a node has a condition for which it counts as lost."""
-        return _is_disabled_by(self.list_current(state, now), node_id)
+        return any(
+            condition.node_id == node_id and impact_of(condition) is Impact.DISABLE
+            for condition in self.list_current(state, now)
+        )
 
     def is_firewalled(self, state: State, now: float) -> bool:
         """Return whether the master and every other live member report that they cannot connect to this node."""
@@ -121,27 +105,26 @@ class ConditionTracker:
         live = (node_id for node_id in state.nodes if self._membership.is_alive(node_id, now))
         return state.master in observers and observers.issuperset(live)
 
-    def take_events(self, state: State, now: float) -> Iterator[Event]:
+    def can_write(self, node_id: str) -> bool:
+        """Return whether this node, or a peer as of its last heartbeat, can write its log."""
+        peer = self._membership.peers.get(node_id)
+        conditions = self.own if node_id == self._node_id else peer and peer.conditions
+        return not any(condition.kind is ConditionKind.LOG_UNWRITABLE for condition in conditions or ())
+
+    def list_events(self, state: State, now: float) -> Iterator[Event]:
         """As master, yield the events that bring the logged conditions up to date."""
-        current = {condition.key: condition for condition in self.list_current(state, now)}
+        unlogged = [self._unlogged] if self._unlogged else []
+        current = {condition.key: condition for condition in (*self.list_current(state, now), *unlogged)}
         logged = {condition.key: condition for condition in state.conditions}
-        for key in [key for key in self._unlogged if key in logged or key not in current]:
-            condition = self._unlogged.pop(key)
-            if key not in logged:
-                yield ConditionRaised(condition=condition)
-                yield ConditionCleared(condition=condition)
         yield from (ConditionRaised(condition=condition) for key, condition in current.items() if key not in logged)
         yield from (ConditionCleared(condition=condition) for key, condition in logged.items() if key not in current)
 
 
-def name_hosts(condition: Condition, state: State) -> Condition:
-    """Fill in the host names that a condition lacks."""
-    names = {node_id: node.facts.name for node_id, node in state.nodes.items()}
+def name_hosts(condition: Condition, state: State, known: dict[str, str] | None = None) -> Condition:
+    """Fill in the host names that a condition lacks, from `known`, the members and the logged conditions."""
+    names = {logged.node_id: logged.host for logged in state.conditions}
+    names |= {node_id: node.facts.name for node_id, node in state.nodes.items()} | (known or {})
     host = condition.host or names.get(condition.node_id, "")
     return copy_with(
         condition, {"host": host, "peer_host": condition.peer_host or names.get(condition.peer_id or "", "")}
     )
-
-
-def _is_disabled_by(conditions: Iterable[Condition], node_id: str) -> bool:
-    return any(condition.node_id == node_id and impact_of(condition) is Impact.DISABLE for condition in conditions)

@@ -51,7 +51,7 @@ class ReplicaContext:
         self.tentative = state.copy()
         self.log = ReplicaLog(node_id, state.term, state.index)
         self.membership = FailureDetector()
-        self.conditions = ConditionTracker(node_id, self.membership)
+        self.conditions = ConditionTracker(node_id, facts.name, self.membership)
         member_addresses = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
         own_addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
         previous_address = next((own_address for own_address in own_addresses[:1] if own_address not in seeds), "")

@@ -7,6 +7,8 @@ For a leadership transfer, the log names a `successor`, which campaigns immediat
 successor vote for it even though a master is alive. That master is asked last for its pre-vote, and steps down when it
 grants it: a record appended between the two rounds would make the successor lose a term that it has already started.
 
+A node that cannot write its log grants no votes, and resigns as master if another member can replace it.
+
 Unlike Raft, the cluster stays available without a quorum, because laptops sleep. After a timeout, the master or else
 the node with the most up-to-date log starts a new epoch. A strict cluster waits instead. A partition can therefore have
 a master on each side. When it heals, the master with more followers (on a tie, the earlier one) continues in an epoch
@@ -69,6 +71,7 @@ class Election:
     _highest_voter_term: int = -1  # a campaign can only win a term above this
     _current_campaign: _Campaign | None = None
     _last_tick: Now | None = None
+    _outbid_peers: set[str] = field(default_factory=set[str])  # they made this master move to a higher epoch
 
     def reset_vote(self, effects: Effects) -> None:
         """Clear the vote and any campaign on joining another cluster."""
@@ -111,20 +114,31 @@ class Election:
         if state.successor == context.node_id and context.follower.link.phase == "following":
             if can_campaign:
                 self._campaign(now, effects, pre_vote=True)
-        elif elapsed > LOST_SECONDS and not state.is_strict and self._should_take_over(now.seconds):
+        elif elapsed > self._takeover_timeout_seconds(now.seconds) and self._should_take_over(now.seconds):
             self._start_epoch(now, effects, "a majority of voters is unreachable")
         elif context.node_id in state.voters and elapsed > self._election_timeout_seconds() and can_campaign:
             self._campaign(now, effects, pre_vote=True)
 
     def _is_unfit_to_lead(self, now: float) -> bool:
-        """Return whether this node is disabled, and another member could be master instead."""
-        return self._context.is_disabled(self._context.node_id, now) and bool(self._list_working_peers(now))
+        """Return whether this node cannot write its log, and another member could become master instead."""
+        context, voters = self._context, self._context.state.voters
+        if context.conditions.can_write(context.node_id):
+            return False
+        working = {peer for peer in self._list_live_peers(now) if context.conditions.can_write(peer)}
+        return 2 * len(working & set(voters)) > len(voters) if context.state.is_strict else bool(working)
 
-    def _list_working_peers(self, now: float) -> list[str]:
-        """Return the other members that could be master."""
+    def _list_live_peers(self, now: float) -> list[str]:
+        """Return the other members that are alive and are not clients."""
         context, members = self._context, self._context.membership
         alive = (peer for peer in context.state.nodes if peer != context.node_id and members.is_alive(peer, now))
-        return [peer for peer in alive if not members.peers[peer].is_client and not context.is_disabled(peer, now)]
+        return [peer for peer in alive if not members.peers[peer].is_client]
+
+    def _takeover_timeout_seconds(self, now: float) -> float:
+        """Return how long to wait before starting an epoch. A master that has resigned is not about to return."""
+        context, master = self._context, self._context.state.master
+        has_resigned = context.membership.is_alive(master, now) and not context.conditions.can_write(master)
+        is_prompt = has_resigned and context.conditions.can_write(context.node_id)
+        return TRANSFER_TIMEOUT_SECONDS if is_prompt else LOST_SECONDS
 
     def _election_timeout_seconds(self) -> float:
         state = self._context.state
@@ -167,6 +181,7 @@ class Election:
         candidate, state = request.envelope.source, self._context.state
         granted = (
             (candidate == state.successor or not self.has_master(now.seconds))
+            and self._context.conditions.can_write(self._context.node_id)
             and (body.last_term, body.last_index) >= (state.term, state.index)
             and term_epoch(body.term) == term_epoch(state.term)
             and (body.term > self.term or self.last_vote == Vote(term=body.term, candidate=candidate))
@@ -229,20 +244,22 @@ class Election:
     def _should_take_over(self, now: float) -> bool:
         """Return whether the quorum is lost and this node has the most up-to-date log of the live nodes.
 
-        Ties favor nodes that are eligible to vote. Nodes in another epoch do not count toward the quorum. A client
-        waits instead: it holds no models, so it would only build a log to lose, or to win with, when it returns.
+        Ties favor nodes that are eligible to vote. Nodes that are in another epoch or cannot write their log do not
+        count toward the quorum, and the latter come last. A client waits instead: it holds no models, so it would only
+        build a log to lose, or to win with, when it returns.
         """
-        context, members = self._context, self._context.membership
-        if context.facts.is_client:
+        context, members, can_write = self._context, self._context.membership, self._context.conditions.can_write
+        if context.state.is_strict or context.facts.is_client:
             return False
         can_vote = {peer: node.facts.votes is not False for peer, node in context.state.nodes.items()}
-        own_priority = (context.state.term, context.state.index, can_vote[context.node_id], context.node_id)
-        live_peers = self._list_working_peers(now)
+        own_id, live_peers = context.node_id, self._list_live_peers(now)
+        own_priority = (can_write(own_id), context.state.term, context.state.index, can_vote[own_id], own_id)
         epoch = term_epoch(context.state.term)
-        same_epoch = {context.node_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
-        live_voters = same_epoch & set(context.state.voters)
+        same_epoch = {own_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
+        live_voters = [voter for voter in context.state.voters if voter in same_epoch and can_write(voter)]
         peer_priorities = (
-            (members.peers[peer].term, members.peers[peer].head, can_vote[peer], peer) for peer in live_peers
+            (can_write(peer), members.peers[peer].term, members.peers[peer].head, can_vote[peer], peer)
+            for peer in live_peers
         )
         return 2 * len(live_voters) <= len(context.state.voters) and all(
             own_priority > peer for peer in peer_priorities
@@ -261,14 +278,32 @@ class Election:
         """Check a peer's heartbeat for a rival master, or for a newer master to follow."""
         context = self._context
         if context.is_master:
-            self.resolve_master_conflict(envelope.source, heartbeat, now, effects)
+            if not self._follows_unheard_rival(envelope.source, heartbeat):
+                self.resolve_master_conflict(envelope.source, heartbeat, now, effects)
             return
+        self._outbid_peers.clear()
         context.follower.add_peer(heartbeat.address)
         if heartbeat.leads:
             is_newer_term = heartbeat.term > self.term and term_epoch(heartbeat.term) == term_epoch(self.term)
             if is_newer_term or (heartbeat.term >= self.term and not self.has_master(now.seconds)):
                 context.record_master_contact(now.seconds)
                 context.follower.contact_master(heartbeat.address, effects)
+
+    def _follows_unheard_rival(self, source: str, heartbeat: PeerHeartbeat) -> bool:
+        """Return whether a follower is in a higher epoch again, although this master has already outbid it once.
+
+        Its master then hears this one, and would answer every new epoch with another. If it loses that master, it sends
+        a `Hello`, which does count.
+        """
+        context = self._context
+        if heartbeat.term == context.log.term:
+            self._outbid_peers.discard(source)
+        is_ahead = context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
+        if heartbeat.leads or not is_ahead or context.protocol_version < 5:
+            return False
+        is_repeated = source in self._outbid_peers
+        self._outbid_peers.add(source)
+        return is_repeated
 
     def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
         """Step down or move to a higher epoch when a peer is a rival master or has a higher term."""

@@ -17,7 +17,8 @@ class PeerStatus:
 
     `alive_since` is the start of uninterrupted contact. `term` and `head` give the end of the peer's log.
     `follower_count` includes the peer itself, and is 0 unless it is a master. `busy_instances` (those with running
-    requests), `unreachable_peers` and `conditions` are None until the first heartbeat.
+    requests), `unreachable_peers` and `conditions` are None until the first heartbeat. `name` is the host name in
+    its `Hello`, if it sent one.
     """
 
     incarnation: int
@@ -33,6 +34,7 @@ class PeerStatus:
     unreachable_peers: frozenset[str] | None = None
     conditions: tuple[Condition, ...] | None = None
     is_client: bool = False
+    name: str = ""
 
 
 class FailureDetector:

@@ -277,9 +277,12 @@ class PeerMessageHandler:
     def _join_if_caught_up(self, now: Now, effects: Effects) -> None:
         self._identity.stop_if_superseded(effects)
         join_pending = any(isinstance(submission.command, ReportNode) for submission in self._context.follower.outbox)
-        if self._context.follower.link.phase == "following" and not self._context.is_member and not join_pending:
-            if self._context.conditions.is_firewalled(self._context.state, now.seconds):
-                return  # nobody would hear its heartbeats, so it would be lost again after every timeout
+        context = self._context
+        if context.follower.link.phase != "following" or context.is_member or join_pending:
+            return
+        # Otherwise it would be removed again: at once, or after a timeout in which nobody hears its heartbeats.
+        is_firewalled = context.conditions.is_firewalled(context.state, now.seconds)
+        if not (context.is_disabled(context.node_id, now.seconds) or is_firewalled):
             self._master_role.report_node(now, effects)
 
 
@@ -384,7 +387,9 @@ class PeerRequestHandler:
             return self._build_welcome(link, envelope.source, stays=not self._merger.can_merge_with(hello.address))
         effects.messages.append(Subscribe(hello.address, "gossip"))
         if context.is_master:
-            context.membership.record_contact(envelope.source, envelope.incarnation, hello.address, now.seconds)
+            peer = context.membership.record_contact(envelope.source, envelope.incarnation, hello.address, now.seconds)
+            if peer is not None:
+                peer.name = hello.facts.name
         return self._build_welcome(link, envelope.source, stays=False)
 
     def _has_established_master(self, link: MasterLink, now: Now) -> bool:

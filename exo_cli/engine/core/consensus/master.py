@@ -9,6 +9,7 @@ from functools import partial
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import CommandSubmitted, Effects, JournalEntry, Now, Publish, Subscribe
+from exo_cli.engine.core.consensus.lag_monitor import LagMonitor
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals, PendingRequest, rejected_result
 from exo_cli.engine.core.consensus.reports import failure_journal_entries
@@ -45,6 +46,8 @@ SETTLE_SECONDS = 30.0
 # Must be shorter than the follower's request timeout.
 SUBMIT_TIMEOUT_SECONDS = 4.0
 BATCH_BYTES = 512 << 10
+WRITE_TEST_SECONDS = 2.0
+"""How often a master that cannot write tries to log that. Its monitor forgets a failure that does not recur."""
 REPLICATION_WAIT_SECONDS = 0.25
 """How long the acknowledgment of a client command waits for replication to a second node."""
 
@@ -60,7 +63,10 @@ class MasterRole:
         self._noop_subjects: dict[str, str | None] = {}
         self._replication_deadlines: dict[str, float] = {}
         self._unsettled_since: dict[str, float] = {}
+        self._timed_out: set[str] = set()
+        self._next_write_test_at = float("-inf")
         self.reported_facts = context.facts
+        self.lag_monitor = LagMonitor(context.node_id, context.membership)
         self._drainer = DrainTracker()
         self._rescheduler = RescheduleTracker()
 
@@ -118,7 +124,8 @@ class MasterRole:
         if not context.term_started:
             self._postpone_or_reject(command_id, "the master's term has not started", effects)
             return
-        decision = self._run_decider(submission.command, command_id, now)
+        command = submission.command
+        decision = self._check_join(command, now, effects) or self._run_decider(command, command_id, now)
         if isinstance(decision, Rejection):
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._proposals.resolve(rejected_result(command_id, decision), effects)
@@ -142,6 +149,26 @@ class MasterRole:
     def _set_replication_deadline(self, submission: Submission, now: Now) -> None:
         if _is_client_command(submission.command):
             self._replication_deadlines[submission.command_id] = now.seconds + REPLICATION_WAIT_SECONDS
+
+    def _check_join(self, command: Command, now: Now, effects: Effects) -> Rejection | None:
+        """Reject a node that would be removed again as soon as it has joined."""
+        context = self._context
+        if not isinstance(command, ReportNode) or context.protocol_version < 5:
+            return None
+        if command.node_id == context.node_id or command.node_id in context.tentative.nodes:
+            return None
+        if context.is_disabled(command.node_id, now.seconds):
+            return Rejection("unavailable", f"node {command.node_id} cannot join until it can apply the log")
+        if self._is_still_silent(command.node_id):
+            effects.messages += [Subscribe(address, "gossip") for address in command.facts.addresses[:1]]
+            return Rejection("unavailable", f"node {command.node_id} cannot join until its heartbeats arrive")
+        self._timed_out.discard(command.node_id)
+        self._log_conditions(now, effects)  # so that its conditions end before it joins
+        return None
+
+    def _is_still_silent(self, node_id: str) -> bool:
+        """Return whether neither a heartbeat nor a `Hello` has arrived since a node timed out."""
+        return node_id in self._timed_out and node_id not in self._context.membership.peers
 
     def _run_decider(self, command: Command, command_id: str, now: Now) -> Decision:
         """Return the events or rejection for a command, preferring live nodes for placement."""
@@ -244,6 +271,8 @@ class MasterRole:
         """Drop all pending commands, which the next master decides again."""
         for table in (self._pending_indexes, self._noop_subjects, self._replication_deadlines, self._unsettled_since):
             table.clear()
+        self._timed_out.clear()
+        self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
         self._rescheduler = RescheduleTracker()
 
     # Maintenance -------------------------------------------------------------------------------------------------
@@ -268,6 +297,7 @@ class MasterRole:
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
                 context.follower.mark_lost(address)
             members.remove(node_id)
+            self._timed_out.add(node_id)
             if node_id in context.tentative.nodes and node_id != context.node_id:
                 report = ReportNodeLost(node_id=node_id, may_return=context.protocol_version >= 4)
                 self._decide_internal_command(report, f"silent-{node_id}-{context.state.index}", now, effects)
@@ -285,12 +315,15 @@ class MasterRole:
     def _log_conditions(self, now: Now, effects: Effects) -> None:
         """Log the conditions that began or ended, and remove the members that they disable as if they were lost."""
         context = self._context
-        if not context.term_started or context.is_disabled(context.node_id, now.seconds):
+        can_write = context.conditions.can_write(context.node_id)
+        if not context.term_started or not (can_write or now.seconds >= self._next_write_test_at):
             return
-        if events := list(context.conditions.take_events(context.tentative, now.seconds)):
+        self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS
+        if events := list(context.conditions.list_events(context.tentative, now.seconds)):
             context.propose(events, By(node=context.node_id), now, effects)
-        for condition in context.tentative.conditions:
-            if impact_of(condition) is Impact.DISABLE and condition.node_id in context.tentative.nodes:
+        for condition in context.tentative.conditions if can_write else ():
+            is_follower = condition.node_id != context.node_id and condition.node_id in context.tentative.nodes
+            if is_follower and impact_of(condition) is Impact.DISABLE:
                 report = ReportNodeLost(node_id=condition.node_id, reason="impaired", may_return=True)
                 command_id = f"impaired-{condition.node_id}-{context.tentative.index}"
                 self._decide_internal_command(report, command_id, now, effects)

@@ -214,7 +214,8 @@ class Replica:
         slept_seconds = self.membership.compensate_for_suspend(now.seconds)
         self.follower.term, self.follower.follower_count = self.election.term, self.progress.follower_count(now.seconds)
         if self.context.protocol_version >= 5:
-            self.context.conditions.check_followers(self.state, now, is_master=self.is_master)
+            lagging = tuple(self.master_role.lag_monitor.check(self.state, now.seconds)) if self.is_master else None
+            self.context.conditions.tick(lagging, self.state, now)
         self.election.tick(now, slept_seconds, effects)
         self.merger.tick(now, effects)
         self.announcer.tick(now, effects)

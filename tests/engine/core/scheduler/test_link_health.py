@@ -191,7 +191,7 @@ def test_node_that_nobody_can_connect_to_is_firewalled():
     desk.run(20, refused, "ping")
     desk.state.master, desk.state.nodes["third"] = "desk", desk.state.nodes.pop("lap")
     membership.record_contact("desk", 1, "desk:7101", 0.0).conditions = tuple(desk.health.list_conditions(desk.now))
-    tracker = ConditionTracker("lap", membership)
+    tracker = ConditionTracker("lap", "lap", membership)
     assert tracker.is_firewalled(desk.state, 0.0)
     membership.record_contact("third", 1, "third:7101", 0.0)
     assert not tracker.is_firewalled(desk.state, 0.0)

@@ -1,0 +1,62 @@
+"""The master's check for followers that send heartbeats but apply no records."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS, SUSPECT_SECONDS, FailureDetector, PeerStatus
+from exo_cli.engine.core.health import Condition, ConditionKind
+from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.state import State
+
+LAG_SECONDS = 15.0
+"""How long a follower that is behind may apply no record. This exceeds two timeouts of a request for the log's tail."""
+
+
+@dataclass(slots=True)
+class _Lag:
+    """A follower's log position, and for how long its heartbeats have shown it there although the log is longer."""
+
+    position: tuple[int, int] | None  # None for a rival master, whose own records are no progress
+    seconds: float = 0.0
+
+
+class LagMonitor:
+    """Watches the peers of a master, including those that it has removed or that have yet to join."""
+
+    def __init__(self, node_id: str, membership: FailureDetector) -> None:
+        self._node_id, self._membership = node_id, membership
+        self._lags: dict[str, _Lag] = {}
+        self._checked_at = float("-inf")
+
+    def check(self, state: State, now: float) -> Iterator[Condition]:
+        """Yield a condition for each lagging peer. Call this on every tick."""
+        elapsed, self._checked_at = min(now - self._checked_at, SUSPECT_SECONDS), now
+        previous, self._lags = self._lags, {}
+        logged = {condition.node_id for condition in state.conditions if condition.kind is ConditionKind.LOG_LAGGING}
+        for node_id, peer in self._membership.peers.items():
+            position = None if peer.follower_count else (peer.term, peer.head)
+            if (position and position >= (state.term, state.index)) or now - peer.seen_at > LOST_SECONDS:
+                continue
+            if peer.conditions is None or any(item.kind is ConditionKind.LOG_UNWRITABLE for item in peer.conditions):
+                continue  # It has sent no heartbeat yet, or it names the cause itself.
+            # What a previous master logged holds until the follower makes progress.
+            lag = previous.get(node_id) or _Lag(position, LAG_SECONDS if node_id in logged else 0.0)
+            if lag.position != position:
+                lag = _Lag(position)
+            elif node_id in previous and self._membership.is_alive(node_id, now):
+                lag.seconds += elapsed
+            self._lags[node_id] = lag
+            if lag.seconds >= LAG_SECONDS:
+                yield Condition(
+                    kind=ConditionKind.LOG_LAGGING,
+                    node_id=node_id,
+                    observer_id=self._node_id,
+                    detail=_describe_lag(peer, state),
+                    host=peer.name,
+                )
+
+
+def _describe_lag(peer: PeerStatus, state: State) -> str:
+    if peer.follower_count:
+        return "it does not hear the master, and has taken over"
+    return f"it is {format_count(max(1, state.index - peer.head), 'record')} behind"
