@@ -1,7 +1,7 @@
 """Run the deterministic simulation: `SEED` traces one run, and `--seeds N` lists the failing seeds among N runs.
 
-The workload includes rescheduling, cordons, promotions and several links per pair of nodes. `--plain` omits them, as
-the mutation seeds require.
+The workload includes rescheduling, cordons, promotions, impairments and several links per pair of nodes. `--plain`
+omits them, as the mutation seeds require.
 """
 
 import argparse
@@ -26,7 +26,9 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="first seed to run")
     parser.add_argument("--trace", type=int, default=TRACE_LINES, help="number of trace lines to show")
     parser.add_argument(
-        "--plain", action="store_true", help="disable rescheduling, links, cordon, promote, strict mode and non-voters"
+        "--plain",
+        action="store_true",
+        help="disable rescheduling, impairments, links, cordon, promote, strict mode and non-voters",
     )
     args = parser.parse_args()
     if (args.seed is None) == (args.seeds is None):
@@ -35,7 +37,7 @@ def main() -> int:
     started_at, failed_seeds = time.perf_counter(), []
     for seed in seeds:
         try:
-            world = run(seed, admin_operations=not args.plain, links=not args.plain)
+            world = run(seed, admin_operations=not args.plain, links=not args.plain, impairments=not args.plain)
         except InvariantViolationError as error:
             failed_seeds.append(seed)
             print_trace(error.world, args.trace)  # type: ignore[attr-defined]

@@ -44,7 +44,7 @@ class SimChat:
     def _is_target_reachable(self) -> bool:
         target = self._target
         is_running = target.is_alive and not target.is_frozen and target.incarnation == self._target_incarnation
-        return is_running and not self._world.is_partitioned(self._node.name, target.name)
+        return is_running and self._world.can_connect(self._node.name, target.name)
 
     def _interrupt(self, code: str) -> None:
         self.waiting_for = code

@@ -1,6 +1,7 @@
 """Simulated log storage with latency, injected failures and torn writes."""
 
 from collections.abc import Callable
+from math import inf
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import Appended, AppendFailed, Input
@@ -18,7 +19,10 @@ MAX_TAIL_BYTES = 1 << 20
 
 
 class Disk:
-    """A node's log and vote, which survive process restarts."""
+    """A node's log and vote, which survive process restarts.
+
+    While `is_failing`, only appends fail. While `is_read_only`, every write does. While `is_hung`, none completes.
+    """
 
     def __init__(self, node: "SimNode") -> None:
         self.node, self.world = node, node.world
@@ -28,7 +32,10 @@ class Disk:
         self.lines: list[bytes] = []
         self.terms: list[int] = []
         self._pending_repair: LogRepair | None = None
-        self.is_failing = False
+        self.is_failing = self.is_read_only = self.is_hung = False
+        self.failed_at = -inf
+        """When the last write ended, if it failed."""
+        self._failed_reset: SegmentHeader | None = None
         self.slow_probability = 0.0
         self._pending_write: tuple[SegmentHeader | None, list[Record]] | None = None
 
@@ -60,22 +67,38 @@ class Disk:
     ) -> None:
         """Reset or repair the log if `header` is given, append `records`, and call `on_done` after a random delay."""
         world, incarnation = self.world, self.node.incarnation
-        self._pending_write, self._pending_repair = (header, records), repair
+        self._pending_write = (header or self._failed_reset, records)
+        self._pending_repair = None if self._failed_reset else repair
         delay = world.rng.uniform(0.2, 1.0) if world.chance(self.slow_probability) else world.rng.uniform(0.0002, 0.01)
         world.call_later(delay, lambda: self._complete_write(incarnation, on_done))
 
     def _complete_write(self, incarnation: int, on_done: Callable[[Input | None], None]) -> None:
         if incarnation != self.node.incarnation or not self.node.is_alive or self._pending_write is None:
             return
-        (header, records), self._pending_write = self._pending_write, None
-        if header is not None:
+        if self.is_hung:
+            self.world.call_later(0.5, lambda: self._complete_write(incarnation, on_done))
+            return
+        (header, records), self._pending_write, self.failed_at = self._pending_write, None, -inf
+        self._failed_reset = header if self.is_read_only else None
+        if self._failed_reset is not None:
+            self.failed_at = self.world.now
+        elif header is not None:
             self._reset_to_snapshot(header)
-        if records and self.is_failing:
+        if records and (self.is_failing or self.is_read_only):
+            self.failed_at = self.world.now
             on_done(AppendFailed("no space left on device"))
             return
         for record in records:
             self._append_record(record)
         on_done(Appended(self.last_index) if records else None)
+
+    def write_vote(self, vote: Vote) -> bool:
+        """Return whether the vote is durable."""
+        if self.is_read_only:
+            self.failed_at = self.world.now
+        else:
+            self.vote, self.failed_at = vote, -inf
+        return not self.is_read_only
 
     def _reset_to_snapshot(self, header: SegmentHeader) -> None:
         """Adopt a snapshot. A repaired log keeps its old header, so that a restart replays the spliced history."""
@@ -113,7 +136,8 @@ class Disk:
     def crash(self) -> None:
         """Simulate a torn write by persisting a random prefix of the pending records."""
         pending, self._pending_write = self._pending_write, None
-        if pending is None or self.is_failing:
+        self._failed_reset, self.failed_at = None, -inf
+        if pending is None or self.is_failing or self.is_read_only:
             return
         header, records = pending
         if header is not None:

@@ -159,10 +159,11 @@ class SimExecutor:
     def _is_ring_open(self, process: SimRunner, name: str, member: SimRunner) -> bool:
         """Return whether the link to the next rank works. A firewall refuses only new connections."""
         links, size = self.world.links, len(process.instance.shards)
-        if links is None or member.rank != (process.rank + 1) % size:
+        if member.rank != (process.rank + 1) % size:
             return True
-        is_refused = process.status == "Connecting" and name in links.firewalled
-        return not is_refused and links.has_route(self.node.name, name, member.endpoint)
+        if process.status == "Connecting" and (name in self.world.refusing or (links and name in links.firewalled)):
+            return False
+        return links is None or links.has_route(self.node.name, name, member.endpoint)
 
     def _is_group_in_status(self, process: SimRunner, statuses: set[str]) -> bool:
         members = self._resolve_group(process)

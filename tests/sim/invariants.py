@@ -40,6 +40,7 @@ def check_all(world: World, clients: Clients) -> None:
     check_no_stale_state(world)
     check_instances_settled(world, clients)
     check_no_pending_work(world)
+    check_conditions_cleared(world)
     if paused := {chat.name: chat.waiting_for for chat in clients.chats if chat.waiting_for}:
         world.fail(f"requests neither resumed nor failed: {paused}")
 
@@ -223,6 +224,12 @@ def check_no_pending_work(world: World) -> None:
             world.fail(f"{node.name} has pending proposals: {leftover}")
         if len(replica.follower._inflight) > 1:
             world.fail(f"{node.name} leaked in-flight requests: {replica.follower._inflight}")
+
+
+def check_conditions_cleared(world: World) -> None:
+    for node in world.nodes.values():
+        if conditions := [*node.replica.list_conditions(node.now().seconds), *node.replica.state.conditions]:
+            world.fail(f"{node.name} still has conditions: {conditions}")
 
 
 def get_pending_proposals(node: SimNode) -> list[object]:

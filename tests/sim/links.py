@@ -94,6 +94,7 @@ class Links:
         for link in tracker.take_due(state, now):
             is_alive = members.is_alive(link.sink, now) or members.is_indirectly_reachable(link.sink, state, now)
             tracker.record(link, self._probe(node, link), now, is_peer_alive=is_alive)
+        tracker.set_faults(node.monitors.links.health.faults(now))
         if report := tracker.pending_report(state):
             command_id = f"links-{node.name}-{round(self.world.now * 10)}"
             node.submit(Submission(command_id=command_id, by=By(node=node.name), command=report), lambda _: None)
@@ -102,7 +103,7 @@ class Links:
         self.probes += 1
         sink, network = self.world.nodes[link.sink], network_of(link.address)
         has_route = link.address in self.addresses(sink).values() and self.has_route(node.name, sink.name, link.address)
-        if not has_route or not sink.is_alive or self.world.is_partitioned(node.name, sink.name):
+        if not has_route or not sink.is_alive or not self.world.can_connect(node.name, sink.name):
             return ProbeStatus.FAILED
         if sink.is_frozen or self.world.chance(self.busy_probability):
             return ProbeStatus.BUSY

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import (
     AddressChanged,
+    AppendFailed,
     CommandSubmitted,
     Effects,
     Input,
@@ -28,6 +29,7 @@ from exo_cli.engine.core.consensus.effects import (
 )
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
+from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import (
     CommandResult,
@@ -43,6 +45,7 @@ from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request
 from tests.sim.disk import Disk
 from tests.sim.executor import SimExecutor
+from tests.sim.monitors import Monitors
 from tests.support.builders import MIB, make_node_facts, wall_time
 
 if TYPE_CHECKING:
@@ -79,6 +82,7 @@ class SimNode:
         self.deleted_placements: set[str] = set()
         self.incarnation, self.is_alive, self.is_frozen = 0, False, False
         self.has_moved = False
+        self.host_faults: set[ConditionKind] = set()
         self.disk = Disk(self)
         self.data_queues: dict[str, list[tuple[int, Input]]] = {}
         self._skew = self.resumed_at = self.clock_offset_seconds = 0.0
@@ -96,7 +100,7 @@ class SimNode:
         self._inflight_requests, self.data_queues = set(), {}
         self._inbox, self._pending_effects, self._is_busy, self.is_frozen = deque(), deque(), False, False
         state = self.disk.replay_log()
-        self.executor = SimExecutor(self)
+        self.executor, self.monitors = SimExecutor(self), Monitors(self)
         if self.world.links:
             self.world.links.probe_endpoints(self)
         self.replica = Replica(
@@ -153,6 +157,8 @@ class SimNode:
     def _tick(self, incarnation: int) -> None:
         if self.is_alive and incarnation == self.incarnation:
             if not self.is_frozen:
+                if self.world.has_placements:  # the current protocol
+                    self.monitors.tick()
                 self.deliver(Tick())
             self.world.call_later(TICK_SECONDS, lambda: self._tick(incarnation))
 
@@ -195,8 +201,8 @@ class SimNode:
             self.world.epochs += entry.kind == "took over"
             if entry.kind == "undone":
                 self.world.rolled_back_instances |= set(re.findall(r"i-\w+", str(entry.fields["why"])))
-        if effects.vote is not None:
-            self.disk.vote = effects.vote
+        if effects.vote is not None and not self.disk.write_vote(effects.vote):
+            effects = self._withhold_unvoted(effects)
         if effects.reset_log is not None:
             self.world.log_trace(self.name, f"resets its log at {effects.reset_log.base_index}")
         for record in effects.records:
@@ -215,6 +221,14 @@ class SimNode:
             )
         else:
             self._dispatch_effects(effects)
+
+    def _withhold_unvoted(self, effects: Effects) -> Effects:
+        """Fail the appends and requests that depend on a vote that is not durable, and return the other effects."""
+        if effects.records:
+            self._pending_effects.append(self._step_replica(AppendFailed("read-only file system")))
+        requests = (send for send in effects.messages if isinstance(send, SendRequest))
+        self._inbox.extend(ResponseReceived(request.request_id, None, "request not sent") for request in requests)
+        return replace(effects, records=[], messages=[send for send in effects.messages if isinstance(send, Subscribe)])
 
     def _on_write_complete(self, effects: Effects, result: Input | None) -> None:
         if result is not None:
@@ -330,7 +344,7 @@ class SimNode:
         if incarnation != self.incarnation or not self.is_alive:
             return
         target, queue = self.world.nodes[name], self.data_queues[name]
-        if target.incarnation == queue[0][0] and (self.world.is_partitioned(self.name, name) or not target.is_alive):
+        if target.incarnation == queue[0][0] and not (self.world.can_connect(self.name, name) and target.is_alive):
             self.world.call_later(0.5, lambda: self._deliver_next_data_message(name, incarnation))
             return
         target_incarnation, replica_input = queue.pop(0)

@@ -9,6 +9,7 @@ from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.protocol.commands import RestartInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from tests.sim.invariants import check_all, get_pending_proposals
+from tests.sim.lasting_faults import run_lasting_faults
 from tests.sim.links import Links
 from tests.sim.node import SimNode
 from tests.sim.workload import Clients, FaultInjector
@@ -47,23 +48,37 @@ def enable_placements(world: World) -> None:
         node.facts = node.facts.model_copy(update={"protocol": PROTOCOL_VERSION})
 
 
-def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool = False, links: bool = False) -> World:
+def run(
+    seed: int,
+    recording_dir: Path | None = None,
+    *,
+    admin_operations: bool = False,
+    links: bool = False,
+    impairments: bool = False,
+) -> World:
     """Simulate one seed, recording every node incarnation in `recording_dir` if given.
 
-    With `links`, pairs of nodes have up to three links, which fail independently.
+    With `links`, pairs of nodes have up to three links, which fail independently. With `impairments`, nodes are also
+    half broken, and every third seed has no other faults.
 
     Raises:
         InvariantViolationError: An invariant failed or the simulated code raised.
     """
     world = make_world(seed)
-    world.recording_dir = recording_dir
+    world.recording_dir, world.has_impairments = recording_dir, impairments
     if admin_operations:
         enable_admin_operations(world)
         enable_placements(world)
+    is_calm = impairments and seed % 3 == 0
     if links:
-        Links(world, has_vpn=world.chance(0.5)).schedule_faults(FAULTS_SECONDS)
+        networks = Links(world, has_vpn=world.chance(0.5))
+        if not is_calm:
+            networks.schedule_faults(FAULTS_SECONDS)
     try:
-        run_faults_then_recovery(world)
+        if is_calm:
+            run_lasting_faults(world)
+        else:
+            run_faults_then_recovery(world)
     except InvariantViolationError as error:
         error.world = world  # type: ignore[attr-defined]
         raise
@@ -79,6 +94,8 @@ def run(seed: int, recording_dir: Path | None = None, *, admin_operations: bool 
 
 def run_faults_then_recovery(world: World) -> None:
     clients, faults = Clients(world), FaultInjector(world)
+    if world.has_impairments:
+        faults.schedule_impairments(FAULTS_SECONDS)
     for node in world.nodes.values():
         world.call_later(world.rng.uniform(0.0, 3.0), node.start)
     _repeat_at_random_intervals(world, clients.run_random_operation, world.rng.choice([0.5, 2.0]), FAULTS_SECONDS)

@@ -1,6 +1,7 @@
 """Seeded client workload and fault injection."""
 
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 from exo_cli.engine.core.desired_state import desired_instances
@@ -20,6 +21,7 @@ from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
 from tests.sim.chats import SimChat
+from tests.sim.impairments import IMPAIRMENTS, set_impairment
 from tests.sim.node import SimNode
 from tests.sim.world import World
 from tests.support.builders import MIB, make_card, make_place_command, make_task
@@ -122,11 +124,14 @@ class Clients:
             else:
                 self.record_result(command_id, result)
 
+        def is_blocked() -> bool:
+            return node.is_frozen or node.disk.is_hung
+
         def check_deadline() -> None:
             if node.incarnation != incarnation or not node.is_alive:
                 if not responses:
                     self._submit(command_id)
-            elif not responses and not node.is_frozen and self.world.now > max(submitted_at, node.resumed_at) + 12.0:
+            elif not responses and not is_blocked() and self.world.now > max(submitted_at, node.resumed_at) + 12.0:
                 self.world.fail(f"{command_id} got no response from {node.name} within its deadline")
             elif not responses:
                 self.world.call_later(0.5, check_deadline)
@@ -189,6 +194,7 @@ class FaultInjector:
         for node in world.nodes.values():
             node.disk.slow_probability = rng.choice([0.0, 0.0, 0.1])
         self.kinds = rng.sample([*FAULT_KINDS], k=rng.randint(1, len(FAULT_KINDS)))
+        self._impairments: list[tuple[SimNode, str]] = []
         self._changes_addresses = world.admin_operations and Random(f"roaming {world.seed}").random() < 1 / 3
         if self._changes_addresses:  # nodes with no log and a stale seed would found a second cluster
             self.kinds = ["nothing" if kind == "wipe" else kind for kind in self.kinds]
@@ -223,6 +229,17 @@ class FaultInjector:
             process = rng.choice(list(node.executor.processes.values()))
             world.log_trace(node.name, f"runner {process.runner_id} is killed")
             node.executor.crash(process)
+
+    def schedule_impairments(self, until: float) -> None:
+        """Start up to three impairments at random times. Some last until `stop`."""
+        world, rng = self.world, self.world.rng
+        for _ in range(rng.randint(0, 3)):
+            node, kind = rng.choice(list(world.nodes.values())), rng.choice(list(IMPAIRMENTS))
+            start, seconds = rng.uniform(0, until), rng.choice([3.0, 12.0, 25.0, until])
+            self._impairments.append((node, kind))
+            world.call_later(start, partial(set_impairment, node, kind, True))
+            if start + seconds < until:
+                world.call_later(start + seconds, partial(set_impairment, node, kind, False))
 
     def _change_address(self, node: SimNode) -> None:
         """Give the node a free address from a small pool, so that addresses pass from one node to another."""
@@ -281,6 +298,8 @@ class FaultInjector:
         world.log_trace("", "faults stop")
         world.drop_probability = world.duplicate_probability = world.slow_probability = 0.0
         world.partitions.clear()
+        for node, kind in self._impairments:
+            set_impairment(node, kind, False)
         for node in world.nodes.values():
             node.disk.is_failing, node.disk.slow_probability = False, 0.0
             self._restart(node)

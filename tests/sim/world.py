@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from tests.sim.links import Links
     from tests.sim.node import SimNode
 
+MTU_BYTES = 850
+"""Like a real MTU, this passes heartbeats but not `InstanceCreated`. Simulated cards and IDs are short."""
+
 
 class InvariantViolationError(AssertionError):
     """The simulated cluster violated an invariant."""
@@ -44,6 +47,11 @@ class World:
         self._routes: dict[str, RouteTable] = {}
         self._published = 0
         self.partitions: set[tuple[str, str]] = set()
+        self.refusing: set[str] = set()
+        """Nodes that accept no connections. Their own requests work, but nobody can subscribe to them."""
+        self.small_mtu: set[tuple[str, str]] = set()
+        """Directions in which messages over `MTU_BYTES` are dropped."""
+        self.packet_loss: dict[tuple[str, str], float] = {}
         self.drop_probability = self.duplicate_probability = self.slow_probability = 0.0
         self.delay_seconds = 0.02
         self.log_lines: dict[tuple[int, int], bytes] = {}
@@ -56,6 +64,7 @@ class World:
         self.epochs = 0
         self.admin_operations = False
         self.has_placements = False
+        self.has_impairments = False
         self.has_permanent_errors = False
         self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
@@ -110,8 +119,14 @@ class World:
         is_cut = (source, target) in self.partitions or (self.links and not self.links.networks_between(source, target))
         return source != target and bool(is_cut)
 
-    def _is_passable(self, source: "SimNode", target: "SimNode", address: str) -> bool:
-        """Return whether packets get from `source` to `target` on the network of `address`."""
+    def can_connect(self, source: str, target: str) -> bool:
+        return source == target or not (target in self.refusing or self.is_partitioned(source, target))
+
+    def _is_passable(self, source: "SimNode", target: "SimNode", address: str, payload: bytes) -> bool:
+        """Return whether a message gets from `source` to `target` on the network of `address`."""
+        pair = (source.name, target.name)
+        if (pair in self.small_mtu and len(payload) > MTU_BYTES) or self.chance(self.packet_loss.get(pair, 0.0)):
+            return False
         has_link = self.links is None or self.links.has_route(source.name, target.name, address)
         return has_link and not self.is_partitioned(source.name, target.name)
 
@@ -153,7 +168,7 @@ class World:
         payload = encode_envelope(envelope)
 
         def deliver(target: "SimNode", address: str) -> None:
-            if self._is_passable(source, target, address):
+            if source.name not in self.refusing and self._is_passable(source, target, address, payload):
                 target.receive_message(payload, publish.topic, address)
 
         for address in self._addresses(source):
@@ -191,7 +206,8 @@ class World:
 
         def attempt(address: str) -> None:
             target = self.find_node(address)
-            if target is None or not target.is_alive or self.chance(self.drop_probability / 2):
+            is_listening = target is not None and target.is_alive and target.name not in self.refusing
+            if not is_listening or self.chance(self.drop_probability / 2):
                 failed.add(address)
                 return
 
@@ -203,12 +219,13 @@ class World:
                     self.call_later(self._sample_delay(), lambda: deliver_response(response))
 
             def deliver_response(response: bytes) -> None:
-                if self._is_passable(target, source, address) and (address == request.address or target.name == owner):
+                is_expected = address == request.address or target.name == owner
+                if is_expected and self._is_passable(target, source, address, response):
                     finish(response, "")
 
             def deliver_request() -> None:
-                if self._is_passable(source, target, address):
-                    target.receive_request(encode_envelope(envelope), respond)
+                if self._is_passable(source, target, address, payload := encode_envelope(envelope)):
+                    target.receive_request(payload, respond)
 
             self.call_later(self._sample_delay(), deliver_request)
 
