@@ -237,7 +237,7 @@ def _forget_addresses(host: Host) -> None:
     """Drop the remembered options with which a node cannot start once it has no secret."""
     try:
         options = read_options(host.paths)
-        if dropped := {name: options.pop(name) for name in ("listen", "advertise") if name in options}:
+        if dropped := {name: options.pop(name) for name in sorted(options.keys() & {"listen", "advertise"})}:
             write_options(host.paths, options)
             host.console.info(f"forgot the remembered options {sanitize(format_options(dropped))}")
     except (ExoError, OSError) as error:
