@@ -9,7 +9,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.topology import RING_PORTS
-from tests.e2e import host_faults
+from tests.e2e import host_faults, link_faults
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
 
@@ -103,6 +103,23 @@ def test_pipeline(lan):
         assert_resumes(chat)
         assert len(filter_alive(processes)) == 2
         wait_until(lambda: not list_faults(desk, "runner_stalled"), "the end of the condition")
+
+
+def test_slow_link_and_pause_are_no_stall(lan):
+    desk, lap = lan
+    with placed(desk, "--min-nodes", 2, "--strategy", "pipeline"):
+        processes, n_raised = [*desk.runner_processes(), *lap.runner_processes()], len(desk.events("ConditionRaised"))
+        with link_faults.throttle(desk):
+            chat = desk.spawn("chat", "Tell a long story about a dragon. " * 20, "--temperature", 0, *UNLIMITED_TOKENS)
+            time.sleep(NOTICE_SECONDS)
+        wait_until(lambda: time.sleep(0.2) or chat.out, "output", RECOVERY_SECONDS)
+        lap.set_connected(False)
+        time.sleep(NOTICE_SECONDS)
+        lap.set_connected(True)
+        assert_resumes(chat)
+        assert len(filter_alive(processes)) == 2
+        raised = [event["condition"] for event in desk.events("ConditionRaised")[n_raised:]]
+        assert not [condition for condition in raised if condition["kind"] == "runner_stalled"]
 
 
 def test_ring_that_cannot_redial_restarts(lan):

@@ -16,6 +16,7 @@ RESIDENT_STATUSES = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "Runner
 @pytest.fixture
 def home(new_home):
     home = new_home()
+    home.environment |= {"EXO_STALL_SECONDS": "inf"}  # Tests suspend a runner to keep it busy.
     home.start("--cpu-dtype", "stored", name="only")  # Its reservations grow with the number of heads.
     yield home
     home.clear()

@@ -44,15 +44,15 @@ def test_runner_stalled_in_prefill_is_reported_and_restarted(new_watchdog_home, 
 
 
 @pytest.mark.long
-def test_runner_suspended_while_idle_is_detected_on_next_request(new_watchdog_home, script):
-    home = new_watchdog_home()
+def test_runner_suspended_while_idle_restarts(new_home, script):
+    home = new_home()
     home.start()
     home.place("m", script('repeat 3 token "w{n} "'))
     [process] = home.runner_processes()
     process.suspend()
     assert home.exo("chat", "hello").ok().out == "w0 w1 w2 \n"
-    reason = f"no progress for {STALL_SECONDS} s while accepting a request"
-    wait_until(lambda: reason in read_task_errors(home), "the reason")
+    wait_until(lambda: "stalled: its process is stopped by a signal" in read_runner_errors(home), "the reason")
+    assert "runner_stalled" in [event["condition"]["kind"] for event in home.events("ConditionRaised")]
 
 
 @pytest.mark.long

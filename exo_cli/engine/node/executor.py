@@ -45,6 +45,7 @@ from exo_cli.engine.runner.protocol import (
     LimitCache,
     Load,
     Memory,
+    Pong,
     Report,
     RunnerCommand,
     StatusReport,
@@ -238,6 +239,8 @@ class ActionExecutor:
                 await self._requests.handle_done(report, process.local.shard.rank)
             case Memory():
                 process.memory = report
+            case Pong():
+                pass  # `RunnerHandle.ping` returns it.
 
     async def _on_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
         local = process.local

@@ -63,6 +63,7 @@ def format_notice(node: RpcContext, status: str, seconds: float, instances: Coll
         for condition in node.list_conditions()
         if affects(condition, instances, via=node.node_id)
     )
+    causes = [cause for cause in dict.fromkeys(causes) if cause not in status]
     return "; ".join([f"{status} ({seconds:.0f} s)", *causes[:MAX_CAUSES]])
 
 
@@ -71,7 +72,7 @@ def affects(condition: Condition, instances: Collection[Instance], *, via: str |
     if condition.kind in {ConditionKind.RUNNER_STALLED, ConditionKind.RUNNER_MISSING, ConditionKind.RUNNER_UNTRACKED}:
         return any(condition.subject in instance.runner_ids for instance in instances)
     node_ids = {via, *(node_id for instance in instances for node_id in instance.node_ids)}
-    if condition.peer_id is not None and impact_of(condition) is not Impact.DISABLE:
+    if condition.peer_id is not None:
         return {condition.node_id, condition.peer_id} <= node_ids
     return condition.node_id in node_ids
 
