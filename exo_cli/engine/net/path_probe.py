@@ -49,6 +49,9 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
     connection, times, error = _connect(stack, host, port, handshakes)
     if connection is None:
         return PathSample(handshakes, handshakes, f"{error} ({join_address(host, port)})")
+    # A retransmitted handshake takes a second longer than the fast ones, but its lower bound may be well below that.
+    fast_seconds = sorted(times)[len(times) // 4] if handshakes > 1 else 0.0
+    times = [seconds for seconds in times if seconds < fast_seconds + _SYN_RETRANSMIT_SECONDS / 2]
     rtt_seconds = median_low(times or [0.0])
     timeout_seconds = _ACK_SECONDS + 4 * rtt_seconds
     small_seconds, _ = _send(connection, _RECORD_HEADER + bytes(_SMALL_BYTES), timeout_seconds)
@@ -66,7 +69,7 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
 
 
 def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket.socket | None, list[float], str]:
-    """Make `count` paced handshakes. Return the last connection, the times of those not lost, and the last error."""
+    """Make `count` paced handshakes. Return the last connection, the times of those answered, and the last error."""
     family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     selector = stack.enter_context(selectors.DefaultSelector())
     pending: dict[socket.socket, tuple[float, float]] = {}  # the time of the SYN, and of the last poll without a reply
@@ -104,7 +107,7 @@ def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket
                 if connection:
                     connection.close()
                 connection = sock
-                times += [unanswered_at - sent_at] if unanswered_at - sent_at < _SYN_RETRANSMIT_SECONDS else []
+                times.append(unanswered_at - sent_at)
     return connection, times, error
 
 

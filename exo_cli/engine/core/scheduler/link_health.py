@@ -149,6 +149,8 @@ class LinkHealth:
                 path.record(probe, sample, now)
                 if peer.find_fault(now) is None:
                     path.postpone(now)
+                else:
+                    peer.reported_until = -inf  # this node's own probes now tell when the fault ends
                 if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
                     peer.probe_until = now + _FORGET_SECONDS
 
@@ -200,7 +202,8 @@ class LinkHealth:
         peer.record_contact(now)
         peer.name = probe.name or peer.name
         _add_address(peer, probe.address)
-        if probe.is_black_hole and (now < peer.reported_until or now - peer.heard_at > LOST_SECONDS / 2):
+        is_unheard = now < peer.reported_until or now - peer.heard_at > LOST_SECONDS / 2
+        if probe.is_black_hole and is_unheard and peer.find_fault(now) is None:
             peer.reported_until = now + LOST_SECONDS
 
     def record_beacon(self, address: str, now: float, valid_seconds: float) -> None:
