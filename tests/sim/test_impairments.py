@@ -65,6 +65,17 @@ def test_recordings_with_conditions_rerun_unchanged(tmp_path):
     assert [rerun_recording(str(file))["exit_code"] for file in tmp_path.iterdir()] == [ExitCode.OK] * 2
 
 
+def test_master_behind_a_black_hole_yields_to_its_followers():
+    cluster = start(3)
+    master = cluster.nodes[0].replica.state.master
+    cluster.inject([(master, "small_mtu")])
+    cluster.run(45)
+    for node in cluster.nodes:
+        if node.name != master:
+            assert node.replica.state.master != master
+            assert {*node.replica.state.nodes} == {"n0", "n1", "n2"} - {master}
+
+
 def node_joins_once_after_its_disk_recovers():
     cluster = start(2)
     cluster.inject([("n1", "read_only_disk")])

@@ -107,9 +107,28 @@ class ConditionTracker:
 
     def can_write(self, node_id: str) -> bool:
         """Return whether this node, or a peer as of its last heartbeat, can write its log."""
+        return not any(condition.kind is ConditionKind.LOG_UNWRITABLE for condition in self._list_observed(node_id))
+
+    def can_lead(self, node_id: str, state: State) -> bool:
+        """Return whether a node can write its log, and is not the one member whose large packets reach no other.
+
+        Such a master would remove its healthy followers for lagging. Of two nodes, neither is better off.
+        """
+        members = {key for key, node in state.nodes.items() if not node.facts.is_client}
+
+        def is_cut_off(sender: str) -> bool:
+            faults = (
+                condition for condition in self._list_observed(sender) if condition.kind is ConditionKind.LINK_MTU
+            )
+            return members - {sender} <= {condition.node_id for condition in faults}
+
+        others = members - {node_id}
+        is_alone = len(others) > 1 and is_cut_off(node_id) and not any(map(is_cut_off, others))
+        return self.can_write(node_id) and not is_alone
+
+    def _list_observed(self, node_id: str) -> tuple[Condition, ...]:
         peer = self._membership.peers.get(node_id)
-        conditions = self.own if node_id == self._node_id else peer and peer.conditions
-        return not any(condition.kind is ConditionKind.LOG_UNWRITABLE for condition in conditions or ())
+        return self.own if node_id == self._node_id else (peer and peer.conditions) or ()
 
     def list_events(self, state: State, now: float) -> Iterator[Event]:
         """As master, yield the events that bring the logged conditions up to date."""

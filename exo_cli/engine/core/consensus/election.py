@@ -120,12 +120,15 @@ class Election:
             self._campaign(now, effects, pre_vote=True)
 
     def _is_unfit_to_lead(self, now: float) -> bool:
-        """Return whether this node cannot write its log, and another member could become master instead."""
+        """Return whether this node cannot write or send its log, and another member could become master instead."""
         context, voters = self._context, self._context.state.voters
-        if context.conditions.can_write(context.node_id):
+        if self._can_lead(context.node_id):
             return False
-        working = {peer for peer in self._list_live_peers(now) if context.conditions.can_write(peer)}
+        working = {peer for peer in self._list_live_peers(now) if self._can_lead(peer)}
         return 2 * len(working & set(voters)) > len(voters) if context.state.is_strict else bool(working)
+
+    def _can_lead(self, node_id: str) -> bool:
+        return self._context.conditions.can_lead(node_id, self._context.state)
 
     def _list_live_peers(self, now: float) -> list[str]:
         """Return the other members that are alive and are not clients."""
@@ -136,8 +139,8 @@ class Election:
     def _takeover_timeout_seconds(self, now: float) -> float:
         """Return how long to wait before starting an epoch. A master that has resigned is not about to return."""
         context, master = self._context, self._context.state.master
-        has_resigned = context.membership.is_alive(master, now) and not context.conditions.can_write(master)
-        is_prompt = has_resigned and context.conditions.can_write(context.node_id)
+        has_resigned = context.membership.is_alive(master, now) and not self._can_lead(master)
+        is_prompt = has_resigned and self._can_lead(context.node_id)
         return TRANSFER_TIMEOUT_SECONDS if is_prompt else LOST_SECONDS
 
     def _election_timeout_seconds(self) -> float:
@@ -244,21 +247,21 @@ class Election:
     def _should_take_over(self, now: float) -> bool:
         """Return whether the quorum is lost and this node has the most up-to-date log of the live nodes.
 
-        Ties favor nodes that are eligible to vote. Nodes that are in another epoch or cannot write their log do not
+        Ties favor nodes that are eligible to vote. Nodes that are in another epoch or cannot lead do not
         count toward the quorum, and the latter come last. A client waits instead: it holds no models, so it would only
         build a log to lose, or to win with, when it returns.
         """
-        context, members, can_write = self._context, self._context.membership, self._context.conditions.can_write
+        context, members, can_lead = self._context, self._context.membership, self._can_lead
         if context.state.is_strict or context.facts.is_client:
             return False
         can_vote = {peer: node.facts.votes is not False for peer, node in context.state.nodes.items()}
         own_id, live_peers = context.node_id, self._list_live_peers(now)
-        own_priority = (can_write(own_id), context.state.term, context.state.index, can_vote[own_id], own_id)
+        own_priority = (can_lead(own_id), context.state.term, context.state.index, can_vote[own_id], own_id)
         epoch = term_epoch(context.state.term)
         same_epoch = {own_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
-        live_voters = [voter for voter in context.state.voters if voter in same_epoch and can_write(voter)]
+        live_voters = [voter for voter in context.state.voters if voter in same_epoch and can_lead(voter)]
         peer_priorities = (
-            (can_write(peer), members.peers[peer].term, members.peers[peer].head, can_vote[peer], peer)
+            (can_lead(peer), members.peers[peer].term, members.peers[peer].head, can_vote[peer], peer)
             for peer in live_peers
         )
         return 2 * len(live_voters) <= len(context.state.voters) and all(
