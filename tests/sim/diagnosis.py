@@ -4,6 +4,7 @@ import argparse
 import sys
 from collections import Counter
 from dataclasses import dataclass
+from functools import partial
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.events import By
@@ -14,6 +15,7 @@ from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.replay.incident_report import describe_incidents
 from exo_cli.ui.replay_incidents import format_incident_list
+from tests.sim.impairments import set_impairment
 from tests.sim.links import Links
 from tests.sim.scenario import enable_placements, make_world
 from tests.sim.workload import Clients, resolve_placement
@@ -29,6 +31,7 @@ class Home:
     def __init__(self, seed, cable):
         self.world = world = make_world(seed, (2, 2, 3, 4)[seed // len(ROOT_CAUSES) % 4])
         enable_placements(world)
+        world.has_impairments = True
         self.rng, self.clients, self.had_outage = world.rng, Clients(world), False
         self.links = Links(world)
         self.links.cable = cable or self.rng.choice(["up", "pulled"])
@@ -147,6 +150,16 @@ class Home:
         self.place()
         self._kill_runner()
 
+    def impair(self, kind):
+        """Start an impairment, which may end again. Failing appends need something to append."""
+        self.place()
+        set_impairment(self.victim, kind, True)
+        if kind == "failing_appends":
+            self.clients.send(resolve_placement(self.peers[0], make_place_command(make_card("other"))))
+        self.run(self.rng.choice([25, 45]))
+        if self.world.chance(0.5):
+            set_impairment(self.victim, kind, False)
+
     def _kill_runner(self):
         self.victim.executor.crash(next(iter(self.victim.executor.processes.values())))
 
@@ -166,6 +179,16 @@ ROOT_CAUSES = {
     "full_disk": "disk",
     "runner_crash": "runner",
 }
+IMPAIRMENT_CAUSES = {
+    "read_only_disk": "disk",
+    "failing_appends": "disk",
+    "small_mtu": "link",
+    "packet_loss": "link",
+    "refused_connections": "firewall",
+    "stalled_runner": "runner",
+    "cpu_throttled": "host",
+}
+ROOT_CAUSES |= IMPAIRMENT_CAUSES
 
 
 @dataclass
@@ -179,7 +202,8 @@ class Diagnosis:
     @property
     def is_correct(self):
         """Whether one incident names the cause and the host. Either of two nodes may be the one that was cut off."""
-        if ROOT_CAUSES[self.fault] is None or not (self.incidents or self.had_outage):
+        may_go_unnoticed = not self.had_outage and self.fault not in IMPAIRMENT_CAUSES
+        if ROOT_CAUSES[self.fault] is None or (may_go_unnoticed and not self.incidents):
             return not self.incidents
         if len(self.incidents) != 1:
             return False
@@ -193,9 +217,12 @@ def diagnose(seed):
     """Inject the seed's fault, and replay the log of a random running node."""
     fault = list(ROOT_CAUSES)[seed % len(ROOT_CAUSES)]
     home = Home(seed, cable={"cable_fault": "up", "new_address": "pulled"}.get(fault))
-    hosts = getattr(home, f"inject_{fault}")() or {home.victim.name}
+    inject = partial(home.impair, fault) if fault in IMPAIRMENT_CAUSES else getattr(home, f"inject_{fault}")
+    hosts = inject() or {home.victim.name}
     home.run(RECOVERY_SECONDS)
-    disk = home.rng.choice([node for node in home.world.nodes.values() if node.is_alive]).disk
+    # The log of an impaired node may have stopped before the fault was recorded.
+    readers = home.peers if fault in IMPAIRMENT_CAUSES else home.world.nodes.values()
+    disk = home.rng.choice([node for node in readers if node.is_alive]).disk
     fold = LogFold()
     if disk.header is not None:
         header = decode_line(disk.header)
@@ -204,13 +231,14 @@ def diagnose(seed):
     for line in disk.lines:
         fold.feed(decode_line(line))
     is_symmetric = ROOT_CAUSES[fault] == "partition" and len(home.world.nodes) == 2
+    is_symmetric |= fault in {"small_mtu", "packet_loss"}
     return Diagnosis(fault, hosts, home.had_outage, is_symmetric, describe_incidents(fold, "-")), home.world
 
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.sim.diagnosis")
     parser.add_argument("seed", nargs="?", type=int)
-    parser.add_argument("--seeds", type=int, default=550, help="number of seeds to run, of which 1 in 13 has no fault")
+    parser.add_argument("--seeds", type=int, default=550, help="number of seeds to run, of which 1 in 20 has no fault")
     parser.add_argument("--first", type=int, default=0, help="first seed to run")
     args, counts = parser.parse_args(), Counter()
     for seed in range(args.first, args.first + args.seeds) if args.seed is None else [args.seed]:

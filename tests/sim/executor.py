@@ -49,6 +49,7 @@ class SimRunner:
     tasks: dict[str, GenerationTask] = field(default_factory=dict)
     has_exited: bool = False
     has_weights: bool = False
+    is_suspended: bool = False
 
 
 class SimExecutor:
@@ -281,7 +282,9 @@ class SimExecutor:
         if self._is_stopped or process.has_exited or task.task_id not in process.tasks:
             return
         members = self._resolve_group(process) if process.group else [process]
-        if not all(member is not None and task.task_id in member.tasks for member in members):
+        if any(member is not None and member.is_suspended for member in members):
+            remaining_seconds += POLL_SECONDS  # until the stall monitor kills it
+        elif not all(member is not None and task.task_id in member.tasks for member in members):
             is_cut_off = any(self.world.is_partitioned(name, self.node.name) for name in process.instance.node_ids)
             remaining_seconds += POLL_SECONDS
             stalled_seconds += 0.0 if is_cut_off and self.world.has_placements else POLL_SECONDS

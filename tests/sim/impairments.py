@@ -53,6 +53,12 @@ def lose_packets(node: SimNode, is_on: bool) -> None:
     node.world.packet_loss |= dict.fromkeys(_inbound(node) | _outbound(node), LOSS_PROBABILITY * is_on)
 
 
+def suspend_runners(node: SimNode, is_on: bool) -> None:
+    """Stop the node's ready runners, like SIGSTOP. Their replacements work."""
+    for process in node.executor.processes.values() if node.is_alive else ():
+        process.is_suspended = is_on and process.status in {"Ready", "Running"}
+
+
 def impair_host(kind: ConditionKind, node: SimNode, is_on: bool) -> None:
     _toggle(node.host_faults, {kind}, is_on)
 
@@ -66,6 +72,7 @@ IMPAIRMENTS: dict[str, Callable[[SimNode, bool], None]] = {
     "no_inbound": drop_inbound,
     "no_outbound": drop_outbound,
     "packet_loss": lose_packets,
+    "stalled_runner": suspend_runners,
     "memory_pressure": partial(impair_host, ConditionKind.MEMORY_PRESSURE),
     "cpu_throttled": partial(impair_host, ConditionKind.CPU_THROTTLED),
 }

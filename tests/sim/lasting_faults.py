@@ -96,7 +96,8 @@ class LastingFaults:
         """Return what is wrong with the members of a node's cluster, or "" if it has healed."""
         state = node.replica.state
         for name, kind in self.faults:
-            if name in state.nodes:
+            processes = self.world.nodes[name].executor.processes.values()
+            if name in state.nodes and (kind != "stalled_runner" or any(each.is_suspended for each in processes)):
                 return f"member {name} has the fault {kind}"
         for name in state.nodes:
             if self.world.nodes[name].replica.state.term != state.term:

@@ -7,6 +7,9 @@ from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.link_prober import POLL_SECONDS
 from exo_cli.engine.node.log_monitor import HUNG_AFTER_INTERVALS, PROBE_INTERVAL_SECONDS, WRITE_ERROR_SECONDS
+from exo_cli.engine.runner.stall_detector import SAMPLE_SECONDS, StallDetector
+from exo_cli.engine.runner.watchdog import Liveness
+from exo_cli.engine.system.process_activity import Activity
 from tests.sim.link_monitor import SimLinkMonitor
 
 if TYPE_CHECKING:
@@ -19,11 +22,16 @@ class Monitors:
     def __init__(self, node: "SimNode") -> None:
         self.node, self.world, self.board = node, node.world, ConditionBoard(node.name)
         self.links, self._next_link_poll_at = SimLinkMonitor(node), self.world.now
+        self._next_sample_at = self.world.now
+        self._detectors: dict[tuple[str, int], StallDetector] = {}
         self._sent: tuple[Condition, ...] = ()
         self._next_probe_at = self.world.now + PROBE_INTERVAL_SECONDS
 
     def tick(self) -> None:
         self._check_disk()
+        if self.world.now >= self._next_sample_at:
+            self._next_sample_at = self.world.now + SAMPLE_SECONDS
+            self._check_runners()
         if self.world.has_impairments and self.world.now >= self._next_link_poll_at:
             self._next_link_poll_at += POLL_SECONDS * (1 + (self.world.now - self._next_link_poll_at) // POLL_SECONDS)
             self.board.report("links", *self.links.poll())
@@ -31,6 +39,21 @@ class Monitors:
         if (conditions := self.board.conditions) != self._sent:
             self._sent = conditions
             self.node.deliver(ConditionsChanged(conditions))
+
+    def _check_runners(self) -> None:
+        """Behave like `StallMonitor`, with the real detector. Only suspended processes are sampled."""
+        executor, previous, self._detectors, conditions = self.node.executor, self._detectors, {}, []
+        for process in [each for each in executor.processes.values() if each.is_suspended and not each.has_exited]:
+            key = (process.runner_id, process.attempt)
+            detector = self._detectors[key] = previous.get(key) or StallDetector(is_split=True, computes_on_cpu=True)
+            stall = detector.update(Liveness(None, False, 0, None), Activity(suspension="its process is stopped"))
+            if stall and process.instance.instance_id in self.node.replica.state.instances:
+                kind = ConditionKind.RUNNER_STALLED
+                conditions.append(self.board.build(kind, stall.evidence, subject=process.runner_id))
+                if stall.should_kill:
+                    cause = f"stalled: {stall.evidence}"
+                    executor.report_status(process, "Failed", error_message=cause, phase=process.status)
+        self.board.report("stalls", *conditions)
 
     def _check_disk(self) -> None:
         """Behave like `LogMonitor`."""

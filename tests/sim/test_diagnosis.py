@@ -2,12 +2,16 @@
 
 import pytest
 
-from tests.sim.diagnosis import ROOT_CAUSES, diagnose
+from tests.sim.diagnosis import IMPAIRMENT_CAUSES, ROOT_CAUSES, diagnose
+from tests.support.tiers import sample
+
+FAULTS = list(ROOT_CAUSES)
+SAMPLED = [*(fault for fault in FAULTS if fault not in IMPAIRMENT_CAUSES), "read_only_disk"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(len(ROOT_CAUSES)), ids=list(ROOT_CAUSES))
-def test_replay_names_the_injected_fault(seed):
-    result, _ = diagnose(seed)
+@pytest.mark.parametrize("fault", sample(FAULTS, *SAMPLED, rest=pytest.mark.accept))
+def test_replay_names_the_injected_fault(fault):
+    result, _ = diagnose(FAULTS.index(fault))
     assert result.is_correct, result
     assert len(result.incidents) == (result.fault != "nothing")
