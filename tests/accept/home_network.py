@@ -127,8 +127,13 @@ class Cluster:
         for machine in self.machines:
             assert machine.records()[0] == self._first_records[machine]
             report = machine.exo("replay").ok().out
-            incidents = re.findall(r"^(\S+Z)  (.*(?:\n  .*)*)", report, re.MULTILINE)
-            recent = [" ".join(text.split()) for at, text in incidents if at >= self._marked_at]
+            incidents = re.findall(r"^\S+Z  .*(?:\n  .*)*", re.sub(r", \d+ times", "", report), re.MULTILINE)
+            # A recurring incident also has the time of its last occurrence.
+            recent = [
+                " ".join(text.split())
+                for text in incidents
+                if max(re.findall(r"\b\d{4}-\S+Z", text)) >= self._marked_at
+            ]
             assert any(re.search(pattern, text) for text in recent), f"{machine.name}:\n{report}"
             assert "none ongoing" in report, f"{machine.name}:\n{report}"
 

@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from exo_cli.ui.replay_incidents import format_incident_list
 from tests.accept.home_network import boot, power_off
 from tests.e2e.cluster import wait_until
 from tests.e2e.link_faults import refuse_incoming
@@ -22,8 +23,10 @@ def wait_for_members(machine: Machine, *names: str) -> None:
 
 
 def read_incidents(machine: Machine) -> list[dict]:
-    print(machine.exo("replay", seconds=TIMEOUT_SECONDS).out)
-    return machine.exo("replay", "-o", "json", seconds=TIMEOUT_SECONDS).ok().item["incidents"]
+    """Return the incidents, except the restart by which the fixture names `desk`."""
+    incidents = machine.exo("replay", "-o", "json", seconds=TIMEOUT_SECONDS).ok().item["incidents"]
+    print("\n".join(format_incident_list(incidents)))
+    return [item for item in incidents if (item["kind"], item["host"]) != ("node_restarted", "desk")]
 
 
 @pytest.fixture

@@ -205,6 +205,11 @@ def test_late_condition_starts_when_it_was_seen_unless_the_clock_is_another(obse
     assert incident["recovery_seconds"] == seconds
 
 
+def test_symptom_belongs_to_the_condition_that_held_at_the_time():
+    lossy, disk = replay(*SERVING, LOSSY, RESET, *STOP, *ready(), cleared(LOSSY), 5, DISK)
+    assert ([item["kind"] for item in lossy["consequences"]], disk["consequences"]) == (["connection_lost"], [])
+
+
 def test_wifi_drops_of_any_length_are_one_incident_with_a_pattern():
     long_drop, short_drop = [*LOSS, 20, join("n-b"), *BACK, 280], [RESET, *STOP, 5, *ready(), 295]
     [incident] = replay(*SERVING, *long_drop, *short_drop, *long_drop * 3)
@@ -222,6 +227,12 @@ def test_flapping_node_is_counted_beyond_the_history_and_evicts_nothing():
     assert crash["kind"] == "runner_crashed"
     assert (flapping["count"], flapping["status"], flapping["remedy"]) == (n_flaps + 1, ONGOING, "exo doctor network")
     assert (flapping["pattern"]["period_seconds"], flapping["pattern"]["typical_seconds"]) == (10, 10)
+
+
+@pytest.mark.parametrize(("cluster", "counts"), [(CLUSTER, [3]), (CLUSTER[:2], [1, 1, 1])])
+def test_unannounced_restarts_are_a_pattern_unless_the_node_had_nobody_to_tell(cluster, counts):
+    incidents = replay(*cluster, 100, join("n-a", 2), 100, join("n-a", 3), 100, join("n-a", 4))
+    assert [incident["count"] for incident in incidents] == counts
 
 
 def test_condition_that_comes_and_goes_is_one_incident():

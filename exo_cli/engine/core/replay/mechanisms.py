@@ -79,7 +79,8 @@ def _overlaps(condition: Incident, fault: Incident) -> bool:
     if condition.cleared is not None and fault.start.index > condition.cleared.index:
         # A timeout that the condition started can expire after it.
         return fault.start.is_within(LOST_SECONDS, condition.cleared)
-    return _lasts_until(fault.cleared, condition.start, CONDITION_DETECTION_SECONDS)
+    slack_seconds = CONDITION_DETECTION_SECONDS if condition.peer_id or fault.condition else DETECTION_SECONDS
+    return _lasts_until(fault.cleared, condition.start, slack_seconds)
 
 
 def _lasts_until(end: Position | None, position: Position, slack_seconds: float) -> bool:

@@ -83,7 +83,7 @@ def _is_still_silent(incident: Incident) -> bool:
 
 
 def _is_same_fault(old: Incident, new: Incident) -> bool:
-    if old.is_deliberate or new.is_deliberate or "log_gap" in {old.kind, new.kind} or not new.node_id:
+    if not (old.can_recur and new.can_recur):
         return False
     is_same_pair = {old.node_id, old.peer_id} == {new.node_id, new.peer_id}
     if _is_dropout(old) and (_is_dropout(new) or _is_still_silent(new)):

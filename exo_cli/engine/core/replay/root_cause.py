@@ -136,7 +136,7 @@ def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> lis
     causes = sorted(range(len(incidents)), key=lambda number: _rank_cause(incidents[number]))
     roots = list(range(len(incidents)))
     for number, symptom in enumerate(incidents):
-        for cause in causes:
+        for cause in sorted(causes, key=lambda cause: _are_disjoint(incidents[cause], symptom)):
             if roots[cause] != number and explains(incidents[cause], symptom, instances):
                 roots = [roots[cause] if root == number else root for root in roots]
                 break
@@ -148,6 +148,12 @@ def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> lis
         cause_of_all = _select_view(incidents[number], group)
         merged.append(combine(cause_of_all, (incident for incident in group if incident is not cause_of_all)))
     return merged
+
+
+def _are_disjoint(first: Incident, second: Incident) -> bool:
+    """Return whether one incident was over before the other began, which makes it the less likely cause."""
+    pairs = ((first.end, second.start), (second.end, first.start))
+    return any(end is not None and end.index < start.index for end, start in pairs)
 
 
 def _rank_cause(incident: Incident) -> tuple[int, int]:

@@ -144,7 +144,7 @@ class Incident:
         peer_id: The node at the other end of a connection, or the new master.
         address: The address of `node_id` on a faulty link.
         task_ids: The interrupted requests, of which `n_migrated` resumed after at most `pause_seconds`.
-        reason: How a node was lost, as in `NodeTimedOut`.
+        reason: How a node was lost, as in `NodeTimedOut`, or "alone" if it restarted without peers.
         is_timeout: Whether a runner or download failed because it made no progress.
         condition: The logged condition, of kind "condition". It bears on the instances in `exposed`.
         awaited_ids: The absent nodes without which nobody can tell whether the condition has ended.
@@ -196,6 +196,11 @@ class Incident:
     def is_deliberate(self) -> bool:
         """Whether someone asked for it."""
         return self.root_cause == "stop" or (self.kind, self.root_cause) == ("master_changed", "other")
+
+    @property
+    def can_recur(self) -> bool:
+        """Whether repeats form a pattern. A node without peers does not log its clean stops, so its restarts do not."""
+        return not self.is_deliberate and self.reason != "alone" and self.kind != "log_gap" and bool(self.node_id)
 
     @property
     def signature(self) -> tuple[str, ...]:

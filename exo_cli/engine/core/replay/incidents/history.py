@@ -48,7 +48,7 @@ class FaultHistory:
         [(signature, count)] = Counter(signatures).most_common(1)
         number = signatures.index(signature)
         oldest = self.incidents[number]
-        if count <= MAX_OCCURRENCES or oldest.cleared is None or oldest.is_deliberate:
+        if count <= MAX_OCCURRENCES or oldest.cleared is None or not oldest.can_recur:
             return False
         following = self.incidents[signatures.index(signature, number + 1)]
         if not following.start.is_within(RECURRENCE_SECONDS, oldest.cleared):

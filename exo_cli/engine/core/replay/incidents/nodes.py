@@ -42,6 +42,8 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
             incident.cleared = now  # an upstream node gets a new ID at each start
     if old is not None and old.is_member and has_restarted:
         restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", now)
+        if not any(other.is_member for other_id, other in history.hosts.items() if other_id != node_id):
+            restart.reason = "alone"
         _open_node_outages(history, history.add_incident(restart), now)
     if has_moved:
         incident = Incident("address_changed", "address", now, node_id, move, now)
