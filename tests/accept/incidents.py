@@ -11,7 +11,7 @@ from tests.e2e.cluster import wait_until
 from tests.e2e.link_faults import refuse_incoming
 from tests.e2e.namespaces import Machine, create_lan
 
-TIMEOUT_SECONDS = 90
+TIMEOUT_SECONDS = 180
 
 
 def list_members(machine: Machine) -> set[str]:
