@@ -74,17 +74,30 @@ def _simulate(
     target: Sequence[RolloutStep] = (),
 ) -> list[RolloutStep] | RolloutFailure:
     """Place the commands in turn. With a `target`, first evict what keeps each from matching its step there."""
-    steps = list[RolloutStep]()
+    steps, planned_ids = list[RolloutStep](), list[str]()
     for position, command in enumerate(commands):
         evicted = _select_evictions(state, command, obsolete, target[position].plan) if obsolete else ()
         state, obsolete = without_instances(state, evicted), [each for each in obsolete if each not in evicted]
         plan = plan_placement(state, select_context(state, command))
         if isinstance(plan, Rejection):
-            return RolloutFailure(position, plan)
+            return RolloutFailure(position, _omit_advice_about(planned_ids, plan))
         steps.append(RolloutStep(plan, evicted))
         instance = plan.to_instance(f"rollout-{position}")
         state = replace(state, instances=state.instances | {instance.instance_id: instance})
+        planned_ids.append(instance.instance_id)
     return steps
+
+
+def _omit_advice_about(planned_ids: Sequence[str], rejection: Rejection) -> Rejection:
+    """Drop a rejection's suggestion if it is to delete an instance that exists only in the simulation."""
+
+    def names_planned(text: str) -> bool:
+        return any(instance_id in text for instance_id in planned_ids)
+
+    if not names_planned(rejection.reason):
+        return rejection
+    reason = "\n".join(line for line in rejection.reason.splitlines() if not names_planned(line))
+    return replace(rejection, reason=reason, hint=None, details={**rejection.details, "nearest": None})
 
 
 def _select_evictions(

@@ -31,6 +31,7 @@ def test_models_that_fit_one_by_one_but_not_together_are_refused():
     state = make_cluster({"a": 10}, x=make_command("x"), y=make_command("y"))
     failure = plan_rollout(state, [make_command("new")] * 5, list(state.instances.values()))
     assert (failure.position, failure.rejection.code) == (2, "infeasible")
+    assert "delete" not in f"{failure.rejection}"  # Only planned instances are left to delete.
     assert list(state.instances) == ["x", "y"]
 
 
