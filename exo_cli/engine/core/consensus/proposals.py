@@ -34,7 +34,7 @@ class PendingProposals:
     def __init__(self, context: ReplicaContext) -> None:
         self._context = context
         self._pending: list[PendingRequest] = []
-        # Every request adds a result, and its field values take a tenth of the memory of the model.
+        # Every request adds a result, and its field values take a fifth of the memory of the model.
         self._result_cache: dict[str, tuple[object, ...]] = {}
 
     def cached_result(self, command_id: str) -> CommandResult | None:
