@@ -4,10 +4,10 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.consensus.link_health import GREETING_SECONDS, LinkHealth
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.protocol.messages import LinkProbe
 from exo_cli.engine.core.scheduler.link_diagnosis import PathProbe, PathSample
-from exo_cli.engine.core.scheduler.link_health import GREETING_SECONDS, LinkHealth
 from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.node.discovery import MAX_BEACON_SECONDS
 

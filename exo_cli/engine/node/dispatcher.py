@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import trio
 
 from exo_cli.engine.core.consensus.effects import JournalEntry
+from exo_cli.engine.core.consensus.link_health import LinkHealth
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.limits import check_generation, check_size
@@ -31,7 +32,6 @@ from exo_cli.engine.core.protocol.messages import (
     describe_protocol,
     encode_envelope,
 )
-from exo_cli.engine.core.scheduler.link_health import LinkHealth
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.node.event_loop import EventLoop

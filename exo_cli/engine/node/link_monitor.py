@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import trio
 
+from exo_cli.engine.core.consensus.link_health import GREETING_SECONDS, LinkHealth
 from exo_cli.engine.core.protocol.messages import Ack, InvalidMessageError, LinkProbe
 from exo_cli.engine.core.scheduler.link_diagnosis import SLOW_BYTES_PER_SECOND, PathProbe
-from exo_cli.engine.core.scheduler.link_health import GREETING_SECONDS, LinkHealth
 from exo_cli.engine.core.scheduler.link_traffic import TcpCounters, Traffic, summarize_traffic
 from exo_cli.engine.net.addresses import split_address
 from exo_cli.engine.net.path_probe import probe_path
