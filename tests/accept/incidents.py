@@ -11,6 +11,8 @@ from tests.e2e.cluster import wait_until
 from tests.e2e.link_faults import refuse_incoming
 from tests.e2e.namespaces import Machine, create_lan
 
+pytestmark = pytest.mark.timeout(900)
+
 TIMEOUT_SECONDS = 180
 
 
@@ -69,7 +71,7 @@ def test_restart_behind_a_firewall_is_one_incident(machines):
         lap.exo("node", "stop", seconds=TIMEOUT_SECONDS).ok()
         boot(lap)
         time.sleep(60)
-        incident = read_incidents(desk)[-1]
+        [incident] = read_incidents(desk)
     assert (incident["host"], incident["kind"], incident["status"]) == ("lap", "link_refused", "ongoing")
 
 

@@ -105,6 +105,10 @@ SCENARIOS = {
         [stopping("n-b"), *LOSS, 5, REFUSED, join("n-b", 2), 10, lost(), cleared(REFUSED), join("n-b", 2), REFUSED],
         [("link_refused", "n-b", ONGOING)],
     ),
+    "lost behind a firewall, then restarted": (
+        [REFUSED, 8, lost(), 20, cleared(REFUSED), 40, join("n-b", 2), 4, REFUSED, 6, lost()],
+        [("link_refused", "n-b", ONGOING)],
+    ),
     "stall ended by the watchdog": (
         [STALL, 40, WATCHDOG, cleared(STALL), *STOP, *ready()],
         [("runner_stalled", "n-a", RECOVERED)],

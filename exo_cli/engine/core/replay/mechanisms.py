@@ -141,13 +141,12 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
         return False
     if fault.kind == "node_lost":
         # A node that is still away may be off, which a condition that it had long before does not explain.
-        is_unreachable = fault.root_cause == "partition" or (
-            fault.cleared is None
-            and (
-                _are_close(cause.start, fault.detected, DETECTION_SECONDS)
-                or (cause.cleared is None and not cause.awaited_ids)
-            )
-        )
+        began_together = _are_close(cause.start, fault.detected, DETECTION_SECONDS)
+        if fault.cleared is None:
+            is_unreachable = began_together or (cause.cleared is None and not cause.awaited_ids)
+        else:  # People restart a node that a firewall keeps out.
+            is_blocked = began_together and bool(cause.peer_id) and CONDITION_TYPES[condition.kind].needs_action
+            is_unreachable = fault.root_cause == "partition" or is_blocked
         return is_unreachable and _obstructs(cause, condition, fault, instances)
     if fault.kind in {"runner_crashed", "placement_failed", "download_failed"} and not fault.is_timeout:
         return bool(cause.runner_id) and cause.runner_id == fault.runner_id
