@@ -6,6 +6,7 @@ every layer with tensor parallelism. Layer ranges are half-open: [start_layer, e
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import accumulate, pairwise
 from operator import eq, not_
 from typing import Annotated, Any, Literal
 
@@ -92,6 +93,15 @@ class Shard(FrozenModel):
     def partial_layers(self) -> range | None:
         """The layers whose weights this shard needs, or None if it needs the whole model."""
         return None if len(self.layers) == self.n_layers else self.layers
+
+    def split_layers_by_device(self) -> list[range]:
+        """Return the layers on the CPU, followed by those on each of `devices`."""
+        # llama.cpp counts the output head as one more layer.
+        end = self.end_layer + (self.offload is not None)
+        counts = [device.n_layers for device in self.devices]
+        starts = accumulate(counts, initial=max(self.start_layer, end - sum(counts)))
+        bounds = [self.start_layer, *(min(start, self.end_layer) for start in starts)]
+        return [range(start, stop) for start, stop in pairwise(bounds)]
 
 
 def split_counts(strategy: str, shards: Sequence[Shard]) -> tuple[int, ...]:

@@ -198,12 +198,9 @@ def _build_pool_fits(state: State, pools: MemoryPools, instance: Instance, shard
     """Yield the GPUs in layer order, and then the RAM if llama.cpp runs the shard."""
     layout, devices = instance.model_card.gguf_layout, state.nodes[shard.node_id].facts.devices
     with_experts = {index for index, layer in enumerate(layout.layers if layout else ()) if layer.expert_bytes}
-    n_on_gpus = sum(reservation.n_layers for reservation in shard.devices)
-    first = start = shard.end_layer + (shard.offload is not None) - n_on_gpus
-    in_ram = with_experts & {*range(first), *(shard.offload.cpu_expert_layers if shard.offload else ())}
-    for reservation in shard.devices:
-        layers = range(start, min(start + reservation.n_layers, shard.end_layer))
-        start += reservation.n_layers
+    cpu_layers, *gpu_layers = shard.split_layers_by_device()
+    in_ram = with_experts & {*cpu_layers, *(shard.offload.cpu_expert_layers if shard.offload else ())}
+    for reservation, layers in zip(shard.devices, gpu_layers, strict=True):
         device = next((each for each in devices if each.device_id == reservation.device_id), None)
         yield PoolFit(
             device_id=reservation.device_id,
@@ -219,7 +216,7 @@ def _build_pool_fits(state: State, pools: MemoryPools, instance: Instance, shard
             name="RAM",
             needed_bytes=pools.sum_charges([(instance, shard)])[RAM],
             usable_bytes=pools.ram(shard.node_id).usable_bytes,
-            n_layers=first,
+            n_layers=len(cpu_layers),
             n_expert_layers=len(in_ram),
         )
 

@@ -1,7 +1,7 @@
 """Stable JSON views of a node's GPUs and of the reservations on them."""
 
 from exo_cli.engine.core.devices import Device
-from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.instance import Shard
 from exo_cli.engine.core.protocol import rpc
 
 
@@ -21,27 +21,21 @@ def device_item(device: Device) -> rpc.Device:
     }
 
 
-def reservation_items(instance: Instance, shard: Shard) -> list[rpc.Reservation]:
+def reservation_items(shard: Shard) -> list[rpc.Reservation]:
     """Split a shard's reservation by device, the CPU first. A shard that uses no GPU has no items."""
     if not shard.devices:
         return []
     ram_bytes = max(0, (shard.memory_bytes or 0) - sum(part.memory_bytes for part in shard.devices))
     cpu_experts = shard.offload.cpu_expert_layers if shard.offload else ()
-    # llama.cpp counts the output head as one more layer.
-    end = shard.end_layer + (instance.engine == "llamacpp")
-    start = max(shard.start_layer, end - sum(part.n_layers for part in shard.devices))
-    parts = [("cpu", ram_bytes, shard.start_layer, start)]
-    for part in shard.devices:
-        parts.append((part.device_id, part.memory_bytes, start, start + part.n_layers))
-        start += part.n_layers
+    sizes = [("cpu", ram_bytes), *((part.device_id, part.memory_bytes) for part in shard.devices)]
     return [
         {
             "node_id": shard.node_id,
             "device_id": device_id,
             "memory_bytes": memory_bytes,
-            "layers": [min(first, shard.end_layer), min(last, shard.end_layer)],
-            "cpu_expert_layers": [layer for layer in cpu_experts if first <= layer < last],
+            "layers": [layers.start, layers.stop],
+            "cpu_expert_layers": [layer for layer in cpu_experts if layer in layers],
             "mapped_bytes": shard.offload.mapped_bytes if shard.offload and device_id == "cpu" else 0,
         }
-        for device_id, memory_bytes, first, last in parts
+        for (device_id, memory_bytes), layers in zip(sizes, shard.split_layers_by_device(), strict=True)
     ]

@@ -117,7 +117,7 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
         "given_up": failures is not None and failures.terminal,
     }
     if instance and shard and shard.devices:
-        item["reservations"] = reservation_items(instance, shard)
+        item["reservations"] = reservation_items(shard)
     return item
 
 
@@ -153,7 +153,7 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         item["shortened_from_tokens"] = original_tokens
     if instance.shares and not pending:
         item["shares"] = list(instance.shares)
-    if not pending and (parts := [part for shard in instance.shards for part in reservation_items(instance, shard)]):
+    if not pending and (parts := [part for shard in instance.shards for part in reservation_items(shard)]):
         item["reservations"] = parts
     if instance.adapter:
         item["base_model"] = instance.model_card.model_id

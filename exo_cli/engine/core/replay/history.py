@@ -189,7 +189,7 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
         case InstanceCreated(instance=instance):
             placements = ", ".join(
                 f"{shard.runner_id} on {shard.node_id} (layers {shard.start_layer}-{shard.end_layer})"
-                + (f" [{describe_reservations(reservation_items(instance, shard))}]" if shard.devices else "")
+                + (f" [{describe_reservations(reservation_items(shard))}]" if shard.devices else "")
                 for shard in instance.shards
             )
             return f"instance {instance.instance_id} of {instance.model_card.model_id} placed: {placements}"

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
+from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams
 from exo_cli.engine.inference import (
@@ -73,8 +74,14 @@ class LlamaCppEngine:
         """Size of the preallocated KV cache."""
         if self._backend is None:
             return 0
-        instance = self._config.instance
-        float16_bytes = instance.model_card.kv_bytes(self._plan.cache_tokens, len(self._config.shard.layers), 2)
+        instance, plan = self._config.instance, self._plan
+        if (layout := instance.model_card.gguf_layout) is not None:
+            memory = GgufMemory(
+                instance.model_card, plan.cache_tokens, plan.n_slots, plan.batch_tokens, instance.kv_bits
+            )
+            return sum(map(memory.cache_bytes, layout.layers))
+        # A card from before format 5 has no layout.
+        float16_bytes = instance.model_card.kv_bytes(plan.cache_tokens, len(self._config.shard.layers), 2)
         # A quantized block of 32 values has a 16-bit scale.
         return float16_bytes * (2 * instance.kv_bits + 1) // 32 if instance.kv_bits else float16_bytes
 
