@@ -69,7 +69,7 @@ def desired_instances(state: State) -> list[Instance]:
 def describe_pending(state: State, pending: PendingPlacement) -> str:
     """Explain in one line why a placement has no instance."""
     nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
-    absent = {node_id: name for node_id, name in nodes if node_id not in state.nodes}
+    absent: dict[str, str] = {node_id: name for node_id, name in nodes if node_id not in state.nodes}
     reason = describe_pending_reason(pending.reason, pending.missing_bytes)
     if pending.reason is PendingReason.INSUFFICIENT_MEMORY and (placement := pending.instance.placement):
         if not placement.default_context_tokens:

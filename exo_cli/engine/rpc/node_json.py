@@ -222,6 +222,8 @@ def _node_problems(
 ) -> Iterator[rpc.Fault]:
     if (quorum_error := no_quorum_error(node)) is not None:
         yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
+    elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
+        pass  # Its condition explains why it is behind.
     elif link["phase"] not in {"master", "following"}:
         yield _problem_item(node.node_id, f"has no master ({link['phase']})")
     elif not node.replica.is_member:

@@ -281,7 +281,7 @@ class ResolvedPlacement(NamedTuple):
     command: PlaceInstance
     params: rpc.PlaceParams
     preset: Preset | None
-    notes: rpc.Instance
+    notes: rpc.PlacementNotes
 
 
 class InstanceHandlers:
@@ -356,7 +356,7 @@ class InstanceHandlers:
         )
         requested = await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
         unmeasured = await self._measure_nodes(requested, params)
-        notes: rpc.Instance = {**warning}
+        notes: rpc.PlacementNotes = {**warning}
         if note:
             notes["format_note"] = note
         if unmeasured:

@@ -378,7 +378,15 @@ class Edge(TypedDict, total=False):
     is_preferred: bool
 
 
-class Instance(Outcome, Warned, total=False):
+class PlacementNotes(Warned, total=False):
+    """What resolving a `place` request found out, for its response."""
+
+    unmeasured_nodes: list[str]
+    conversion_warning: str
+    format_note: str
+
+
+class Instance(Outcome, PlacementNotes, total=False):
     """A placed model, or a planned one with its estimates. `request` holds the parameters that apply the plan."""
 
     instance_id: Required[str]
@@ -414,13 +422,10 @@ class Instance(Outcome, Warned, total=False):
     matching_instances: list[str]
     tokens_per_second: float | None
     links: list[Edge]
-    unmeasured_nodes: list[str]
     prefix_warning: str
-    conversion_warning: str
     gpu_warnings: list[GpuWarning]
     health_warnings: list[str]
     reservations: list[Reservation]
-    format_note: str
     mmap_warning: str
 
 
