@@ -29,6 +29,7 @@ class Machine(Home):
     hidden_dir: Path | None = None
     """A directory that appears empty on this machine, which otherwise shares the host's files."""
     working_dir: Path | None = None
+    hostname = ""
     sees_cgroups = False
     """Whether programs can read their CPU quota. `ip netns exec` mounts a new /sys, which has no cgroups."""
 
@@ -38,6 +39,8 @@ class Machine(Home):
         if self.hidden_dir:
             script = 'mount -t tmpfs none "$0" && exec "$@"'
             argv = ("unshare", "--mount", "sh", "-c", script, str(self.hidden_dir), *argv)
+        if self.hostname:
+            argv = ("unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', self.hostname, *argv)
         enter = "ip", "netns", "exec", self.namespace
         if self.sees_cgroups:
             (copy := self._scratch / "cgroups").mkdir(exist_ok=True)
