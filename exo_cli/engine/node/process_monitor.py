@@ -8,10 +8,11 @@ import trio
 
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.health import Condition, ConditionKind
+from exo_cli.engine.core.protocol.commands import ReportRunner
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.conditions import ConditionBoard
-from exo_cli.engine.system.runner_processes import MarkedProcess, kill_processes, list_marked_processes
+from exo_cli.engine.system.runner_processes import MarkedProcess, find_strays, kill_processes, list_marked_processes
 
 CHECK_SECONDS = 4.0
 CHECKS_TO_REPORT = 5
@@ -52,7 +53,7 @@ class ProcessMonitor:
         self, replica: Replica, board: ConditionBoard, home_id: str | None, runner_pids: Callable[[], Mapping[str, int]]
     ) -> None:
         self._replica, self._board, self._home_id, self._runner_pids = replica, board, home_id, runner_pids
-        self._scanned_pids: set[int] | None = None
+        self._scanned_pids: dict[str, int] | None = None
         self._strays: list[MarkedProcess] = []
         self._counts = Counter[tuple[str, ...]]()
 
@@ -69,13 +70,12 @@ class ProcessMonitor:
 
     async def _kill_strays(self) -> None:
         """Kill the processes that two scans found without a supervisor. One scan may see a runner that is starting."""
-        pids = set(self._runner_pids().values())
+        pids = dict(self._runner_pids())
         if pids == self._scanned_pids and not self._strays:
             return
         marked = await trio.to_thread.run_sync(list_marked_processes, self._home_id, abandon_on_cancel=True)
-        supervised = pids | set(self._runner_pids().values())
         previous = {stray.process for stray in self._strays}
-        self._scanned_pids, self._strays = pids, [each for each in marked if each.session_id not in supervised]
+        self._scanned_pids, self._strays = pids, find_strays(marked, {**pids, **self._runner_pids()})
         kill_processes(stray for stray in self._strays if stray.process in previous)
 
     def _list_conditions(self) -> Iterator[Condition]:
@@ -83,8 +83,17 @@ class ProcessMonitor:
         for stray in self._strays:
             detail = f"pid {stray.process.pid} does not exit after SIGKILL"
             yield self._board.build(ConditionKind.RUNNER_UNTRACKED, detail, subject=stray.runner_id)
-        # The others continue without a disabled node, so its copy of the state is not the cluster's.
-        is_removed = len(replica.state.nodes) > 1 and replica.context.is_disabled(replica.node_id, trio.current_time())
-        if replica.is_member and not is_removed:
-            for kind, runner_id, detail in find_mismatches(replica.state, replica.node_id, self._runner_pids()):
+        if not self._is_state_current():
+            return
+        queued = (submission.command for submission in replica.follower.outbox)
+        unlogged = {command.runner_id for command in queued if isinstance(command, ReportRunner)}
+        for kind, runner_id, detail in find_mismatches(replica.state, replica.node_id, self._runner_pids()):
+            if runner_id not in unlogged:  # Otherwise the fault is the link to the master, not the runner.
                 yield self._board.build(kind, detail, subject=runner_id)
+
+    def _is_state_current(self) -> bool:
+        """Return whether this node's state is the cluster's. The others continue without a disabled or cut-off node."""
+        replica, follower, now = self._replica, self._replica.follower, trio.current_time()
+        is_removed = len(replica.state.nodes) > 1 and replica.context.is_disabled(replica.node_id, now)
+        is_caught_up = follower.hears_master(now) and replica.state.index >= follower.link.head
+        return replica.is_member and not is_removed and (replica.is_master or is_caught_up)

@@ -6,9 +6,10 @@ writable disk and cannot name an unrelated process.
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 
 import psutil
 
@@ -20,11 +21,12 @@ HOME_ID_ENV, RUNNER_ID_ENV = "EXO_RUNNER_HOME_ID", "EXO_RUNNER_ID"
 
 @dataclass(frozen=True, slots=True)
 class MarkedProcess:
-    """A runner, or a child such as its llama-server. Both are in the session that the runner leads."""
+    """A runner, or a child such as its llama-server. A child may have left the session that the runner leads."""
 
     process: psutil.Process
     runner_id: str
     session_id: int
+    started_at: float
     resident_bytes: int
 
     def __str__(self) -> str:
@@ -47,13 +49,27 @@ def list_marked_processes(home_id: str | None) -> list[MarkedProcess]:
     """Return the live processes that runners of a home have started or are. This reads every process's environment."""
     marked: list[MarkedProcess] = []
     for pid in psutil.pids() if home_id else ():
-        with suppress(psutil.Error, OSError):
+        with suppress(Exception):  # Any program may be read here, and psutil does not wrap every error.
             process = psutil.Process(pid)
             environment = process.environ()
             if environment.get(HOME_ID_ENV) == home_id and pid != os.getpid():
-                runner_id = environment.get(RUNNER_ID_ENV, "")
-                marked.append(MarkedProcess(process, runner_id, os.getsid(pid), process.memory_info().rss))
+                runner_id, resident_bytes = environment.get(RUNNER_ID_ENV, ""), process.memory_info().rss
+                marked.append(MarkedProcess(process, runner_id, os.getsid(pid), process.create_time(), resident_bytes))
     return marked
+
+
+def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int]) -> list[MarkedProcess]:
+    """Return the processes that belong to none of the live runners.
+
+    An engine may start a helper in a session of its own. One that is older than its runner is an earlier attempt's.
+    """
+    sessions, started_at = set(runner_pids.values()), dict.fromkeys(runner_pids, -inf)
+    started_at |= {each.runner_id: each.started_at for each in marked if each.process.pid in sessions}
+    return [
+        each
+        for each in marked
+        if each.session_id not in sessions and each.started_at < started_at.get(each.runner_id, inf)
+    ]
 
 
 def kill_processes(marked: Iterable[MarkedProcess], wait_seconds: float = 0.0) -> None:

@@ -7,12 +7,15 @@ import subprocess
 import sys
 
 import pytest
+import trio
 
-from exo_cli.engine.core.events import DeleteReason
+from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.instance import Placement
+from exo_cli.engine.core.protocol.commands import ReportRunner, Submission
 from exo_cli.engine.core.protocol.instance_json import add_process_findings, paused_runner_items, runner_items
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.pause import pause_events
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.process_monitor import CHECKS_TO_REPORT, ProcessMonitor, find_mismatches, kill_orphaned_runners
@@ -35,8 +38,8 @@ def create_home(path):
 def spawn_runner():
     processes = []
 
-    def spawn(home_id):
-        environment = {**os.environ, HOME_ID_ENV: home_id, RUNNER_ID_ENV: "i-0"}
+    def spawn(home_id, runner_id="i-0"):
+        environment = {**os.environ, HOME_ID_ENV: home_id, RUNNER_ID_ENV: runner_id}
         argv, pipe = [sys.executable, "-SI", "-c", "print(flush=True); input()"], subprocess.PIPE
         processes.append(subprocess.Popen(argv, env=environment, stdin=pipe, stdout=pipe, start_new_session=True))
         processes[-1].stdout.readline()
@@ -56,20 +59,46 @@ async def test_starting_node_kills_its_stopped_runner_but_not_that_of_a_copied_h
     assert (own.poll(), other.poll()) == (-signal.SIGKILL, None)
 
 
-async def test_monitor_kills_an_unsupervised_process_on_its_second_scan(tmp_path, spawn_runner):
+async def test_second_scan_kills_leftovers_but_not_a_helper_in_its_own_session(tmp_path, spawn_runner):
     home_id = create_home(tmp_path)
-    supervised, stray = spawn_runner(home_id), spawn_runner(home_id)
+    earlier_attempt = spawn_runner(home_id)
+    await trio.sleep(0.02)  # Linux counts start times in ticks of 10 ms.
+    supervised, helper, stray = spawn_runner(home_id), spawn_runner(home_id), spawn_runner(home_id, "old-0")
     monitor = ProcessMonitor(ReplicaHarness().replica, ConditionBoard("a"), home_id, lambda: {"i-0": supervised.pid})
     await monitor.check()
     assert stray.poll() is None
     await monitor.check()
-    assert (stray.wait(), supervised.poll()) == (-signal.SIGKILL, None)
+    assert stray.wait() == earlier_attempt.wait() == -signal.SIGKILL
+    await monitor.check()
+    assert (supervised.poll(), helper.poll()) == (None, None)
 
 
-async def test_lasting_mismatches_are_reported_and_listed():
+def make_follower(state):
+    replica = ReplicaHarness(state=state).replica
+    replica.follower.link.master_seen_at = trio.current_time()
+    return replica
+
+
+@pytest.mark.parametrize("fault", ["none", "master is silent", "records do not arrive", "report does not arrive"])
+async def test_stale_state_is_no_mismatch(fault, mock_clock):
+    replica, board = make_follower(make_state(instances=[SPLIT], runners={"i-0": "Ready"})), ConditionBoard("a")
+    if fault == "master is silent":
+        mock_clock.jump(10)
+    elif fault == "records do not arrive":
+        replica.follower.link.head = replica.state.index + 1
+    elif fault == "report does not arrive":
+        report = ReportRunner(node_id="a", runner_id="i-0", attempt=0, status=RunnerFailed(error_message="killed"))
+        replica.follower.outbox.append(Submission(command_id="c", by=By(node="a"), command=report))
+    monitor = ProcessMonitor(replica, board, None, dict)
+    for _ in range(CHECKS_TO_REPORT):
+        await monitor.check()
+    assert bool(board.conditions) == (fault == "none")
+
+
+async def test_lasting_mismatches_are_reported_and_listed(mock_clock):
     state = make_state(instances=[SPLIT], runners={"i-0": "Ready", "i-1": "Ready"})
     board, pids = ConditionBoard("a"), {"old-0": 7}
-    monitor = ProcessMonitor(ReplicaHarness(state=state).replica, board, None, lambda: pids)
+    monitor = ProcessMonitor(make_follower(state), board, None, lambda: pids)
     for _ in range(CHECKS_TO_REPORT):
         assert not board.conditions
         await monitor.check()
