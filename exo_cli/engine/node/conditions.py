@@ -1,9 +1,25 @@
 """The conditions that this node's monitors currently report."""
 
+import logging
 from collections.abc import Awaitable, Callable
+
+import trio
 
 from exo_cli.engine.core.consensus.effects import ConditionsChanged, Input
 from exo_cli.engine.core.health import MAX_DETAIL_CHARS, Condition, ConditionKind
+
+RETRY_SECONDS = 30.0
+_LOG = logging.getLogger(__name__)
+
+
+async def run_monitor(monitor: Callable[[], Awaitable[None]]) -> None:
+    """Run a monitor, and again after an error. A system that it cannot read is no reason to stop the node."""
+    while True:
+        try:
+            await monitor()
+        except Exception:
+            _LOG.exception("a health monitor failed, and restarts in %g s", RETRY_SECONDS)
+        await trio.sleep(RETRY_SECONDS)
 
 
 class ConditionBoard:
@@ -34,7 +50,7 @@ class ConditionBoard:
             observer_id=self._node_id,
             peer_id=peer_id,
             subject=subject,
-            detail=" ".join(detail.split())[:MAX_DETAIL_CHARS],
+            detail=" ".join(detail.split()).encode(errors="replace").decode()[:MAX_DETAIL_CHARS],
         )
 
     def report(self, monitor: str, *conditions: Condition) -> None:

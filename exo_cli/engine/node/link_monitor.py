@@ -1,6 +1,7 @@
 """The I/O of `LinkHealth`: path probes, greetings and TCP counters."""
 
 import logging
+import struct
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -75,7 +76,7 @@ class LinkMonitor:
     async def _count_traffic(self, hosts: set[str], on_traffic: Callable[[str, Traffic, float], None]) -> None:
         try:
             counters = await trio.to_thread.run_sync(read_tcp_counters, hosts)
-        except OSError as error:
+        except (OSError, struct.error) as error:
             _LOG.warning("cannot read TCP statistics, so link speeds do not follow traffic: %s", error)
             self._counters, self._next_count_at = {}, trio.current_time() + 3600
             return

@@ -49,7 +49,7 @@ from exo_cli.engine.node.bootstrap import (
     runner_command,
     runner_environment,
 )
-from exo_cli.engine.node.conditions import ConditionBoard
+from exo_cli.engine.node.conditions import ConditionBoard, run_monitor
 from exo_cli.engine.node.discovery import Discovery
 from exo_cli.engine.node.dispatcher import RequestDispatcher
 from exo_cli.engine.node.downloads import DownloadManager
@@ -225,8 +225,9 @@ class Node:
             secret=lambda: self.secret,
         )
         self.requests.on_abort = self.executor.cancel_aborted_task
-        nursery.start_soon(StallMonitor(self.replica, self.condition_board, self.executor.list_handles).run)
-        nursery.start_soon(HostMonitor(self.condition_board, self.executor.list_handles).run)
+        board, list_runners = self.condition_board, self.executor.list_handles
+        nursery.start_soon(run_monitor, StallMonitor(self.replica, board, list_runners).run)
+        nursery.start_soon(run_monitor, HostMonitor(board, list_runners).run)
 
     async def _start_services(self) -> None:
         """Accept peers, start the replica and the background tasks, and then accept clients."""
@@ -253,15 +254,18 @@ class Node:
         if self.options.solo:
             nursery.start_soon(self._stop.watch_clients, self.control)
         else:
-            nursery.start_soon(LogMonitor(self.paths.log, event_loop, self.condition_board).run)
+            nursery.start_soon(run_monitor, LogMonitor(self.paths.log, event_loop, self.condition_board).run)
             follows_address = has_dynamic_address(self.options, self.secret)
             nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=follows_address).run)
 
     def _start_process_monitors(self) -> None:
         nursery, board = self._nursery, self.condition_board
-        nursery.start_soon(ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run)
-        nursery.start_soon(watch_package, self._package, board)
-        nursery.start_soon(watch_peer_versions, board, lambda: self.refused_protocols, self._list_member_names)
+        for monitor in (
+            ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run,
+            partial(watch_package, self._package, board),
+            partial(watch_peer_versions, board, lambda: self.refused_protocols, self._list_member_names),
+        ):
+            nursery.start_soon(run_monitor, monitor)
 
     def _list_member_names(self) -> dict[str, str]:
         """Map the IDs of current and lost members to their names. An outdated client is a problem only for itself."""
