@@ -1,5 +1,6 @@
 """Detection of a full, read-only or hung disk under the event log, even while nothing is appended."""
 
+import errno
 import os
 import tempfile
 from pathlib import Path
@@ -18,6 +19,8 @@ RECOVERY_PROBE_BYTES = 1 << 20
 WRITE_ERROR_SECONDS = 10.0
 """How long a failed append counts although the probe succeeds. A node that is behind retries much more often."""
 _MONITOR = "log"
+_UNRELATED_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+"""These say nothing about the disk, and the log's own file is already open."""
 
 
 def probe_directory(directory: Path, size_bytes: int) -> str:
@@ -26,7 +29,7 @@ def probe_directory(directory: Path, size_bytes: int) -> str:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.write(os.urandom(size_bytes))  # A compressing file system would store zeros in no space.
     except OSError as error:
-        return error.strerror or str(error)
+        return "" if error.errno in _UNRELATED_ERRORS else error.strerror or str(error)
     return ""
 
 

@@ -1,5 +1,6 @@
 """The log monitor reports a disk that fails or hangs, and its recovery."""
 
+import errno
 import threading
 from types import SimpleNamespace
 
@@ -48,3 +49,12 @@ async def test_a_hung_disk_is_reported_until_it_responds(monitored, monkeypatch)
     await monitored.wait_for("the disk does not respond")
     responds.set()
     await monitored.wait_for()
+
+
+@pytest.mark.parametrize(("code", "problem"), [(errno.EMFILE, ""), (errno.ENOSPC, "failed")])
+def test_running_out_of_descriptors_is_no_disk_fault(code, problem, tmp_path, monkeypatch):
+    def fail(**_):
+        raise OSError(code, "failed")
+
+    monkeypatch.setattr(log_monitor.tempfile, "TemporaryFile", fail)
+    assert log_monitor.probe_directory(tmp_path, 1) == problem
