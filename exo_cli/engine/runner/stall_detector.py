@@ -57,8 +57,8 @@ class StallDetector:
         return Stall(activity.suspension, seconds, should_kill=seconds >= SUSPENDED_KILL_SECONDS)
 
     def _check_unresponsive(self, liveness: Liveness, activity: Activity) -> Stall | None:
-        """Native code can keep a healthy runner from answering, but only while it computes, reads or awaits a GPU."""
-        is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_read
+        """Native code can keep a healthy runner from answering, but only while it uses a CPU, disk or GPU."""
+        is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
         is_silent = liveness.pong is None and not is_active and not self._may_await_device(liveness)
         seconds = self._unresponsive_seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_silent else 0.0
         if seconds < UNRESPONSIVE_SECONDS:
@@ -89,7 +89,9 @@ class StallDetector:
         self._inactive_seconds += SAMPLE_SECONDS
         self._inactive_cpu_seconds += activity.cpu_seconds
         is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * max(self._inactive_seconds, INACTIVE_SECONDS)
-        is_active = is_computing or activity.is_runnable or activity.has_read or liveness.n_reports != self._n_reports
+        is_active = (
+            is_computing or activity.is_runnable or activity.has_disk_io or liveness.n_reports != self._n_reports
+        )
         if is_excused or is_active:
             self._inactive_seconds = self._inactive_cpu_seconds = 0.0
         if self._inactive_seconds < INACTIVE_SECONDS:

@@ -1,10 +1,12 @@
 """The evidence that tells a stalled runner from a slow one, and the probes that gather it."""
 
+import os
 import socket
 import subprocess
 import sys
 from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -41,7 +43,7 @@ CASES = {
     "slow prefill": (CPU, PREFILL, COMPUTING, None, None),
     "native code holds the GIL": (CPU, mute(PREFILL), COMPUTING, None, None),
     "starved of CPU": (CPU, mute(PREFILL), Activity(is_runnable=True), None, None),
-    "slow disk": (CPU, mute(LOAD), Activity(has_read=True), None, None),
+    "slow disk": (CPU, mute(LOAD), Activity(has_disk_io=True), None, None),
     "busy GPU": (GPU, mute(PREFILL), ASLEEP, None, None),
     "waits for a slow rank or link": (SPLIT, replace(DECODE, pong=Pong(awaits_ring=True)), POLLING, None, None),
     "stopped": (GPU, mute(PREFILL), Activity(suspension="stopped"), 6, 10),
@@ -83,6 +85,29 @@ def test_sampler_finds_a_stopped_child():
         finally:
             child.kill()
     assert suspension == "its sleep process is stopped by a signal"
+
+
+def test_process_that_cannot_be_read_is_no_stall(monkeypatch):
+    def deny(_):
+        raise psutil.AccessDenied
+
+    monkeypatch.setattr(psutil.Process, "status", deny)
+    activity = ProcessSampler(os.getpid()).sample(find_children=False)
+    assert find_verdict_times(StallDetector(**CPU), mute(PREFILL), activity) == (None, None)
+
+
+def test_sampler_counts_writes_and_survives_missing_counters(monkeypatch):
+    written_bytes = [2, 1]
+
+    def read_counters(_):
+        if not written_bytes:
+            raise RuntimeError("the file was empty")
+        return SimpleNamespace(read_bytes=0, write_bytes=written_bytes.pop())
+
+    monkeypatch.setattr(psutil.Process, "io_counters", read_counters, raising=False)
+    sampler = ProcessSampler(os.getpid())
+    assert all(sampler.sample(find_children=False).has_disk_io for _ in range(2))
+    assert not sampler.sample(find_children=False).suspension
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not verified elsewhere")
