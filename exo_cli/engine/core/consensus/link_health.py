@@ -175,9 +175,11 @@ class LinkHealth:
         return {address_host(path.address) for path in self._iter_paths()}
 
     def has_delivered(self, node_id: str) -> bool:
-        """Return whether a full-size packet has reached a peer, or the peer is on this machine."""
-        peer = self._peers.get(node_id)
-        return peer is not None and (not peer.paths or any(path.has_delivered for path in peer.paths.values()))
+        """Return whether a full-size packet has reached a peer, or this machine has no path to it that it can test."""
+        if (peer := self._peers.get(node_id)) is None:
+            return False
+        paths = peer.paths.values()
+        return any(path.has_delivered for path in paths) or not any(path.is_testable for path in paths)
 
     # Signs of life
 

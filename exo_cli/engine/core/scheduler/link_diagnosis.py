@@ -126,6 +126,8 @@ class PathDiagnosis:
         self.address = address
         self.fault: LinkFault | None = None
         self.has_delivered = False
+        self.is_testable = True
+        """Whether this machine could send the latest probe."""
         self.is_connectable = True
         self.is_settled = False
         """Whether a sample since the last `recheck` has left nothing to confirm."""
@@ -170,6 +172,7 @@ class PathDiagnosis:
     def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
         """Apply a probe's result, which is None if this machine could not send it."""
         self._next_probe_at, self.is_settled = now + CHECK_SECONDS, True
+        self.is_testable = sample is not None
         if sample is None:
             return
         self.is_connectable = not sample.error

@@ -172,6 +172,14 @@ def test_healthy_second_link_leaves_no_condition():
     assert {key: fault.kind for key, fault in desk.health.faults(desk.now).items()} == {("lap", CABLE): MTU}
 
 
+def test_machine_that_cannot_send_probes_still_finishes_joining():
+    desk = Desk(LAN, CABLE)
+    desk.run(1, lambda probe: None if probe.address == CABLE else black_hole(probe))
+    assert not desk.health.has_delivered("lap")
+    desk.run(CHECK_SECONDS, lambda _: None)
+    assert desk.health.has_delivered("lap")
+
+
 def test_black_hole_to_a_seed_is_found_and_told_to_it():
     desk = Desk()
     del desk.state.nodes["lap"]
