@@ -41,10 +41,7 @@ def test_member_restarts_a_client_whose_absence_is_no_fault(new_home, script):
     with desk.fast_forward():
         wait_until(lambda: desk.exo("status", "--check").ok() and len(desk.nodes()) == 1, "the client's removal")
     incidents = desk.exo("replay", "-o", "json").ok().item["incidents"]
-    assert {each["kind"]: each["status"] for each in incidents} == {
-        "placement_rejected": "ended",
-        "node_restarted": "ended",
-    }
+    assert [each["kind"] for each in incidents] == ["placement_rejected"]
 
 
 @pytest.mark.accept

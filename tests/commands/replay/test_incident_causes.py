@@ -64,6 +64,11 @@ def stopping(node_id):
     return events.NodeGatheredInfo(node_id=node_id, facts=join(node_id).facts.model_copy(update={"is_stopping": True}))
 
 
+def client_joined(incarnation):
+    facts = join("n-c", address=f"10.0.0.{incarnation}:7000").facts.model_copy(update={"is_client": True})
+    return events.NodeJoined(node_id="n-d", facts=facts, incarnation=incarnation)
+
+
 def elected(node_id):
     return events.TermStarted(master=node_id, cluster_id="c-bench")
 
@@ -77,6 +82,8 @@ LOSSY = raised("link_lossy", "n-b", "n-a")
 STALL = raised("runner_stalled", "n-a", "n-b", observer_id="n-a", subject="i-old-0")
 WATCHDOG = report("i-old-0", "Failed", error_message="no progress for 60 s while decoding")
 FLAP = [lost(), join("n-b"), 10]
+UPGRADE_B = [stopping("n-b"), *LOSS, 10, events.NodeRefused(node_id="n-b", protocol=9, own_protocol=5)]
+MISMATCH, CHANGED_A = raised("version_mismatch", observer_id="n-a"), raised("package_changed", "n-a")
 ONGOING, RECOVERED, ENDED = "ongoing", "recovered", "ended"
 SCENARIOS = {
     "full disk": ([DISK, *PAUSE, lost(reason="impaired"), RESUME], [("log_unwritable", "n-b", ONGOING)]),
@@ -143,6 +150,26 @@ SCENARIOS = {
         ],
         [("version_mismatch", "n-b", ONGOING)],
     ),
+    "rolling upgrade from a release without conditions": (
+        [
+            *UPGRADE_B,
+            *(90, join("n-a", 2), 3, join("n-b", 2), elected("n-b")),
+            *(reverse := raised("version_mismatch", "n-a", observer_id="n-b"), 2, cleared(reverse), *BACK),
+        ],
+        [("version_mismatch", "n-b", RECOVERED)],
+    ),
+    "rolling upgrade": (
+        [
+            *(changed, 40, *UPGRADE_B, cleared(changed), MISMATCH, 200, CHANGED_A, 30),
+            *(join("n-a", 2), cleared(CHANGED_A), cleared(MISMATCH), 3, join("n-b", 2), *BACK),
+        ],
+        [("version_mismatch", "n-b", RECOVERED)],
+    ),
+    "restart that does not end a mismatch": (
+        [*UPGRADE_B, MISMATCH, 200, join("n-c", 2), 600, cleared(MISMATCH), join("n-b", 2), *BACK],
+        [("version_mismatch", "n-b", RECOVERED), ("node_restarted", "n-c", ENDED)],
+    ),
+    "client restarts and moves": ([client_joined(1), lost("n-d"), client_joined(2), client_joined(3)], []),
     "two conditions": (
         [raised("cpu_throttled", "n-c"), DISK, *PAUSE, lost(reason="impaired")],
         [("cpu_throttled", "n-c", ONGOING), ("log_unwritable", "n-b", ONGOING)],

@@ -54,6 +54,8 @@ def rank_condition(condition: Condition) -> int:
 
 def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
     """Return whether one fault accounts for another, where a condition or a version mismatch is involved."""
+    if _is_mismatch(cause) and _is_upgrade_step(cause, symptom):
+        return True
     if cause.condition is None:
         if cause.kind == "version_mismatch" and symptom.kind == "node_stopped" and symptom.cleared is not None:
             # The upgraded node's own log, in which it is the others that have the wrong version.
@@ -71,6 +73,30 @@ def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
         )
     return not _explains_condition(symptom, cause, cause.condition) and _explains_fault(
         cause, cause.condition, symptom, instances
+    )
+
+
+def _is_mismatch(fault: Incident) -> bool:
+    return "version_mismatch" in {fault.kind, fault.condition and fault.condition.kind}
+
+
+def _is_upgrade_step(mismatch: Incident, fault: Incident) -> bool:
+    """Return whether a fault is a finished step of the rolling upgrade that a version mismatch is part of."""
+    if fault.cleared is None or fault.end is None:
+        return False  # It needs its own remedy.
+    if fault.kind in {"node_stopped", "node_restarted"}:  # The restart that ended the mismatch.
+        return (
+            mismatch.cleared is not None
+            and mismatch.start.index < fault.start.index <= mismatch.cleared.index
+            and mismatch.cleared.is_within(CONDITION_DETECTION_SECONDS, fault.cleared)
+        )
+    if _is_mismatch(fault) and (fault.node_id == mismatch.node_id or fault.detected.index < mismatch.detected.index):
+        return False
+    # A changed package, another upgraded node, or the other side's view of the same mismatch.
+    return (
+        fault.root_cause == "version"
+        and _lasts_until(mismatch.cleared, fault.start, DETECTION_SECONDS)
+        and _lasts_until(fault.cleared, mismatch.start, DETECTION_SECONDS)
     )
 
 

@@ -117,6 +117,7 @@ class Signal(NamedTuple):
     is_timeout: bool = False
     files: tuple[str, ...] = ()
     conditions: tuple[str, ...] = ()
+    is_client: bool = False
 
 
 SignalSink = Callable[[Signal, int, datetime | None], None]
@@ -170,6 +171,7 @@ def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signa
     # Ports are ignored, because a node may listen on a different one after each start.
     addresses = tuple(sorted({address.rpartition(":")[0] or address for address in facts.addresses}))
     signal = Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
+    signal = signal._replace(is_client=facts.is_client)
     if any(endpoint.interface for endpoint in facts.endpoints) and not facts.endpoints[0].interface:
         return signal  # The advertised address has just vanished, and another endpoint may be its replacement.
     return signal._replace(endpoints=tuple(endpoint.address.rpartition(":")[0] for endpoint in facts.endpoints))

@@ -76,13 +76,19 @@ class Position:
 
 @dataclass(slots=True)
 class HostInfo:
-    """The last report of a node, which may since have left."""
+    """The last report of a node, which may since have left. A client's departures are not tracked."""
 
     incarnation: int
     addresses: tuple[str, ...]
     endpoints: tuple[str, ...]
     is_member: bool = True
     joined: Position | None = None
+    is_client: bool = False
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether its absence would be a fault."""
+        return self.is_member and not self.is_client
 
 
 @dataclass(slots=True)

@@ -19,7 +19,7 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
     endpoints = signal.endpoints or (old.endpoints if old else ())
     has_restarted = old is not None and old.incarnation != signal.incarnation
     joined = old.joined if old is not None and old.is_member and not has_restarted else now
-    host = HostInfo(signal.incarnation, signal.addresses, endpoints, joined=joined)
+    host = HostInfo(signal.incarnation, signal.addresses, endpoints, joined=joined, is_client=signal.is_client)
     put_bounded(history.hosts, node_id, host, MAX_HOSTS)
     confirm_recovery(history, node_id, now)
     # A node that advertises another of its known addresses has only changed links.
@@ -40,12 +40,12 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
                 incident.cause += "did not restart (a network outage or sleep)"
         elif now.at is None and not signal.addresses and history.host_names.get(incident.node_id) == name:
             incident.cleared = now  # an upstream node gets a new ID at each start
-    if old is not None and old.is_member and has_restarted:
+    if old is not None and old.is_expected and has_restarted:
         restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", now)
-        if not any(other.is_member for other_id, other in history.hosts.items() if other_id != node_id):
+        if not any(other.is_expected for other_id, other in history.hosts.items() if other_id != node_id):
             restart.reason = "alone"
         _open_node_outages(history, history.add_incident(restart), now)
-    if has_moved:
+    if has_moved and not signal.is_client:
         incident = Incident("address_changed", "address", now, node_id, move, now)
         _open_node_outages(history, history.add_incident(incident), now)
 

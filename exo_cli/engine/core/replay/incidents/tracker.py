@@ -47,7 +47,7 @@ def _on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
         note = "incidents in the gap may be missing"
         history.add_incident(Incident("log_gap", "other", now, "", cause, now, note=note))
     for node_id, host in history.hosts.items():
-        if host.is_member and node_id not in signal.node_ids:
+        if host.is_expected and node_id not in signal.node_ids:
             nodes.on_node_lost(history, Signal("node_lost", node_id, detail="absent from the snapshot"), now)
     for instance_id in sorted(history.instances.keys() - set(signal.instance_ids)):
         deletion = Signal("instance_deleted", instance_id=instance_id, detail=DeleteReason.UNKNOWN.value)
