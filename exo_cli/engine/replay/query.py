@@ -211,6 +211,8 @@ class ReplayQuery:
         if self.why is not None:
             results["causes"], results["why"] = explain_causes(fold, self.why, self.node or "", incidents)
             if not results["causes"] and self._requests is not None:
+                if self.node and self._requests.matches:
+                    raise UsageError("--node cannot be used with --why TASK", "exo replay LOG --why TASK")
                 results["request"] = _build_request_report(self._requests, self.names, path)
             elif not results["causes"]:
                 location = f" on node {self.node!a}" if self.node else ""

@@ -212,6 +212,11 @@ def test_each_fault_is_one_incident_with_a_working_command(exo, write_log, name)
     assert_runs(exo, read_incidents(exo, log)[0]["next"])
 
 
+def test_node_does_not_narrow_the_explanation_of_a_request(exo, write_log):
+    outcome = exo("replay", write_log(FAILOVER), "--why", "t-new", "--node", "mini")
+    assert (outcome.code, outcome.err.splitlines()[0]) == (2, "error: --node cannot be used with --why TASK")
+
+
 def test_resets_between_working_periods_are_one_recurring_incident(exo, write_log):
     working = [report("i-old-0", status) for status in ("Running", "Ready")] * 30
     log = write_log([*SERVING, *[RESET, *STOP, *ready(), *working] * 3])
