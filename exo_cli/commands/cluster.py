@@ -163,15 +163,21 @@ def _check_listen_option(listen: str | None) -> None:
         parse_address_option(listen, "--listen")
 
 
-def _add_remembered_options(host: Host, **options: object) -> JsonObject:
-    """Add the remembered options to those that are set, and report them. Raises ExoError."""
+def _add_remembered_options(host: Host, *omitted: str, **options: object) -> JsonObject:
+    """Add the remembered options, except `omitted`, to those that are set, and report both. Raises ExoError."""
     changes, remembered = {name: value for name, value in options.items() if value}, read_options(host.paths)
     # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
-    if not host.paths.secret.exists() and (listen := remembered.pop("listen", None)) and "listen" not in changes:
-        host.console.info(f"not using remembered options: {sanitize(format_options({'listen': listen}))}")
+    stale = {*omitted} if host.paths.secret.exists() else {*omitted, "listen"}
+    if dropped := {name: remembered.pop(name) for name in (stale & remembered.keys()) - changes.keys()}:
+        host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
     if kept := {name: value for name, value in remembered.items() if name not in changes}:
         host.console.info(f"using remembered options: {sanitize(format_options(kept))}")
     return kept | changes
+
+
+def _build_join_options(host: Host, listen: str | None, *, client: bool) -> JsonObject:
+    """Leave out --trust-remote-code, which would now let the owners of other machines choose the code."""
+    return _add_remembered_options(host, "trust_remote_code", listen=listen, client=client)
 
 
 def _check_strict(client: Client) -> None:
@@ -225,7 +231,7 @@ def leave(
             with client:
                 _stop_and_deregister(host, client)
         with HomeLock(paths):
-            _forget_addresses(host)
+            _forget_cluster_options(host)
             archived_log = archive_cluster_files(paths, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
     host.console.info("this machine has left the cluster")
     if archived_log is not None:
@@ -233,11 +239,11 @@ def leave(
         host.console.data(sanitize(str(archived_log)))
 
 
-def _forget_addresses(host: Host) -> None:
-    """Drop the remembered options with which a node cannot start once it has no secret."""
+def _forget_cluster_options(host: Host) -> None:
+    """Drop the remembered options with which a node cannot start, or run models, once it has no cluster."""
     try:
         options = read_options(host.paths)
-        if dropped := {name: options.pop(name) for name in sorted(options.keys() & {"listen", "advertise"})}:
+        if dropped := {name: options.pop(name) for name in sorted(options.keys() & {"listen", "advertise", "client"})}:
             write_options(host.paths, options)
             host.console.info(f"forgot the remembered options {sanitize(format_options(dropped))}")
     except (ExoError, OSError) as error:
@@ -382,7 +388,7 @@ def join(
         if secret_file is None:
             code, addresses = parse_invitation(_read_first_line() if invitation == "-" else invitation or "")
             _check_can_join(host.paths)
-            options = _add_remembered_options(host, listen=listen, client=client)
+            options = _build_join_options(host, listen, client=client)
             if listen is not None:
                 check_can_listen(listen)
             secret, peers = _redeem_join_code(code, addresses)
@@ -390,7 +396,7 @@ def join(
             peers = tuple(peer or ())
             secret = _load_secret_file(secret_file, peers)
             _check_can_join(host.paths)
-            options = _add_remembered_options(host, listen=listen, client=client)
+            options = _build_join_options(host, listen, client=client)
         write_secret(host.paths.secret, secret)
         _start_joining_node(host, options | {"peer": list(peers)})
         reply = _wait_until_joined(host)

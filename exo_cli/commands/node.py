@@ -29,6 +29,7 @@ from exo_cli.api import (
     parse_keep_alive,
 )
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
+from exo_cli.config.settings import get_settings
 from exo_cli.engine.client.daemon import (
     check_no_node_running,
     connect_if_running,
@@ -730,6 +731,12 @@ def _restart(
     query, is_local = node and node.removeprefix("node/"), host.selected_endpoint is None
     with _suggest_restart(has_other_options=bool(typed)):
         parse_node_options(ctx.params)
+    for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
+        if source := get_settings(ctx).sources.get(name):
+            flag = name.replace("_", "-")
+            host.console.info(f"warning: ignoring node.restart.{flag} from {source}; set node.start.{flag} instead")
+    if query is not None and (typed or reset):
+        _check_is_own_node(host, query, typed, reset=reset)
     if is_local and (reset or without_one_offs(typed)):
         _check_no_service(host, typed, reset=reset)
     client = connect_if_running() if is_local and query is None else host.connect()
@@ -768,10 +775,15 @@ def _request_restart(client: Client, query: str | None, typed: JsonObject, *, re
     deadline_seconds = rpc.RESTART_CHECK_SECONDS + 15.0
     if not typed and not reset:
         return client.call(rpc.restart_node(node_id=query), deadline_seconds=deadline_seconds)
-    if query is not None and client.call(rpc.node(node_id=query))["item"]["node_id"] != client.hello.get("node_id"):
-        hint = shlex.join(["exo", "node", "restart", *(["--reset"] if reset else []), *to_arguments(typed)])
-        raise UsageError("a node's options can only be changed on its own machine", f"{hint}  # on that machine")
     return client.call(rpc.reconfigure_node(options=typed, reset=reset), deadline_seconds=deadline_seconds)
+
+
+def _check_is_own_node(host: Host, query: str, typed: JsonObject, *, reset: bool) -> None:
+    """Raise UsageError unless `query` names the connected node, the only one whose options may change."""
+    with host.connect() as client:
+        if client.call(rpc.node(node_id=query))["item"]["node_id"] != client.hello.get("node_id"):
+            hint = shlex.join(["exo", "node", "restart", *(["--reset"] if reset else []), *to_arguments(typed)])
+            raise UsageError("a node's options can only be changed on its own machine", f"{hint}  # on that machine")
 
 
 def _check_no_service(host: Host, typed: JsonObject, *, reset: bool) -> None:

@@ -5,6 +5,7 @@ import inspect
 import pytest
 
 from exo_cli.commands.node import start
+from exo_cli.engine.system.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.paths import ensure_dir, find_paths
 from exo_cli.engine.system.remembered_options import (
     ONE_OFF_OPTIONS,
@@ -62,9 +63,26 @@ def test_restart_of_a_stopped_node_changes_or_resets_options(spawn_arguments):
     assert merge_options({"client": True}, {"max_memory": "1GB"}) == {"max_memory": "1GB"}
 
 
-def test_leaving_forgets_the_address(exo, paths):
+def test_joining_does_not_extend_trust_to_the_new_peers(paths, spawn_arguments, tmp_path):
+    write_options(paths, LAPTOP | {"trust_remote_code": True})
+    write_secret(file := tmp_path / "secret", generate_secret())
+    arguments = spawn_arguments("cluster", "join", "--secret-file", str(file), "--peer", "127.0.0.1:7301")
+    assert set(arguments) == {"--reset", *LAPTOP_ARGUMENTS, "--peer=127.0.0.1:7301"}
+
+
+def test_settings_cannot_reset_options_or_pass_for_a_restart_option(exo, monkeypatch):
+    monkeypatch.setenv("EXO_NODE_RESTART_RESET", "1")
+    monkeypatch.setenv("EXO_NODE_RESTART_MAX_MEMORY", "1GB")
+    monkeypatch.setattr("exo_cli.commands.node._start_detached", lambda *_: None)
+    warning, options = exo("node", "restart").err.splitlines()
+    assert warning.startswith("warning: ignoring node.restart.max-memory from EXO_NODE_RESTART_MAX_MEMORY")
+    assert "--max-memory=2GB" in options
+
+
+def test_leaving_forgets_the_address_and_the_client_role(exo, paths):
+    write_options(paths, LAPTOP | {"client": True})
     paths.log.mkdir()
-    assert "forgot the remembered options --listen=127.0.0.1:7201" in exo("cluster", "leave", "--yes").err
+    assert "forgot the remembered options --client --listen=127.0.0.1:7201" in exo("cluster", "leave", "--yes").err
     assert read_options(paths).keys() == {"name", "max_memory", "vote"}
 
 

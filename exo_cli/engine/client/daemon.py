@@ -32,7 +32,7 @@ _MACOS_15_DARWIN_VERSION = 24
 class NodeProcess:
     """A node process in its own session, so that it outlives this command and its terminal."""
 
-    def __init__(self, log: Path, *arguments: str, **environment: str) -> None:
+    def __init__(self, log: Path, *arguments: str) -> None:
         """Spawn `exo node start ARGUMENTS` with output redirected to `log`, rotating any previous log.
 
         Raises:
@@ -45,7 +45,6 @@ class NodeProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, **environment},
                 start_new_session=True,
             )
         self.pid = self._process.pid
@@ -102,11 +101,11 @@ class NodeProcess:
 
 
 @contextmanager
-def spawn_node(log: Path, *arguments: str, **environment: str) -> Iterator[NodeProcess]:
+def spawn_node(log: Path, *arguments: str) -> Iterator[NodeProcess]:
     """Spawn a `NodeProcess` that keeps running, unless the block is interrupted by Ctrl-C."""
     # Defer Ctrl-C until the handler below is active, or it could orphan the process.
     with _defer_interrupts() as restore_interrupts:
-        process = NodeProcess(log, *arguments, **environment)
+        process = NodeProcess(log, *arguments)
         try:
             restore_interrupts()
             yield process
@@ -135,13 +134,13 @@ def check_no_node_running() -> None:
             raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
 
 
-def start_detached_node(log: Path, *arguments: str, **environment: str) -> rpc.Node:
+def start_detached_node(log: Path, *arguments: str) -> rpc.Node:
     """Start the local node in the background and return its status, with the log path under `output`.
 
     Raises:
         FailedError: the node exited or never responded. See `NodeProcess` for other errors.
     """
-    with spawn_node(log, *arguments, **environment) as process:
+    with spawn_node(log, *arguments) as process:
         with process.wait_until_ready(local_endpoint(), START_TIMEOUT_SECONDS, match_pid=True) as client:
             try:
                 status = _wait_for_peers(client)
