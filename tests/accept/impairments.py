@@ -189,7 +189,7 @@ FAULTS = {
     "one-way-link": Fault(lambda c: link_faults.block_one_way(c.lap, c.desk), ("lap cannot connect to desk",)),
     "packet-loss": Fault(lambda c: link_faults.lose_packets(c.lap), (LOSSY,)),
     "slow-link": Fault(lambda c: link_faults.throttle(c.lap), ("link from lap to desk has become slow",)),
-    "unplugged": Fault(lambda c: unplug(c.lap), ("lap",), is_mid_answer=True, unreachable="lap"),
+    "unplugged": Fault(lambda c: unplug(c.lap), ("lap",), is_mid_answer=True, unreachable="lap", remedy_host="lap"),
     "killed-node": Fault(lambda c: kill_node(c.lap), ("lap",), unreachable="lap", remedy_host="lap"),
     "killed-runner": Fault(lambda c: signal_runner(c.lap, signal.SIGKILL), ("lap",), heals=True, is_mid_answer=True),
     "stopped-runner": Fault(lambda c: signal_runner(c.lap, signal.SIGSTOP), ("on lap has stalled",), heals=True),

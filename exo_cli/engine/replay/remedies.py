@@ -95,7 +95,7 @@ def _suggest_repair(fault: Incident) -> Remedy | None:
             return Remedy(("status", "--check"), f"run this on {host}, whose node rejoins once it works")
         case "node_lost" | "node_stopped":
             otherwise = "if its node runs, try exo doctor network; if it is gone for good, exo cluster rotate"
-            return Remedy(("node", "start"), f"run this on {host}; {otherwise}")
+            return Remedy(("node", "restart"), f"run this on {host}; {otherwise}")
         case "port_blocked":
             return Remedy(("cluster", "topology", "--measure"), f"first open the ring ports on {host}")
         case "link_lost":
