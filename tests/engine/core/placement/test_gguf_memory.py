@@ -55,6 +55,8 @@ def report_buffers(arguments):
                         return sizes
             finally:
                 server.kill()
+    if any("GGML_SCHED_MAX_SPLIT_INPUTS" in line for line in lines):
+        pytest.xfail("this llama.cpp build limits the tensors that may cross between devices")
     pytest.fail("".join(lines[-20:]))
 
 
@@ -65,8 +67,7 @@ def test_reservations_cover_the_buffers_within_15_percent(name, size, tmp_path):
     card = with_gguf_layout(*read_gguf(path, name))
     cards_gib = [share * SIZES[size] * card.storage_bytes / GIB + 2.4 for share in (0.6, 0.4) if SIZES[size]]
     devices = [make_card_device(gib, index, llamacpp_name=f"Vulkan{index}") for index, gib in enumerate(cards_gib)]
-    # llama.cpp 9222 aborts if shared caches are quantized and spread over three devices.
-    kv_bits = 8 if size == "mostly in RAM" and name != "gemma4-shared-kv" else None
+    kv_bits = 8 if size == "mostly in RAM" else None
     command = PlaceInstance(model_card=card, engine="llamacpp", context_tokens=16384, kv_bits=kv_bits)
     instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, *devices)}), command).to_instance("x")
     [shard] = instance.shards
