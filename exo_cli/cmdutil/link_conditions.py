@@ -11,7 +11,7 @@ RECOVERY_SECONDS = 15.0
 
 def list_link_conditions(client: Client) -> list[rpc.Fault]:
     """Return the conditions of all links, including those of nodes that have dropped out of the cluster."""
-    faults = client.call(rpc.status())["item"]["faults"]
+    faults = client.call(rpc.status())["item"].get("faults") or []
     return [fault for fault in faults if fault.get("kind", "").startswith("link_")]
 
 

@@ -80,6 +80,7 @@ TESTED_ELSEWHERE = {
     "cluster leave": "test_cluster",
     "doctor network": "test_cluster", "node service install": "test_node_service",
     "node service uninstall": "test_node_service", "node start": "test_node_start", "replay": "test_replay",
+    "node restart": "test_node_restart",
     "serve": "test_serve", "bench": "test_bench", "embed": "test_embed", "image": "test_diffusion",
     "launch": "test_launch",
 }  # fmt: skip

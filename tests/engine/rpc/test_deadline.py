@@ -59,13 +59,17 @@ async def test_deadline_follows_progress(autojump_clock, method, make_event, tot
 
 
 async def test_hashing_extends_wait_for_on_demand_placement(autojump_clock, monkeypatch):
+    # While a thread resolves the name, the clock jumps from one wait notice to the next.
+    placed_at = []
+
     async def place(_handlers, params, _emit):
         assert params["retry_hashing"]
-        raise hashing_error(f"hashing mine: {min(10, trio.current_time() // 100):.0f} %")
+        placed_at.append(trio.current_time())
+        raise hashing_error(f"hashing mine: {min(10, (trio.current_time() - placed_at[0]) // 100):.0f} %")
 
     monkeypatch.setattr(InstanceHandlers, "place", place)
     monkeypatch.setattr(router, "no_master_error", lambda _node: None)
     params = {"messages": [{"role": "user", "content": "hi"}], "model": "mine", "place": True}
     with pytest.raises(WaitTimeoutError):
         await GenerationHandlers(SlowNode()).chat(params, discard_event)
-    assert trio.current_time() == 1600
+    assert trio.current_time() - placed_at[0] == 1600

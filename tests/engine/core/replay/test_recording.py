@@ -320,6 +320,7 @@ def test_released_tags_and_keys_are_unchanged():
         "RunnerChanged": "runner_id attempt status",
         "DownloadChanged": "progress",
         "FactsChanged": "facts",
+        "ConditionsChanged": "conditions",
         "AddressChanged": "address",
         "ChatAdmitted": "task is_mine",
         "ChatCancelled": "task_id",
