@@ -145,6 +145,8 @@ class DiskLog:
             OSError: rotation failed; the current segment stays in use.
         """
         assert header.base_index == self.last_index, "segments must be contiguous"
+        assert self._writer is not None, "the log is closed"
+        self._writer.remove_failed_tail()
         self._stage_segment(_NEW_SEGMENT_TMP, header)
         self._activate_segment(_NEW_SEGMENT_TMP, header)
         self._compact()

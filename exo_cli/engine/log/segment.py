@@ -122,6 +122,7 @@ class SegmentWriter:
         self.path = path
         self.sync = sync
         self.is_broken = False
+        self._has_failed_tail = False
         self._fd: int | None = os.open(path, os.O_RDWR | os.O_APPEND)
         self.end_offset = os.fstat(self._fd).st_size
 
@@ -130,6 +131,7 @@ class SegmentWriter:
         assert self._fd is not None, "the log is closed"
         if self.is_broken:
             raise OSError(errno.EIO, "the log is unusable until it is reopened", str(self.path))
+        self.remove_failed_tail()
         remaining = memoryview(data)
         try:
             while remaining:
@@ -137,11 +139,27 @@ class SegmentWriter:
             self._sync_if_enabled()
         except BaseException as error:
             # A partial batch followed by another write would corrupt the middle of the log.
-            self._roll_back()
+            self._has_failed_tail = True
+            with suppress(OSError):
+                self.remove_failed_tail()
             if isinstance(error, OSError):
                 error.filename = str(self.path)
             raise
         self.end_offset += len(data)
+
+    def remove_failed_tail(self) -> None:
+        """Remove what a failed write has left, if anything. Raises OSError while the disk is read-only."""
+        if not self._has_failed_tail or self._fd is None:
+            return
+        try:
+            os.ftruncate(self._fd, self.end_offset)
+        except OSError as error:
+            error.filename = str(self.path)
+            raise
+        self._has_failed_tail = False
+        # Sync so that a crash cannot resurrect a write that was reported as failed.
+        with suppress(OSError):
+            self._sync_if_enabled()
 
     def truncate(self, offset: int) -> None:
         """Truncate a torn tail at `offset` and terminate the last line if needed."""
@@ -159,17 +177,6 @@ class SegmentWriter:
     def _sync_if_enabled(self) -> None:
         if self.sync and self._fd is not None:
             sync_file(self._fd)
-
-    def _roll_back(self) -> None:
-        assert self._fd is not None
-        try:
-            os.ftruncate(self._fd, self.end_offset)
-        except OSError:
-            self.is_broken = True
-            return
-        # Sync so that a crash cannot resurrect a write that was reported as failed.
-        with suppress(OSError):
-            self._sync_if_enabled()
 
 
 def sync_file(fd: int) -> None:

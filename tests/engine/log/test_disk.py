@@ -536,7 +536,7 @@ print([record.index for record in log.read(0)])
         assert record_indexes(list(scan_log(tmp_path))) == [0, 1, 2, 3]
 
     @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
-    def test_failed_rollback_blocks_appends_until_reopen(self, tmp_path):
+    def test_failed_rollback_is_repeated_before_the_next_append(self, tmp_path):
         log = reopen(tmp_path)
         log.append([make_record(0)])
         saved_fd = os.dup(log._writer._fd)
@@ -544,16 +544,15 @@ print([record.index for record in log.read(0)])
         os.dup2(full, log._writer._fd)  # Both writes and truncation now fail.
         with pytest.raises(OSError, match="No space left"):
             log.append([make_record(1)])
-        os.dup2(saved_fd, log._writer._fd)
-        with pytest.raises(OSError, match="until it is reopened"):
+        os.write(saved_fd, b'{"half of a record')
+        with pytest.raises(OSError, match=FIRST_SEGMENT):
             log.append([make_record(1)])
+        os.dup2(saved_fd, log._writer._fd)
         os.close(saved_fd)
         os.close(full)
-        assert [record.index for record in log.read(0)] == [0]
-        log.close(SegmentFooter(index=0, term=1, state_hash="0" * 64))
-        log = reopen(tmp_path)
         log.append([make_record(1)])
         log.close()
+        assert record_indexes(list(scan_log(tmp_path))) == [0, 1]
 
     @pytest.mark.long
     def test_read_memory_does_not_grow_with_log_length(self, tmp_path):
