@@ -83,17 +83,10 @@ class ProcessMonitor:
         for stray in self._strays:
             detail = f"pid {stray.process.pid} does not exit after SIGKILL"
             yield self._board.build(ConditionKind.RUNNER_UNTRACKED, detail, subject=stray.runner_id)
-        if not self._is_state_current():
+        if not replica.has_current_state(trio.current_time()):
             return
         queued = (submission.command for submission in replica.follower.outbox)
         unlogged = {command.runner_id for command in queued if isinstance(command, ReportRunner)}
         for kind, runner_id, detail in find_mismatches(replica.state, replica.node_id, self._runner_pids()):
             if runner_id not in unlogged:  # Otherwise the fault is the link to the master, not the runner.
                 yield self._board.build(kind, detail, subject=runner_id)
-
-    def _is_state_current(self) -> bool:
-        """Return whether this node's state is the cluster's. The others continue without a disabled or cut-off node."""
-        replica, follower, now = self._replica, self._replica.follower, trio.current_time()
-        is_removed = len(replica.state.nodes) > 1 and replica.context.is_disabled(replica.node_id, now)
-        is_caught_up = follower.hears_master(now) and replica.state.index >= follower.link.head
-        return replica.is_member and not is_removed and (replica.is_master or is_caught_up)

@@ -66,7 +66,7 @@ class StallMonitor:
         activity = watched.sampler.sample(find_children=liveness.is_setting_up or not watched.is_ready)
         watched.is_ready = runner.status_name in {"RunnerReady", "RunnerRunning"}
         is_placed = runner.instance.instance_id in self._replica.state.instances
-        stall = watched.detector.update(liveness, activity, is_group_intact=is_placed and self._hears_group(runner))
+        stall = watched.detector.update(liveness, activity, is_group_intact=is_placed and self._is_intact(runner))
         if stall is None or not is_placed:  # A pause keeps its processes, whatever their state.
             watched.condition = None
             return
@@ -79,10 +79,13 @@ class StallMonitor:
             else:
                 handle.fail(f"rank {runner.shard.rank} lost its connection to rank {stall.peer_rank}: {cause}")
 
-    def _hears_group(self, runner: LocalRunner) -> bool:
+    def _is_intact(self, runner: LocalRunner) -> bool:
+        """Return whether all nodes of a runner's group are heard, and none has been told to leave the ring."""
         replica, now = self._replica, trio.current_time()
         peers = (node_id for node_id in runner.instance.node_ids if node_id != replica.node_id)
-        return all(peer in replica.state.nodes and not replica.membership.is_suspect(peer, now) for peer in peers)
+        are_heard = all(peer in replica.state.nodes and not replica.membership.is_suspect(peer, now) for peer in peers)
+        is_disabled = any(replica.context.is_disabled(node_id, now) for node_id in runner.instance.node_ids)
+        return are_heard and replica.is_member and not is_disabled
 
     def _defers_to_sibling(self, runner: LocalRunner, stall: Stall) -> bool:
         if stall.peer_rank is None:

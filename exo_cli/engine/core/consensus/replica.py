@@ -137,6 +137,12 @@ class Replica:
         """Return the impairments that this node or its peers observe."""
         return self.context.conditions.list_current(self.state, now)
 
+    def has_current_state(self, now: float) -> bool:
+        """Return whether this node's state is the cluster's. The others continue without a disabled or cut-off node."""
+        is_removed = len(self.state.nodes) > 1 and self.context.is_disabled(self.node_id, now)
+        is_caught_up = self.follower.hears_master(now) and self.state.index >= self.follower.link.head
+        return self.is_member and not is_removed and (self.is_master or is_caught_up)
+
     def start(self, now: Now) -> Effects:
         """Become master if this node is alone and has no seeds. Otherwise, subscribe to the known peers."""
         effects = Effects()
