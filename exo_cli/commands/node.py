@@ -753,7 +753,7 @@ def _restart(
             return
         is_connected = old["node_id"] == client.hello.get("node_id")
     host.console.progress(f"restarting the node, pid {old['pid']}")
-    mismatch = wait_for_restart(host.endpoint, old, timeout, is_local=is_local and is_connected)
+    mismatch = wait_for_restart(host.endpoint, old, timeout, host.console.info, is_local=is_local and is_connected)
     host.console.end_progress()
     if mismatch:
         host.console.info(f"warning: {sanitize(mismatch)}; it rejoins once all nodes run the same version")

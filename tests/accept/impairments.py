@@ -92,8 +92,10 @@ def make_log_read_only(machine: Machine, *, only_files: bool = False) -> Abstrac
 @contextmanager
 def refuse_incoming_and_restart(machine: Machine) -> Iterator[None]:
     with link_faults.refuse_incoming(machine):
-        machine.exo("node", "restart")
+        restart = machine.spawn("node", "restart")
+        wait_until(lambda: "restarting" in restart.err, "the node to accept the restart")
         yield
+    assert f"waiting: {REFUSED}" in restart.wait().ok().err
 
 
 @contextmanager
@@ -178,7 +180,8 @@ FAULTS = {
     "read-only-log-file-master": Fault(
         lambda c: make_log_read_only(c.desk, only_files=True), (UNWRITABLE.format("desk"),)
     ),
-    "hung-disk": Fault(lambda c: disk_faults.hang_disk(c.lap.path), (UNWRITABLE.format("lap"),)),
+    # A node that blocks on its disk sends no heartbeats, so its peers can name the host but not the cause.
+    "hung-disk": Fault(lambda c: disk_faults.hang_disk(c.lap.path), ("lap",), unreachable="lap", remedy_host="lap"),
     "mtu-black-hole": Fault(lambda c: link_faults.drop_large_packets(c.lap), (MTU,)),
     "mtu-black-hole-one-way": Fault(
         lambda c: link_faults.drop_large_packets(c.lap, direction="in"), (MTU,), is_mid_answer=True
@@ -270,7 +273,9 @@ def is_healed(machine: Machine, client: Client) -> bool:
 
 
 def list_incidents(machine: Machine) -> list[dict]:
-    return machine.exo("replay", "-o", "json").ok().item["incidents"]
+    """Return the incidents, except the clean restarts that are part of some faults and remedies."""
+    incidents = machine.exo("replay", "-o", "json").ok().item["incidents"]
+    return [incident for incident in incidents if incident["kind"] != "node_stopped"]
 
 
 def paste(machine: Machine, command: str, shell: str) -> None:

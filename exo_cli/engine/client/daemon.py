@@ -23,6 +23,7 @@ NODE_ARGV = (sys.executable, "-P", "-m", "exo_cli", "node", "start")
 START_TIMEOUT_SECONDS = 60.0  # a first start lists llama.cpp's devices and probes MLX, which both wake the GPUs
 PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
 STOP_TIMEOUT_SECONDS = 15.0
+RESTART_NOTICE_SECONDS = 15.0
 CONFLICT_GRACE_SECONDS = 3.0
 LOG_TAIL_LINES = 10
 _LOW_DISK_BYTES = 1 << 16
@@ -239,27 +240,38 @@ def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], No
         time.sleep(0.02)
 
 
-def wait_for_restart(endpoint: Endpoint, old: rpc.Restarting, timeout_seconds: float, *, is_local: bool) -> str | None:
+def wait_for_restart(
+    endpoint: Endpoint, old: rpc.Restarting, timeout_seconds: float, warn: Callable[[str], None], *, is_local: bool
+) -> str | None:
     """Wait until the node at `endpoint` sees a restarted node rejoin. Return the reason if it has another version now.
+
+    `warn` receives each of the node's conditions once, since one of them may keep it out.
 
     Raises:
         FailedError: the node, which `is_local` to this machine, has exited.
         WaitTimeoutError: it has not rejoined in time.
     """
-    deadline, node_id = time.monotonic() + timeout_seconds, old["node_id"]
-    while time.monotonic() < deadline:
+    started_at, node_id = time.monotonic(), old["node_id"]
+    faults: list[rpc.Fault] = []
+    reported_kinds: set[str] = set()
+    while (elapsed_seconds := time.monotonic() - started_at) < timeout_seconds:
         with suppress(UnavailableError), Client(endpoint) as client:
             members = client.call(rpc.nodes())["items"]
             if any(each["node_id"] == node_id and each.get("incarnation", 0) > old["incarnation"] for each in members):
                 return None
-            for fault in client.call(rpc.status())["item"]["faults"]:
-                if (fault["id"], fault.get("kind")) == (node_id, "version_mismatch"):
-                    return fault["what"]
+            faults = [each for each in client.call(rpc.status())["item"]["faults"] if each["id"] == node_id]
+        for fault in faults:
+            if (kind := fault.get("kind")) == "version_mismatch":
+                return fault["what"]
+            if kind and kind not in reported_kinds and elapsed_seconds >= RESTART_NOTICE_SECONDS:
+                reported_kinds.add(kind)
+                warn(f"waiting: {fault['what']}")
         if is_local and not _is_process_alive(old["pid"]):
             raise FailedError("the node exited instead of restarting", "exo node logs", "exo node start --detach")
         time.sleep(0.2)
     message = f"node {node_id} has not rejoined its cluster within {timeout_seconds:g} s of its restart"
-    raise WaitTimeoutError(message, "exo status", "exo node logs  # on that machine")
+    cause = f": {faults[0]['what']}" if faults else ""
+    raise WaitTimeoutError(message + cause, "exo status", "exo node logs  # on that machine")
 
 
 def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTimeoutError:
