@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from exo_cli.commands.node import MAX_NAME_LENGTH
+from exo_cli.commands.node.options import MAX_NAME_LENGTH
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.system.node_options import NodeOptions
 from tests.support.fake_rpc_server import reply_with

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.commands.node import check_node_options
+from exo_cli.commands.node.options import check_node_options
 from exo_cli.engine.client.service import build_service_spec
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.system.graph_options import read_graph_options

@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.commands.node import parse_max_memory
+from exo_cli.commands.node.options import parse_max_memory
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress
 from exo_cli.engine.core.placement import plan_placement

@@ -1,0 +1,75 @@
+"""`exo node drain` and `uncordon`."""
+
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from exo_cli.api import (
+    EndpointOption,
+    Host,
+    OutputOption,
+)
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.ui import views
+from exo_cli.ui.console import sanitize
+
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.")]
+
+
+def drain(
+    ctx: typer.Context,
+    node: NodeArgument,
+    timeout: Annotated[
+        float,
+        typer.Option(metavar="TIME", help="Time allowed for migration and for requests to finish.", show_default="10m"),
+    ] = 600.0,
+    force: Annotated[
+        bool, typer.Option("--force", help="Delete instances left at the timeout, even if they fit nowhere else.")
+    ] = False,
+    output: OutputOption = None,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Cordon a node and migrate its instances to other nodes.
+
+    Each instance stops only after its replacement is ready and its running requests finish. If you interrupt this
+    command, the node stays cordoned and the migration continues.
+    """
+    host = Host.of(ctx)
+    with host.connect() as client:
+        stream = client.stream(
+            rpc.drain(
+                node_id=node.removeprefix("node/"), timeout_seconds=timeout, force=force, **host.command_metadata()
+            )
+        )
+        reply = host.follow(stream, partial(_on_drain_event, host))
+    _print_node_result(host, reply, "drained")
+
+
+def _on_drain_event(host: Host, event: rpc.ProgressEvent) -> None:
+    if event.get("type") == "cordoned":
+        name = sanitize(str((event.get("item") or {}).get("node_id")))
+        host.interrupt_message = (
+            f"interrupted; node {name} stays cordoned and keeps draining"
+            f" (exo node drain {name} waits for it, exo node uncordon {name} cancels it)"
+        )
+        host.console.info(f"node {name} is cordoned: it accepts no new instances")
+    host.show_progress(event)
+
+
+def uncordon(
+    ctx: typer.Context, node: NodeArgument, output: OutputOption = None, endpoint: EndpointOption = None
+) -> None:
+    """Allow placement on a node again. Migrated instances do not move back."""
+    host = Host.of(ctx)
+    with host.connect() as client:
+        _print_node_result(
+            host, client.call(rpc.uncordon(node_id=node.removeprefix("node/"), **host.command_metadata())), "uncordoned"
+        )
+
+
+def _print_node_result(host: Host, reply: rpc.ItemResult[rpc.Node], status: str) -> None:
+    if not host.allows_summary:
+        host.show_item(views.NODE, reply)
+    else:
+        host.console.data(f"{status} {sanitize(str(reply['item']['node_id']))}")

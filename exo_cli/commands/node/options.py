@@ -1,0 +1,333 @@
+"""The options of a node, which `start`, `restart` and `service install` share: parsing, checks and recall."""
+
+import inspect
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from exo_cli.api import (
+    ExoError,
+    Host,
+    UsageError,
+    parse_keep_alive,
+)
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import parse_bytes
+from exo_cli.engine.system.node_options import CPU_DTYPES, NodeOptions, parse_device_option
+from exo_cli.engine.system.remembered_options import (
+    ONE_OFF_OPTIONS,
+    REMEMBERED_TYPES,
+    format_options,
+    read_options,
+    without_one_offs,
+)
+from exo_cli.ui.console import sanitize
+
+MAX_NAME_LENGTH = 128
+KeepAliveOption = Annotated[
+    str | None, typer.Option(metavar="TIME", help="Default idle time before a model is unloaded (e.g. 10m).")
+]
+EngineOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME", envvar="EXO_ENGINE", show_envvar=False, show_default="auto",
+        help="Default inference engine: auto, mlx or llamacpp.",
+    ),
+]  # fmt: skip
+ListenOption = Annotated[
+    str | None, typer.Option(metavar="HOST:PORT", help="Address to listen on for peers; uses PORT, PORT+1 and PORT+2.")
+]
+AdvertiseOption = Annotated[
+    str | None,
+    typer.Option(metavar="HOST[:PORT]", help="Address to advertise to peers, e.g. behind NAT or in a container."),
+]
+PeerOption = Annotated[
+    list[str] | None, typer.Option(metavar="HOST:PORT", help="Address of a node to join; repeatable.")
+]
+NameOption = Annotated[
+    str | None, typer.Option(metavar="NAME", help="Display name of the node.", show_default="the hostname")
+]
+FsyncOption = Annotated[
+    bool, typer.Option("--fsync/--no-fsync", help="Sync log records to disk before committing them.")
+]
+RecordOption = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE", help="Record the node's inputs and effects for 'exo replay FILE --rerun'."),
+]
+ChaosOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="FAULTS", help="Inject network faults for testing, e.g. drop=5%,lose=1%,delay=10ms-200ms,seed=7."
+    ),
+]
+SavePrefixesOption = Annotated[
+    str | None, typer.Option(metavar="SIZE", help="Persist the prefix cache to disk, up to SIZE (e.g. 2GB).")
+]
+MaxMemoryOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE",
+        show_default="all free memory",
+        help="Most memory that models may use (e.g. 24GB); 0 is --client.",
+    ),
+]
+ClientOption = Annotated[
+    bool, typer.Option("--client/--no-client", help="Use the cluster's models, but hold none and do not vote.")
+]
+ResetOption = Annotated[bool, typer.Option("--reset", help="Forget the remembered options.")]
+DeviceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="ID[=SIZE]", show_default="all GPUs",
+        help="Use only this GPU, up to SIZE of its memory; repeatable. cpu selects none. exo doctor lists the IDs.",
+    ),
+]  # fmt: skip
+LlamaServerOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="PROGRAM", envvar="EXO_LLAMA_SERVER", show_envvar=False, show_default="auto",
+        help="The llama-server that runs GGUF models, or wheel. auto prefers one on PATH if it drives more GPUs.",
+    ),
+]  # fmt: skip
+TrustOption = Annotated[
+    bool, typer.Option("--trust-remote-code", help="Run code shipped with a model, with your full privileges.")
+]
+VoteOption = Annotated[
+    bool, typer.Option("--vote/--no-vote", help="Vote in master elections; disable on nodes that are often offline.")
+]
+StrictOption = Annotated[
+    bool, typer.Option("--strict", help="Create a cluster that requires a quorum of voters to make progress.")
+]
+CpuDtypeOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="DTYPE", show_default="fastest kernels",
+        help="Compute in float32 on a CPU, which is slower: with the weights as stored, or converted to float32.",
+    ),
+]  # fmt: skip
+
+ShareOption = Annotated[
+    bool, typer.Option("--share/--no-share", help="Download model files from peers and serve files to them.")
+]
+BeaconOption = Annotated[
+    bool, typer.Option("--beacon/--no-beacon", help="Discover cluster peers on the local network (UDP 7100).")
+]
+RdmaOption = Annotated[
+    bool,
+    typer.Option("--rdma", help="Offer this Mac's Thunderbolt 5 ports to exo place --transport rdma (experimental)."),
+]
+PreferLinkOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME|ADDRESS",
+        help="Send data over this network interface whenever it reaches the peer; repeatable.",
+        show_default="the fastest link",
+    ),
+]
+InterfaceOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="NAME|ADDRESS", help="Network interface for discovery; repeatable.", show_default="all"),
+]
+
+
+def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
+    """Build validated node options from the parameters of `exo node start`. Raises UsageError."""
+    lends_nothing = _is_zero_size(params.get("max_memory"))
+    options = NodeOptions(
+        listen=params["listen"],
+        advertise=params["advertise"],
+        peers=tuple(params["peer"] or ()),
+        name=params["name"],
+        solo=params.get("solo", False),
+        engine=params["engine"],
+        keep_alive_seconds=parse_keep_alive(params["keep_alive"]),
+        fsync=params["fsync"],
+        record=params["record"],
+        share=params["share"],
+        trust_remote_code=params["trust_remote_code"],
+        prefix_cache_bytes=parse_prefix_cache_size(params["save_prefixes"]),
+        max_memory_bytes=None if lends_nothing else parse_max_memory(params.get("max_memory")),
+        client=lends_nothing or params.get("client", False),
+        cpu_dtype=params["cpu_dtype"],
+        votes=params["vote"],
+        strict=params.get("strict", False),
+        beacon=params["beacon"],
+        interfaces=tuple(params["interface"] or ()),
+        rdma=params["rdma"],
+        preferred_links=tuple(params["prefer_link"] or ()),
+        chaos=params.get("chaos"),
+        devices=tuple(params.get("device") or ()),
+        llama_server=_resolve_llama_server(params.get("llama_server")),
+    )
+    check_node_options(options)
+    return options
+
+
+def _is_zero_size(text: str | None) -> bool:
+    return bool(re.fullmatch(r"0+(\.0+)?([kMGT]?i?B)?", text or ""))
+
+
+def collect_typed_options(ctx: Any) -> JsonObject:
+    """Return the node options on the command line, in a form that also works in another directory and PATH."""
+    typed = {
+        name: list(value) if isinstance(value := ctx.params[name], tuple | list) else value
+        for name in (*REMEMBERED_TYPES, *ONE_OFF_OPTIONS)
+        if name in ctx.params and ctx.get_parameter_source(name).name == "COMMANDLINE"
+    }
+    if "record" in typed:
+        typed["record"] = str(Path(ctx.params["record"]).absolute())
+    if "llama_server" in typed:
+        typed["llama_server"] = _resolve_llama_server(ctx.params["llama_server"]) or ""
+    if _is_zero_size(ctx.params["max_memory"]) and typed.pop("max_memory", None):
+        typed["client"] = True
+    return typed
+
+
+def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
+    """Return the remembered options, unless the command line replaces them. Report either. Raises ExoError."""
+    if not reset and not without_one_offs(typed):
+        if remembered := read_options(host.paths):
+            host.console.info(f"using remembered options: {sanitize(format_options(remembered))}")
+        return remembered
+    with suppress(ExoError):  # a damaged file is replaced
+        if dropped := {name: value for name, value in read_options(host.paths).items() if name not in typed}:
+            host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
+    return {}
+
+
+@contextmanager
+def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
+    """Turn hints that would replace all options into ones that change a single option."""
+    try:
+        yield
+    except ExoError as error:
+        if has_other_options and any(hint.startswith("exo node start") for hint in error.hints):
+            hints = (re.sub(r"^exo node start(?= --(?!help|reset))", "exo node restart", hint) for hint in error.hints)
+            error.hints = (*hints, "exo node restart --reset  # to forget the remembered options")
+        raise
+
+
+def _resolve_llama_server(setting: str | None) -> str | None:
+    """Make a program's path absolute, since a service has another PATH and working directory. Raises UsageError."""
+    from exo_cli.engine.system.llama_server import AUTO, WHEEL, locate_program
+
+    return setting or None if setting in (None, "", AUTO, WHEEL) else str(locate_program(setting))
+
+
+def parse_prefix_cache_size(text: str | None) -> int:
+    """Parse `--save-prefixes` into bytes, or 0 if unset. Raises UsageError."""
+    size = 0 if text is None else parse_bytes(text)
+    if size is None:
+        raise UsageError(
+            f"--save-prefixes: invalid size {text!a} (e.g. 500MB or 2GB)", "exo node start --save-prefixes 2GB"
+        )
+    return size
+
+
+def parse_max_memory(text: str | None) -> int | None:
+    """Parse `--max-memory` into bytes. Raises UsageError."""
+    size = None if text is None else parse_bytes(text)
+    if text is not None and (size is None or size < 1 << 20):
+        raise UsageError(f"--max-memory: invalid size {text!a} (e.g. 800MB or 24GB)", "exo node start --max-memory 8GB")
+    return size
+
+
+def check_node_options(options: NodeOptions) -> None:
+    """Raise UsageError if a node cannot start with these options."""
+    from exo_cli.engine.net.addresses import DEFAULT_BASE_PORTS, parse_address_option, parse_advertised_address
+    from exo_cli.engine.net.faults import parse_chaos_spec
+    from exo_cli.engine.system.engine_plugins import validate_engine
+    from exo_cli.engine.system.graph_options import read_graph_options
+
+    read_graph_options()  # Otherwise an invalid value would fail only when a runner loads a model.
+    parse_device_option(options.devices)
+    if options.listen is not None:
+        parse_address_option(options.listen, "--listen")
+    if options.advertise is not None:
+        parse_advertised_address(options.advertise, DEFAULT_BASE_PORTS[0])
+    for peer in options.peers:
+        parse_address_option(peer, "--peer")
+    if options.strict and options.peers:
+        raise UsageError("--strict creates a cluster and cannot be used with --peer", "exo node start --strict")
+    if options.chaos is not None:
+        parse_chaos_spec(options.chaos)
+    for interface in options.interfaces:
+        _check_interface(interface, "--interface")
+    _check_preferred_links(options)
+    if options.name is not None and (error := _validate_name(options.name)):
+        raise UsageError(f"--name {error}", "exo node start --name desk")
+    if options.record is not None:
+        from exo_cli.engine.node.recorder import check_recording_path
+
+        check_recording_path(options.record)
+    if options.engine is not None and (error := validate_engine(options.engine)):
+        raise UsageError(error, "exo node start --engine auto")
+    if options.cpu_dtype not in (None, *CPU_DTYPES):
+        raise UsageError(
+            f"--cpu-dtype: {options.cpu_dtype!a} is not one of {', '.join(CPU_DTYPES)}",
+            "exo node start --cpu-dtype stored",
+        )
+
+
+def check_devices(options: NodeOptions) -> None:
+    """Raise the UsageError with which a node in the background would exit."""
+    if options.devices or os.sep in (options.llama_server or ""):
+        from exo_cli.engine.system.device_inventory import discover_devices
+
+        discover_devices(options)
+
+
+def _check_preferred_links(options: NodeOptions) -> None:
+    has_one_address = options.advertise or (options.listen and not options.listen.startswith(("0.0.0.0:", "[::]:")))
+    for interface in options.preferred_links:
+        _check_interface(interface, "--prefer-link")
+        if has_one_address:
+            option = "--advertise" if options.advertise else "--listen"
+            raise UsageError(
+                f"--prefer-link has no effect: {option} limits this node to one address", "exo node start --help"
+            )
+
+
+def _check_interface(interface: str, option: str) -> None:
+    """Raise UsageError for an unknown interface name. Accept any IP address, since it may be assigned later."""
+    import ipaddress
+    import socket
+
+    names = [name for _, name in socket.if_nameindex()]
+    with suppress(ValueError):
+        ipaddress.ip_address(interface)
+        return
+    if interface not in names:
+        available = ", ".join(names)
+        raise UsageError(
+            f"{option}: unknown interface {interface!a}; available: {available}", f"exo node start {option} {names[-1]}"
+        )
+
+
+def _validate_name(name: str) -> str | None:
+    if not name.strip():
+        return "is empty"
+    if len(name) > MAX_NAME_LENGTH:
+        return f"has {len(name)} characters, at most {MAX_NAME_LENGTH} are allowed"
+    return f"contains unprintable characters: {name!a}" if sanitize(name) != name else None
+
+
+_START_ONLY_PARAMS = {"ctx", "detach", "solo", "check", "output"}
+
+
+def with_node_options(command: Callable[..., None], start: Callable[..., None], omitted: str) -> Callable[..., None]:
+    """Return a command that also accepts the options of `start`, except one. It reads them from `ctx.params`."""
+    own_params, start_params = inspect.signature(command).parameters, inspect.signature(start).parameters
+    node_params = [param for name, param in start_params.items() if name not in {*_START_ONLY_PARAMS, omitted}]
+
+    def extended(**arguments: object) -> None:
+        command(**{name: arguments[name] for name in own_params})
+
+    extended.__doc__ = command.__doc__
+    extended.__signature__ = inspect.Signature([*own_params.values(), *node_params])  # type: ignore[attr-defined]
+    return extended

@@ -1,0 +1,158 @@
+"""`exo node restart`."""
+
+import shlex
+from typing import Annotated, Any
+
+import typer
+
+from exo_cli.api import (
+    Client,
+    ConflictError,
+    EndpointOption,
+    Host,
+    UsageError,
+)
+from exo_cli.commands.node.options import collect_typed_options, parse_node_options, suggest_restart
+from exo_cli.commands.node.service import find_service
+from exo_cli.commands.node.start import start_detached
+from exo_cli.config.settings import get_settings
+from exo_cli.engine.client.daemon import (
+    connect_if_running,
+    stop_node,
+    wait_for_restart,
+)
+from exo_cli.engine.client.service import (
+    LaunchDaemonService,
+)
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.system.remembered_options import (
+    ONE_OFF_OPTIONS,
+    REMEMBERED_TYPES,
+    format_options,
+    merge_options,
+    read_options,
+    to_arguments,
+    without_one_offs,
+)
+from exo_cli.ui.console import sanitize
+
+
+def restart(
+    ctx: typer.Context,
+    node: Annotated[
+        str | None, typer.Argument(metavar="NODE", help="Node name, ID or ID prefix.", show_default="the local node")
+    ] = None,
+    timeout: Annotated[
+        float, typer.Option(metavar="TIME", help="Maximum time to wait for the node to rejoin.", show_default="90s")
+    ] = 90.0,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Restart any node of the cluster with the same options, and wait until it rejoins.
+
+    The node loads the installed version of exo, and stays in its terminal, in the background or in its service. It
+    keeps running if that version would not start. A local node that is stopped is started.
+
+    For the local node, options of exo node start are added to the remembered ones.
+    """
+    host, typed, reset = Host.of(ctx), collect_typed_options(ctx), ctx.params["reset"]
+    query, is_local = node and node.removeprefix("node/"), host.selected_endpoint is None
+    with suggest_restart(has_other_options=bool(typed)):
+        parse_node_options(ctx.params)
+    for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
+        if source := get_settings(ctx).sources.get(name):
+            flag = name.replace("_", "-")
+            host.console.info(f"warning: ignoring node.restart.{flag} from {source}; set node.start.{flag} instead")
+    if query is not None and (typed or reset):
+        _check_is_own_node(host, query, typed, reset=reset)
+    if is_local and (reset or without_one_offs(typed)):
+        _check_no_service(host, typed, reset=reset)
+    client = connect_if_running() if is_local and query is None else host.connect()
+    if client is None:
+        _start_stopped(ctx, merge_options({} if reset else read_options(host.paths), typed))
+        return
+    with client:
+        try:
+            old = _request_restart(client, query, typed, reset=reset)
+        except UsageError as error:
+            if not (is_local and query is None and error.message.startswith("unknown method")):
+                raise
+            _replace_older_node(ctx, client, typed, reset=reset)
+            return
+        is_connected = old["node_id"] == client.hello.get("node_id")
+    host.console.progress(f"restarting the node, pid {old['pid']}")
+    mismatch = wait_for_restart(host.endpoint, old, timeout, host.console.info, is_local=is_local and is_connected)
+    host.console.end_progress()
+    if mismatch:
+        host.console.info(f"warning: {sanitize(mismatch)}; it rejoins once all nodes run the same version")
+    elif is_connected:
+        _describe_restarted(host, host.call(rpc.node())["item"], is_local=is_local)
+    host.console.data(f"restarted {sanitize(old['node_id'])}")
+
+
+def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
+    from exo_cli.engine.system.build import running_package
+
+    host.console.info(f"options: {sanitize(item.get('options') or 'none')}")
+    if is_local and item.get("build") != running_package().build:
+        host.console.info("warning: the node runs another installation of exo than this command")
+        host.console.info("hint: exo node stop && exo node start --detach  # to switch to this one")
+
+
+def _request_restart(client: Client, query: str | None, typed: JsonObject, *, reset: bool) -> rpc.Restarting:
+    deadline_seconds = rpc.RESTART_CHECK_SECONDS + 15.0
+    if not typed and not reset:
+        return client.call(rpc.restart_node(node_id=query), deadline_seconds=deadline_seconds)
+    return client.call(rpc.reconfigure_node(options=typed, reset=reset), deadline_seconds=deadline_seconds)
+
+
+def _check_is_own_node(host: Host, query: str, typed: JsonObject, *, reset: bool) -> None:
+    """Raise UsageError unless `query` names the connected node, the only one whose options may change."""
+    with host.connect() as client:
+        if client.call(rpc.node(node_id=query))["item"]["node_id"] != client.hello.get("node_id"):
+            hint = shlex.join(["exo", "node", "restart", *(["--reset"] if reset else []), *to_arguments(typed)])
+            raise UsageError("a node's options can only be changed on its own machine", f"{hint}  # on that machine")
+
+
+def _check_no_service(host: Host, typed: JsonObject, *, reset: bool) -> None:
+    """Raise ConflictError if a service is installed, whose next start would undo a change of options."""
+    if (service := find_service(host)) is not None:
+        options = without_one_offs(merge_options({} if reset else read_options(host.paths), typed))
+        flags = [*(["--system"] if isinstance(service, LaunchDaemonService) else []), *(["--reset"] if reset else [])]
+        hint = shlex.join(["exo", "node", "service", "install", *flags, *to_arguments(options)])
+        raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
+
+
+def _start_stopped(ctx: typer.Context, options: JsonObject) -> None:
+    """Start the stopped local node through its service, or else in the background with `options`."""
+    host = Host.of(ctx)
+    if (service := find_service(host)) is None:
+        host.console.info(
+            f"starting the node in the background; options: {sanitize(format_options(options)) or 'none'}"
+        )
+        parsed = parse_node_options(ctx.params | without_one_offs(options))
+        start_detached(host, parsed, ["--reset", *to_arguments(options)])
+        return
+    if one_offs := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
+        hint = f"exo node restart && exo node restart {format_options(one_offs)}"
+        raise ConflictError(f"the service in {service.file} is stopped, and starts only with its own options", hint)
+    service.start(changed=True)
+    host.console.info(f"started the service defined in {service.file}")
+
+
+def _replace_older_node(ctx: Any, client: Client, typed: JsonObject, *, reset: bool) -> None:
+    """Stop and start a node of a release that can neither restart nor remember, with the options it was given."""
+    import psutil
+
+    host, given = Host.of(ctx), {}
+    try:
+        argv = psutil.Process(client.hello["pid"]).cmdline()
+        arguments = argv[argv.index("start") + 1 :]
+    except (psutil.Error, ValueError):
+        raise ConflictError("the node is too old to restart", "exo node stop && exo node start --detach") from None
+    if not reset:
+        with ctx.parent.command.commands["start"].make_context("start", arguments, parent=ctx.parent) as start_ctx:
+            given = without_one_offs(collect_typed_options(start_ctx))
+    stop_node(client, 30.0, host.console.progress)
+    host.console.end_progress()
+    _start_stopped(ctx, merge_options(given, typed))

@@ -1,0 +1,114 @@
+"""`exo node service`: install and uninstall."""
+
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Annotated
+
+import typer
+
+from exo_cli.api import (
+    ConflictError,
+    Host,
+    UsageError,
+)
+from exo_cli.commands.node.options import (
+    check_devices,
+    collect_typed_options,
+    parse_node_options,
+    recall_options,
+    with_node_options,
+)
+from exo_cli.engine.client.daemon import (
+    check_no_node_running,
+)
+from exo_cli.engine.client.service import (
+    Service,
+    build_service_spec,
+    create_service,
+    find_installed_service,
+    install_service,
+    uninstall_service,
+    withheld_variables,
+)
+from exo_cli.engine.system.node_options import NodeOptions
+
+PrintOption = Annotated[bool, typer.Option("--print", help="Print the service file without installing it.")]
+SystemOption = Annotated[
+    bool, typer.Option("--system", help="On macOS, install a launchd daemon that starts at boot (uses sudo).")
+]
+
+
+def build_service_app(start: Callable[..., None]) -> typer.Typer:
+    """Build the `exo node service` group. Its install command inherits the options of `start`."""
+    app = typer.Typer(
+        help="Run the local node as a systemd or launchd service.",
+        rich_markup_mode=None,
+        add_completion=False,
+        no_args_is_help=True,
+    )
+    app.command("install")(with_node_options(_install_service, start, "chaos"))  # fault injection must not persist
+    app.command("uninstall")(_uninstall_service)
+    return app
+
+
+def _install_service(ctx: typer.Context, show: PrintOption = False, system: SystemOption = False) -> None:
+    """Install a service that starts the node now and at every login.
+
+    Accepts the options of exo node start; without any, it uses the remembered ones. Run it again to change them. Does
+    not require root.
+
+    On macOS, the default is a launchd agent, which needs a GUI login and Local Network access. With --system, the node
+    needs neither, and still runs as you.
+    """
+    host, reset = Host.of(ctx), ctx.params["reset"]
+    options = parse_node_options(ctx.params | recall_options(host, collect_typed_options(ctx), reset=reset))
+    if options.record is not None:  # the service has another working directory
+        options = replace(options, record=options.record.absolute())
+    check_devices(options)
+    spec = build_service_spec(
+        host.paths, [*(["--reset"] if reset else []), *_pin_llama_server(options).argv], os.environ
+    )
+    service = create_service(sys.platform, spec, os.environ, system=system)
+    if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
+        raise UsageError(
+            "--system: run this without sudo, or the node would run as root", "exo node service install --system"
+        )
+    for variable in withheld_variables(os.environ):
+        remedy = "; store the token with: hf auth login" if variable == "HF_TOKEN" else ""
+        host.console.info(f"warning: the service does not inherit {variable}, which contains a secret{remedy}")
+    if show:
+        host.console.text(service.content.decode())
+        return
+    if not service.file.exists():
+        if (installed := find_installed_service(sys.platform, spec, os.environ)) is not None:
+            raise ConflictError(f"a service is already defined in {installed.file}", "exo node service uninstall")
+        check_no_node_running()  # a manually started node would hold the lock
+    is_new = install_service(service)
+    host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
+    for hint in service.hints:
+        host.console.info(f"hint: {hint}")
+    host.console.data(service.spec.name)
+
+
+def _uninstall_service(ctx: typer.Context) -> None:
+    """Stop the node and remove its service."""
+    host = Host.of(ctx)
+    service = find_service(host)
+    host.console.info(
+        f"removed {service.file}" if service and uninstall_service(service) else "no service is installed"
+    )
+
+
+def find_service(host: Host) -> Service | None:
+    """Return the service that is installed for this home, if any."""
+    return find_installed_service(sys.platform, build_service_spec(host.paths, (), os.environ), os.environ)
+
+
+def _pin_llama_server(options: NodeOptions) -> NodeOptions:
+    """Name the program that `auto` takes from this shell's PATH, which a service does not have."""
+    from exo_cli.engine.system.llama_server import choose_build
+
+    build = choose_build(options.llama_server)
+    return replace(options, llama_server=build.setting) if build and build.program and not build.fault else options

@@ -1,0 +1,173 @@
+"""`exo node start` and `stop`."""
+
+from typing import Annotated
+
+import typer
+
+from exo_cli.api import (
+    EndpointOption,
+    Host,
+    OutputOption,
+)
+from exo_cli.commands.node.options import (
+    AdvertiseOption,
+    BeaconOption,
+    ChaosOption,
+    ClientOption,
+    CpuDtypeOption,
+    DeviceOption,
+    EngineOption,
+    FsyncOption,
+    InterfaceOption,
+    KeepAliveOption,
+    ListenOption,
+    LlamaServerOption,
+    MaxMemoryOption,
+    NameOption,
+    PeerOption,
+    PreferLinkOption,
+    RdmaOption,
+    RecordOption,
+    ResetOption,
+    SavePrefixesOption,
+    ShareOption,
+    StrictOption,
+    TrustOption,
+    VoteOption,
+    check_devices,
+    collect_typed_options,
+    parse_node_options,
+    recall_options,
+    suggest_restart,
+)
+from exo_cli.engine.client.daemon import (
+    check_no_node_running,
+    start_detached_node,
+    stop_node,
+    warn_if_logout_isolates,
+)
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.remembered_options import (
+    to_arguments,
+    without_one_offs,
+    write_options,
+)
+from exo_cli.ui import views
+
+_STARTUP_FIELDS = ("node_id", "name", "pid", "listen", "output")
+
+
+def start(
+    ctx: typer.Context,
+    detach: Annotated[
+        bool, typer.Option("--detach", "-d", help="Run in the background; print the node ID and PID.")
+    ] = False,
+    listen: ListenOption = None,
+    advertise: AdvertiseOption = None,
+    peer: PeerOption = None,
+    name: NameOption = None,
+    fsync: FsyncOption = True,
+    share: ShareOption = True,
+    beacon: BeaconOption = True,
+    interface: InterfaceOption = None,
+    prefer_link: PreferLinkOption = None,
+    rdma: RdmaOption = False,
+    record: RecordOption = None,
+    chaos: ChaosOption = None,
+    keep_alive: KeepAliveOption = None,
+    save_prefixes: SavePrefixesOption = None,
+    cpu_dtype: CpuDtypeOption = None,
+    trust_remote_code: TrustOption = False,
+    vote: VoteOption = True,
+    strict: StrictOption = False,
+    solo: Annotated[bool, typer.Option("--solo", hidden=True)] = False,
+    engine: EngineOption = None,
+    output: OutputOption = None,
+    max_memory: MaxMemoryOption = None,
+    device: DeviceOption = None,
+    llama_server: LlamaServerOption = None,
+    client: ClientOption = False,
+    reset: ResetOption = False,
+    check: Annotated[bool, typer.Option("--check", hidden=True)] = False,
+) -> None:
+    """Start a node on this machine.
+
+    The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach.
+
+    The node remembers its options, except --peer, --strict, --record and --chaos. A start without other options uses
+    them again, and one with options replaces them all. To change just one, use exo node restart.
+
+    With a cluster secret (exo cluster init), other machines can connect and node-to-node traffic is encrypted.
+    So are activations by default, except those of a tensor split on GPUs. Without a secret,
+    the node accepts only local connections.
+    """
+    host, typed = Host.of(ctx), collect_typed_options(ctx)
+    remembered = {} if solo else recall_options(host, typed, reset=reset)
+    with suggest_restart(has_other_options=bool(remembered)):
+        options = parse_node_options(ctx.params | remembered)
+        if detach:
+            start_detached(host, options, [*(["--reset"] if reset else []), *to_arguments(typed)])
+            return
+        from exo_cli.engine.node.node import run_node
+
+        if check:  # a node is about to restart with these options
+            check_devices(options)
+            return
+        given = remembered | without_one_offs(typed)
+
+        def on_ready(info: rpc.Node) -> None:
+            if not solo:
+                _remember_options(host, given)
+            _print_ready(host, info)
+
+        host.interrupt_message = "stopped"
+        run_node(options, on_ready, given)
+
+
+def _remember_options(host: Host, options: JsonObject) -> None:
+    try:
+        write_options(host.paths, options)
+    except OSError as error:
+        host.console.info(f"warning: cannot remember the options in {host.paths.data}: {error.strerror}")
+
+
+def _print_ready(host: Host, info: rpc.Node) -> None:
+    listening = f" listening on {info['listen']}," if info.get("listen") else ""
+    host.console.info(f"node {info.get('node_id')} ({info.get('name')}){listening} pid {info.get('pid')}")
+    if info.get("client"):
+        host.console.info("this node is a client: it holds no models and does not vote")
+    if info.get("log_dir"):
+        host.console.info(f"event log: {info['log_dir']}")
+
+
+def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> None:
+    """Start a node with `arguments`, to which it adds the same settings and remembered options as `options` has."""
+    check_no_node_running()
+    check_devices(options)
+    item = start_detached_node(host.paths.output(), *arguments)
+    warn_if_logout_isolates(host.paths, host.console.info)
+    for address, reason in item["peer_errors"].items():
+        host.console.info(f"warning: peer {address}: {reason} (will retry)")
+    if item.get("chaos"):
+        host.console.info(f"warning: --chaos {item['chaos']} is on: this node drops or delays messages")
+    if not host.allows_summary:
+        host.show_item(views.NODE, {"item": {key: item.get(key) for key in _STARTUP_FIELDS}})
+    else:
+        _print_ready(host, item | {"log_dir": None})
+        host.console.data(f"{item['node_id']} {item['pid']}")
+
+
+def stop(
+    ctx: typer.Context,
+    timeout: Annotated[
+        float, typer.Option(metavar="TIME", help="Maximum time to wait for the node to exit.", show_default="30s")
+    ] = 30.0,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Stop the node and wait for it to exit."""
+    host = Host.of(ctx)
+    with host.connect() as client:
+        stop_node(client, timeout, host.console.progress)
+    host.console.end_progress()
