@@ -1,5 +1,6 @@
 """A LAN of network namespaces. The switch is a namespace too, so the host's network is never changed or reachable."""
 
+import ctypes
 import os
 import shutil
 import signal
@@ -81,6 +82,18 @@ def _namespace() -> Iterator[str]:
     finally:
         _signal_namespace(name, signal.SIGKILL)
         run_ip("netns", "delete", name)
+
+
+@contextmanager
+def enter_namespace(name: str) -> Iterator[None]:
+    """Make this thread create its sockets in a machine's network namespace."""
+    libc = ctypes.CDLL(None)
+    with Path("/proc/thread-self/ns/net").open() as own, Path("/run/netns", name).open() as other:
+        assert libc.setns(other.fileno(), 0) == 0
+        try:
+            yield
+        finally:
+            assert libc.setns(own.fileno(), 0) == 0
 
 
 @contextmanager

@@ -275,7 +275,7 @@ def git_blob_id(content: bytes) -> str:
 
 
 @contextmanager
-def serve_hub(hub: FakeHub) -> Iterator[FakeHub]:
+def serve_hub(hub: FakeHub, host: str = "127.0.0.1") -> Iterator[FakeHub]:
     """Serve `hub` from a background thread for the duration of the block."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -294,8 +294,8 @@ def serve_hub(hub: FakeHub) -> Iterator[FakeHub]:
         daemon_threads = True
         request_queue_size = 64
 
-    server = Server(("127.0.0.1", 0), Handler)
-    hub.url = f"http://127.0.0.1:{server.server_port}"
+    server = Server((host, 0), Handler)
+    hub.url = f"http://{host}:{server.server_port}"
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     try:

@@ -1,0 +1,81 @@
+"""A busy cluster is a healthy one: no condition in 30 minutes of saturated CPUs, long prefills and downloads.
+
+Real nodes in network namespaces serve SmolLM2-135M with default settings. The downloads fill a 100 Mbit/s link that
+the model's ring shares. This needs root and `tc`. EXO_TEST_MINUTES sets another duration.
+"""
+
+import os
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.accept.home_network import CHAT
+from tests.accept.impairments import Cluster
+from tests.e2e import link_faults
+from tests.e2e.namespaces import Machine, create_lan, enter_namespace
+from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
+
+SECONDS = 60 * float(os.environ.get("EXO_TEST_MINUTES", "30"))
+DOWNLOAD_BYTES, LINK_KILOBITS = 250 << 20, 100_000
+PROMPT_NUMBERS = 1000
+"""Each is five tokens."""
+
+pytestmark = [pytest.mark.model, pytest.mark.timeout(SECONDS + 1200)]
+
+
+@contextmanager
+def saturate_cpus() -> Iterator[None]:
+    argv = [sys.executable, "-c", f"import time\nend = time.time() + {SECONDS + 60}\nwhile time.time() < end: pass"]
+    processes = [subprocess.Popen(argv) for _ in range(os.cpu_count())]
+    try:
+        yield
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
+def start_prefill(machine: Machine, number: int):
+    """Send a long prompt whose beginning no cache has."""
+    prompt = f"{number}: " + " ".join(str(1000 + each) for each in range(PROMPT_NUMBERS))
+    return machine.spawn(*CHAT, "--max-tokens", 8, prompt)
+
+
+def start_download(machine: Machine, _number: int):
+    return machine.spawn_shell("exo models pull org/tiny && exo models rm org/tiny")
+
+
+def test_busy_cluster_raises_no_alarm(tmp_path, record_metric):
+    with ExitStack() as stack:
+        cluster = Cluster(stack.enter_context(create_lan(tmp_path, "desk", "lap", cache=tmp_path / "cache")))
+        hub = FakeHub(files={**REQUIRED_FILES, WEIGHTS_FILE: make_safetensors(DOWNLOAD_BYTES)})
+        with enter_namespace(cluster.desk.namespace):
+            stack.enter_context(serve_hub(hub, cluster.desk.ip))
+        cluster.lap.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
+        stack.enter_context(link_faults.throttle(cluster.desk, LINK_KILOBITS))
+        stack.enter_context(saturate_cpus())
+
+        commands = {start: start(cluster.lap, 0) for start in (start_prefill, start_download)}
+        finished, faults, deadline = Counter(), set(), time.monotonic() + SECONDS
+        while time.monotonic() < deadline:
+            for start, command in commands.items():
+                if command.process.poll() is not None:
+                    command.wait().ok()
+                    finished[start] += 1
+                    commands[start] = start(cluster.lap, finished[start])
+            for machine in cluster.machines:
+                faults.update(fault["what"] for fault in machine.call("status")["item"]["faults"])
+            time.sleep(2)
+
+        work = f"{finished[start_prefill]} prefills, {hub.served_bytes / 1e9:.1f} GB downloaded"
+        record_metric(f"alarms in {SECONDS / 60:g} busy minutes", f"{len(faults)} ({work})", "0")
+        assert faults == set()
+        assert finished[start_prefill]
+        assert finished[start_download]
+        for machine in cluster.machines:
+            assert machine.exo("replay", "-o", "json").ok().item["incidents"] == []
