@@ -2,7 +2,6 @@
 
 import json
 
-import psutil
 import pytest
 
 from exo_cli import schemas
@@ -114,5 +113,5 @@ def test_cluster_commands_and_node_start_match_schemas(new_home):
     home.exo("config", "set", "node.start.name", "desk").ok()
     result = home.exo("node", "start", "--detach", "--listen", home.address, "-o", "json").ok()
     assert validate_output(result.out)["item"]["name"] == "desk"
-    assert psutil.Process(result.item["pid"]).environ()["EXO_NO_CONFIG"] == "1", "config is passed through argv"
+    assert home.show()["options"] == f"--listen={home.address}", "settings are not remembered as options"
     home.exo("node", "stop").ok()
