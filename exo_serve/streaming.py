@@ -186,15 +186,18 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
     )
     # Events that the serializer drops, such as hidden reasoning, must not postpone a keep-alive.
     keep_alive_at = trio.current_time()
+    follows_result = False  # An empty event would then add to a message that has ended.
     try:
         while events is not None:
             now = trio.current_time()
+            follows_result = isinstance(events[-1], ChoiceResult) if events else follows_result
             if data := b"".join(_serialize_event(serializer, event) for event in events):
                 last_output_at = now
             elif now >= keep_alive_at:
                 reason = generation.wait_reason
                 data = serializer.serialize_wait(reason) if reason else serializer.serialize_keep_alive()
-                data += serializer.serialize_empty_event() if now - last_output_at >= EMPTY_EVENT_SECONDS else b""
+                if now - last_output_at >= EMPTY_EVENT_SECONDS and not follows_result:
+                    data += serializer.serialize_empty_event()
             if data:
                 keep_alive_at = now + KEEP_ALIVE_SECONDS
                 await exchange.write(data)
