@@ -36,7 +36,7 @@ def test_member_restarts_a_client_whose_absence_is_no_fault(new_home, script):
     desk.exo("node", "restart", "lap").ok()
     after = lap.show()
     assert (after["pid"], after["options"], after["client"]) == (before["pid"], before["options"], True)
-    assert after["incarnation"] > before["incarnation"]
+    assert desk.call("node", node_id="lap")["item"]["incarnation"] > before["incarnation"]
     lap.kill()
     with desk.fast_forward():
         wait_until(lambda: desk.exo("status", "--check").ok() and len(desk.nodes()) == 1, "the client's removal")
