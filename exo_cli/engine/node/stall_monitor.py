@@ -8,6 +8,7 @@ import trio
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name
+from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.contracts import RunnerHandle
@@ -17,6 +18,7 @@ from exo_cli.engine.system.process_activity import ProcessSampler
 
 _FOLLOWER_DELAY_SECONDS = 2 * SAMPLE_SECONDS
 """Both ends see a dead connection. Rank 0 gets a head start, so that one fault is one condition."""
+_CONNECTED_STATUSES = SERVING | {"RunnerConnected", "RunnerLoading", "RunnerLoaded", "RunnerWarmingUp"}
 
 
 @dataclass(slots=True)
@@ -80,12 +82,14 @@ class StallMonitor:
                 handle.fail(f"rank {runner.shard.rank} lost its connection to rank {stall.peer_rank}: {cause}")
 
     def _is_intact(self, runner: LocalRunner) -> bool:
-        """Return whether all nodes of a runner's group are heard, and none has been told to leave the ring."""
+        """Return whether all nodes of a runner's group are heard, and all its ranks are meant to be in the ring."""
         replica, now = self._replica, trio.current_time()
         peers = (node_id for node_id in runner.instance.node_ids if node_id != replica.node_id)
         are_heard = all(peer in replica.state.nodes and not replica.membership.is_suspect(peer, now) for peer in peers)
         is_disabled = any(replica.context.is_disabled(node_id, now) for node_id in runner.instance.node_ids)
-        return are_heard and replica.is_member and not is_disabled
+        ranks = map(replica.state.runners.get, runner.instance.runner_ids)
+        are_connected = all(rank is not None and rank.status.type in _CONNECTED_STATUSES for rank in ranks)
+        return are_heard and are_connected and replica.is_member and not is_disabled
 
     def _defers_to_sibling(self, runner: LocalRunner, stall: Stall) -> bool:
         if stall.peer_rank is None:

@@ -225,7 +225,8 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         if runner is not None
     ]
     if failures is not None:
-        return "loading", f"restarting after: {failures.last_error}"
+        node = state.nodes.get(state.node_of_runner(failures.runner_id) or "")
+        return "loading", f"restarting after: {failures.last_error}" + (f" (on {node.facts.name})" if node else "")
     return ("loading" if rank_statuses else "pending"), ", ".join(rank_statuses) or "waiting for runners"
 
 
