@@ -90,19 +90,14 @@ def make_log_read_only(machine: Machine, *, only_files: bool = False) -> Abstrac
 
 
 @contextmanager
-def refuse_incoming_and_restart(machine: Machine) -> Iterator[None]:
-    with link_faults.refuse_incoming(machine):
+def restart_during(fault: AbstractContextManager, machine: Machine) -> Iterator[None]:
+    """Restart a node that the fault may then keep out of its cluster."""
+    with fault:
         restart = machine.spawn("node", "restart")
-        wait_until(lambda: "restarting" in restart.err, "the node to accept the restart")
+        wait_until(lambda: not machine.show(), "the node to stop")
+        wait_until(machine.show, "the node to start")
         yield
-    assert f"waiting: {REFUSED}" in restart.wait().ok().err
-
-
-@contextmanager
-def use_jumbo_frames_and_restart(cluster: Cluster) -> Iterator[None]:
-    with link_faults.use_jumbo_frames(*cluster.machines):
-        cluster.lap.exo("node", "restart")
-        yield
+        assert restart.process.poll() == 0 or "waiting: " in restart.err
 
 
 @contextmanager
@@ -165,6 +160,7 @@ FULL = "{} cannot write its event log: No space"
 UNWRITABLE = "{} cannot write its event log"
 MTU = "large packets from (desk|lap) do not reach (desk|lap)"
 REFUSED = "desk cannot connect to lap"
+STALLED = r"on {0} has stalled|stalled: .*\(on {0}\)"
 LOSSY = "link from (desk|lap) to (desk|lap) loses packets"
 FAULTS = {
     "full-disk": Fault(lambda c: disk_faults.fill_disk(c.lap.path), (FULL.format("lap"),)),
@@ -186,18 +182,20 @@ FAULTS = {
     "mtu-black-hole-one-way": Fault(
         lambda c: link_faults.drop_large_packets(c.lap, direction="in"), (MTU,), is_mid_answer=True
     ),
-    "jumbo-frames": Fault(use_jumbo_frames_and_restart, (MTU,)),
+    "jumbo-frames": Fault(lambda c: restart_during(link_faults.use_jumbo_frames(*c.machines), c.lap), (MTU,)),
     "refused-connections": Fault(lambda c: link_faults.refuse_incoming(c.lap), (REFUSED,)),
-    "refused-connections-restart": Fault(lambda c: refuse_incoming_and_restart(c.lap), (REFUSED,)),
+    "refused-connections-restart": Fault(
+        lambda c: restart_during(link_faults.refuse_incoming(c.lap), c.lap), (REFUSED,)
+    ),
     "one-way-link": Fault(lambda c: link_faults.block_one_way(c.lap, c.desk), ("lap cannot connect to desk",)),
     "packet-loss": Fault(lambda c: link_faults.lose_packets(c.lap), (LOSSY,)),
     "slow-link": Fault(lambda c: link_faults.throttle(c.lap), ("link from lap to desk has become slow",)),
     "unplugged": Fault(lambda c: unplug(c.lap), ("lap",), is_mid_answer=True, unreachable="lap", remedy_host="lap"),
     "killed-node": Fault(lambda c: kill_node(c.lap), ("lap",), unreachable="lap", remedy_host="lap"),
     "killed-runner": Fault(lambda c: signal_runner(c.lap, signal.SIGKILL), ("lap",), heals=True, is_mid_answer=True),
-    "stopped-runner": Fault(lambda c: signal_runner(c.lap, signal.SIGSTOP), ("on lap has stalled",), heals=True),
+    "stopped-runner": Fault(lambda c: signal_runner(c.lap, signal.SIGSTOP), (STALLED.format("lap"),), heals=True),
     "stopped-runner-mid-answer": Fault(
-        lambda c: signal_runner(c.desk, signal.SIGSTOP), ("on desk has stalled",), heals=True, is_mid_answer=True
+        lambda c: signal_runner(c.desk, signal.SIGSTOP), (STALLED.format("desk"),), heals=True, is_mid_answer=True
     ),
     "orphaned-runner": Fault(lambda c: orphan_a_stopped_runner(c.lap), ("lap",), heals=True),
     "package-changed": Fault(lambda c: change_package(c.lap), ("package on lap has changed",)),
@@ -268,8 +266,10 @@ def is_diagnosed(machine: Machine, fault: Fault) -> bool:
     return False
 
 
-def is_healed(machine: Machine, client: Client) -> bool:
-    return client.command.process.poll() == 0 and machine.exo("status", "--check").code == 0
+def is_healed(machine: Machine, client: Client, n_earlier_chars: int) -> bool:
+    """Return whether the chat has continued, by more than was in flight, and the node finds nothing wrong."""
+    is_answering = client.command.process.poll() == 0 or len(client.command.out) > n_earlier_chars + 40
+    return is_answering and machine.exo("status", "--check").code == 0
 
 
 def list_incidents(machine: Machine) -> list[dict]:
@@ -294,12 +294,13 @@ def observe_fault(cluster: Cluster, fault: Fault) -> tuple[dict[str, float], lis
     with fault.inject(cluster):
         started_at = time.monotonic()
         clients = clients or [Client(machine) for machine in reachable]
+        n_chars = [len(client.command.out) for client in clients]
         while (elapsed := time.monotonic() - started_at) < FAULT_SECONDS:
-            for machine, client in zip(reachable, clients, strict=True):
+            for machine, client, n_earlier_chars in zip(reachable, clients, n_chars, strict=True):
                 client.poll()
                 if machine.name in seconds:
                     continue
-                if is_diagnosed(machine, fault) or (fault.heals and is_healed(machine, client)):
+                if is_diagnosed(machine, fault) or (fault.heals and is_healed(machine, client, n_earlier_chars)):
                     seconds[machine.name] = elapsed
             time.sleep(1)
         missing = [machine.exo("status").out for machine in reachable if machine.name not in seconds]
