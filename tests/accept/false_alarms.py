@@ -52,22 +52,23 @@ def start_download(machine: Machine, _number: int):
 
 def test_busy_cluster_raises_no_alarm(tmp_path, record_metric):
     with ExitStack() as stack:
-        cluster = Cluster(stack.enter_context(create_lan(tmp_path, "desk", "lap", cache=tmp_path / "cache")))
+        desk, lap = stack.enter_context(create_lan(tmp_path, "desk", "lap", cache=tmp_path / "cache"))
         hub = FakeHub(files={**REQUIRED_FILES, WEIGHTS_FILE: make_safetensors(DOWNLOAD_BYTES)})
-        with enter_namespace(cluster.desk.namespace):
-            stack.enter_context(serve_hub(hub, cluster.desk.ip))
-        cluster.lap.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
-        stack.enter_context(link_faults.throttle(cluster.desk, LINK_KILOBITS))
+        with enter_namespace(desk.namespace):
+            stack.enter_context(serve_hub(hub, desk.ip))
+        lap.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
+        cluster = Cluster([desk, lap])
+        stack.enter_context(link_faults.throttle(desk, LINK_KILOBITS))
         stack.enter_context(saturate_cpus())
 
-        commands = {start: start(cluster.lap, 0) for start in (start_prefill, start_download)}
+        commands = {start: start(lap, 0) for start in (start_prefill, start_download)}
         finished, faults, deadline = Counter(), set(), time.monotonic() + SECONDS
         while time.monotonic() < deadline:
             for start, command in commands.items():
                 if command.process.poll() is not None:
                     command.wait().ok()
                     finished[start] += 1
-                    commands[start] = start(cluster.lap, finished[start])
+                    commands[start] = start(lap, finished[start])
             for machine in cluster.machines:
                 faults.update(fault["what"] for fault in machine.call("status")["item"]["faults"])
             time.sleep(2)
