@@ -6,7 +6,15 @@ from typing import Generic, TypeVar
 import trio
 
 from exo_cli.engine.core.errors import UnavailableError
-from exo_cli.engine.core.health import Condition, ConditionKind, Impact, describe_condition, impact_of, suggest_remedy
+from exo_cli.engine.core.health import (
+    LINK_KINDS,
+    Condition,
+    ConditionKind,
+    Impact,
+    describe_condition,
+    impact_of,
+    suggest_remedy,
+)
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.rpc.context import RpcContext
@@ -84,7 +92,9 @@ def host_name(node: RpcContext, node_id: str) -> str:
 
 def require_enabled(node: RpcContext) -> None:
     """Raise UnavailableError if this node cannot apply the log, so that it would wait on a stale state forever."""
-    for condition in node.list_conditions():
-        if condition.node_id == node.node_id and impact_of(condition) is Impact.DISABLE:
-            hint = f"exo status --check  # first {suggest_remedy(condition).advice}"
-            raise UnavailableError(describe_condition(condition), hint, code="node_impaired")
+    own = [condition for condition in node.list_conditions() if condition.node_id == node.node_id]
+    if disabling := [condition for condition in own if impact_of(condition) is Impact.DISABLE]:
+        is_lagging = disabling[0].kind is ConditionKind.LOG_LAGGING  # A bad link then explains it.
+        causes = [*(condition for condition in own if is_lagging and condition.kind in LINK_KINDS), disabling[0]]
+        hint = f"exo status --check  # first {suggest_remedy(causes[0]).advice}"
+        raise UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")
