@@ -15,7 +15,7 @@ from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.impairments import IMPAIRMENTS
 from tests.sim.lasting_faults import LastingFaults, list_conditions
-from tests.sim.scenario import enable_placements, make_world
+from tests.sim.scenario import enable_placements, make_world, run
 from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
@@ -175,6 +175,14 @@ def forget_unlogged_conditions(patch):
     patch.setattr(ConditionTracker, "_is_own_disk", lambda *_: False)
 
 
+def strict_cluster_keeps_a_disabled_voter_that_it_needs():
+    run(110, admin_operations=True, links=True, impairments=True)
+
+
+def remove_any_disabled_voter(patch):
+    patch.setattr(MasterRole, "_can_remove", lambda *_: True)
+
+
 MUTATIONS = {
     node_joins_once_after_its_disk_recovers: admit_disabled_nodes,
     host_that_refuses_connections_is_lost_once_and_named: admit_silent_nodes,
@@ -183,6 +191,7 @@ MUTATIONS = {
     master_that_hears_only_the_follower_of_a_rival_does_not_outbid_it_forever: outbid_every_follower,
     strict_master_that_nobody_can_replace_keeps_its_role: resign_whenever_the_disk_fails,
     lone_node_logs_a_hung_disk_afterwards_and_stays_a_member: forget_unlogged_conditions,
+    strict_cluster_keeps_a_disabled_voter_that_it_needs: remove_any_disabled_voter,
 }
 
 

@@ -323,10 +323,16 @@ class MasterRole:
             context.propose(events, By(node=context.node_id), now, effects)
         for condition in context.tentative.conditions if can_write else ():
             is_follower = condition.node_id != context.node_id and condition.node_id in context.tentative.nodes
-            if is_follower and impact_of(condition) is Impact.DISABLE:
+            if is_follower and impact_of(condition) is Impact.DISABLE and self._can_remove(condition.node_id):
                 report = ReportNodeLost(node_id=condition.node_id, reason="impaired", may_return=True)
                 command_id = f"impaired-{condition.node_id}-{context.tentative.index}"
                 self._decide_internal_command(report, command_id, now, effects)
+
+    def _can_remove(self, node_id: str) -> bool:
+        """Return whether a master could still be elected. Only members are asked to vote, and only a master admits."""
+        state = self._context.tentative
+        remaining = [voter for voter in state.voters if voter in state.nodes and voter != node_id]
+        return not state.is_strict or 2 * len(remaining) > len(state.voters)
 
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
         if self._context.protocol_version < 2 or not self._context.term_started:
