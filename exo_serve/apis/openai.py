@@ -1,7 +1,7 @@
 """The OpenAI chat completions, completions, models and images APIs: request models and response serialization."""
 
 import base64
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Annotated, ClassVar, Literal, cast
@@ -25,6 +25,7 @@ from exo_serve.apis.chat_types import (
     convert_tool_params,
     extract_custom_input,
 )
+from exo_serve.apis.echo import decode_prompt, locate_tokens, require_prompt_logprobs
 from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
@@ -289,6 +290,10 @@ class CompletionRequest(SamplingRequest):
         is_single = isinstance(self.prompt, str) or isinstance(self.prompt[0], int)
         return cast("list[str | list[int]]", [self.prompt] if is_single else self.prompt)
 
+    def needs_scoring(self, prompt: str | list[int]) -> bool:
+        """Whether the echo of a prompt needs its logprobs, which also give the text of token IDs."""
+        return self.echo and (self.logprobs is not None or not isinstance(prompt, str))
+
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Convert this request to `n` raw `chat` RPC requests per prompt."""
         self._check_supported()
@@ -302,6 +307,7 @@ class CompletionRequest(SamplingRequest):
                 prompt_token_ids=token_ids,
                 suffix=self.suffix or None,
                 top_logprobs=self.logprobs,
+                prompt_logprobs=(self.logprobs or 0) if self.needs_scoring(prompt) else None,
                 count_only=max_tokens == 0 or None,
             )
             choices += self.build_chat_requests(model, max_tokens, params).choices
@@ -314,10 +320,14 @@ class CompletionRequest(SamplingRequest):
             raise field_error("prompt", "should not be empty")
         if self.best_of > self.n:
             raise field_error("best_of", "values above n are not supported")
-        if self.echo and self.logprobs is not None:
-            raise field_error("echo", "logprobs of the prompt are not supported")
-        if (self.echo or self.suffix) and not all(isinstance(prompt, str) for prompt in self.prompts):
-            raise field_error("echo" if self.echo else "suffix", "requires a text prompt")
+        if self.suffix and not all(isinstance(prompt, str) for prompt in self.prompts):
+            raise field_error("suffix", "requires a text prompt")
+        if self.suffix and self.echo and self.logprobs is not None:
+            raise field_error("suffix", "cannot be combined with the logprobs of an echoed prompt")
+
+
+_CompletionPart = tuple[str, JsonObject | None]
+"""Consecutive text of a choice, and its formatted logprobs."""
 
 
 class CompletionSerializer(_ChoicesSerializer):
@@ -327,44 +337,60 @@ class CompletionSerializer(_ChoicesSerializer):
 
     def __init__(self, generation_id: str, body: CompletionRequest) -> None:
         super().__init__(generation_id, body)
-        self._echoes = [str(prompt) if body.echo else "" for prompt in body.prompts for _ in range(body.n)]
+        self._body = body
+        self._unsent_echoes = dict(enumerate(prompt for prompt in body.prompts for _ in range(body.n) if body.echo))
+        self._prompt_logprobs = defaultdict[int, list[rpc.Logprob]](list)
         self._text_lengths = Counter[int]()
         """Characters sent so far, by choice."""
 
-    def serialize_start(self) -> bytes:
-        return b"".join(
-            self._encode_chunk(choice, text, None, None) for choice, text in enumerate(self._echoes) if text
-        )
-
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        text, offset = piece.event["text"], self._text_lengths[piece.choice]
-        self._text_lengths[piece.choice] += len(text)
-        return self._encode_chunk(
-            piece.choice, text, _format_completion_logprobs(piece.event.get("logprobs", ()), offset), None
-        )
+        return b"".join(self._encode_chunk(piece.choice, *part, None) for part in self._add_delta(piece))
 
     def serialize_empty_event(self) -> bytes:
         return self._encode_chunk(self._find_open_choice(), "", None, None)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
-        return self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
+        echo = b"".join(self._encode_chunk(end.choice, *part, None) for part in self._pop_echo(end.choice))
+        return echo + self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        deltas = {end.choice: list[ChoiceDelta]() for end in ends}
+        parts = {end.choice: list[_CompletionPart]() for end in ends}
         for piece in pieces:
-            deltas[piece.choice].append(piece)
+            parts[piece.choice] += self._add_delta(piece)
         choices = [
             _format_completion_choice(
-                end.choice,
-                self._echoes[end.choice] + join_delta_text(deltas[end.choice], end.choice),
-                _format_completion_logprobs(collect_logprobs(deltas[end.choice], end.choice)),
-                end.item["finish_reason"],
+                end.choice, *_join_parts(parts[end.choice] + self._pop_echo(end.choice)), end.item["finish_reason"]
             )
             for end in sorted(ends, key=lambda end: end.choice)
         ]
         usage = aggregate_usage(ends, self._n_choices)
         return {**self._common_fields, "object": "text_completion", "choices": choices, "usage": usage}
+
+    def _add_delta(self, piece: ChoiceDelta) -> list[_CompletionPart]:
+        """Return what an event adds to its choice. An echo waits until the whole prompt is scored."""
+        logprobs = piece.event.get("logprobs", [])
+        if piece.event["type"] == "prompt_logprobs":
+            self._prompt_logprobs[piece.choice] += logprobs
+            return []
+        echo, text = self._pop_echo(piece.choice), piece.event["text"]
+        offsets = accumulate((len(entry["token"]) for entry in logprobs[:-1]), initial=self._text_lengths[piece.choice])
+        self._text_lengths[piece.choice] += len(text)
+        return [*echo, (text, _format_completion_logprobs(logprobs, list(offsets)))]
+
+    def _pop_echo(self, choice: int) -> list[_CompletionPart]:
+        if (prompt := self._unsent_echoes.pop(choice, None)) is None:
+            return []
+        logprobs = self._prompt_logprobs.pop(choice, [])
+        if self._body.needs_scoring(prompt):
+            require_prompt_logprobs(logprobs)
+        text = prompt if isinstance(prompt, str) else decode_prompt(logprobs)
+        self._text_lengths[choice] += len(text)
+        if self._body.logprobs is None:
+            return [(text, None)]
+        columns = _format_completion_logprobs(logprobs, locate_tokens(text, logprobs)) or {}
+        columns["token_logprobs"][0] = columns["top_logprobs"][0] = None  # Nothing predicts the first token.
+        return [(text, columns)]
 
     def _encode_chunk(self, choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> bytes:
         return self._encode_choices([_format_completion_choice(choice, text, logprobs, reason)])
@@ -374,16 +400,23 @@ def _format_completion_choice(choice: int, text: str, logprobs: JsonObject | Non
     return {"index": choice, "text": text, "logprobs": logprobs, "finish_reason": reason}
 
 
-def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offset: int = 0) -> JsonObject | None:
-    """Convert logprobs to the completions API's parallel lists. `offset` is the first token's character offset."""
+def _join_parts(parts: Sequence[_CompletionPart]) -> _CompletionPart:
+    columns = defaultdict[str, list[object]](list)
+    for _, logprobs in parts:
+        for name, values in (logprobs or {}).items():
+            columns[name] += values
+    return "".join(text for text, _ in parts), dict(columns) or None
+
+
+def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offsets: list[int]) -> JsonObject | None:
+    """Convert logprobs and the character offsets of their tokens to the completions API's parallel lists."""
     if not logprobs:
         return None
-    offsets = accumulate((len(entry["token"]) for entry in logprobs[:-1]), initial=offset)
     return {
         "tokens": [entry["token"] for entry in logprobs],
         "token_logprobs": [entry["logprob"] for entry in logprobs],
         "top_logprobs": [_map_top_logprobs(entry) for entry in logprobs],
-        "text_offset": list(offsets),
+        "text_offset": offsets,
     }
 
 

@@ -72,8 +72,11 @@ class GeneratedToken(NamedTuple):
     n_tokens: int = 1
 
 
-TextKind = Literal["text", "reasoning", "arguments"]
-"""Whether text belongs to the response, to the reasoning that precedes it, or to the JSON of an open tool call."""
+TextKind = Literal["text", "reasoning", "arguments", "prompt_logprobs"]
+"""Whether text belongs to the response, to the reasoning that precedes it, or to the JSON of an open tool call.
+
+A `prompt_logprobs` chunk has no text, and its logprobs are those of the prompt's next tokens.
+"""
 
 
 class TokenChunk(FrozenModel):

@@ -253,6 +253,8 @@ class ChatParams(ToolParams):
         json_schema: Constrain the output to this schema, or to a tool call. Disables reasoning.
         relax_schema: Drop the constraints of `json_schema` that cannot be enforced, instead of failing.
         top_logprobs: Return each token's logprob and this many alternatives.
+        prompt_logprobs: With `raw`, first return each prompt token's logprob and this many alternatives, even with
+            `count_only`. The first token has no context, so its logprob is 0.
         raw: Continue the text of the messages without applying the chat template.
         reasoning_effort: Passed to the chat template, unless the template rejects the value.
         reasoning_budget: End the reasoning after this many tokens.
@@ -287,6 +289,7 @@ class ChatParams(ToolParams):
     prompt_token_ids: tuple[Annotated[int, Field(ge=0, lt=2**31)], ...] | None = Field(
         default=None, min_length=1, exclude_if=_is_none
     )
+    prompt_logprobs: int | None = Field(default=None, ge=0, le=20, exclude_if=_is_none)
     report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     stream_calls: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)

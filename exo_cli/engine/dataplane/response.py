@@ -35,6 +35,7 @@ class ResponseTracker:
         self._tokens: list[GeneratedToken] = []
         self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "arguments", "call")}
         self._n_logprobs = self._n_prefilled = 0
+        self._n_scored = self._n_scored_in_attempt = 0
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
@@ -56,7 +57,7 @@ class ResponseTracker:
 
     def start_attempt(self, engine: str) -> GenerationParams:
         """Return the parameters for a new attempt on `engine`."""
-        self._is_resumed = bool(self._tokens)
+        self._is_resumed, self._n_scored_in_attempt = bool(self._tokens), 0
         for delivered in self._delivered.values():
             delivered.seek(0)
         if not isinstance(self.request, ChatParams) or self.request.count_only or engine_name(engine) not in ENGINES:
@@ -76,6 +77,8 @@ class ResponseTracker:
     def add_chunk(self, chunk: Chunk, now: float) -> Chunk | None:
         """Record a chunk and return the part to send to the client. Raises BadStateError if a replay differs."""
         self.last_output_at = now
+        if isinstance(chunk, TokenChunk) and chunk.kind == "prompt_logprobs":
+            return self._strip_scored(chunk)  # Any attempt scores the whole prompt, so the request can still move.
         if isinstance(chunk, TokenChunk):
             self._tokens += chunk.generated
             self._n_logprobs += len(chunk.logprobs)
@@ -109,6 +112,12 @@ class ResponseTracker:
             "seconds": now - self._started_at,
         }
         return copy_with(frame, {"usage": copy_with(self._prompt_usage or frame.usage, totals)})
+
+    def _strip_scored(self, chunk: TokenChunk) -> TokenChunk | None:
+        logprobs = chunk.logprobs[self._n_scored - self._n_scored_in_attempt :]
+        self._n_scored_in_attempt += len(chunk.logprobs)
+        self._n_scored += len(logprobs)
+        return copy_with(chunk, {"logprobs": logprobs}) if logprobs else None
 
     def _strip_delivered(self, kind: str, text: str) -> str:
         delivered = self._delivered[kind]

@@ -26,7 +26,8 @@ SPLIT_RATIOS = {1: [1], 2: [1, 2], 3: [1, 3, 2]}
 def collect_logits(runner: ModelRunner) -> list[list[float]]:
     """Return the logits after a chunked prefill and after each decode step.
 
-    If batched prefill is supported, also run a batch of two prompts, one of which has a cached prefix.
+    If batched prefill is supported, also run a batch of two prompts, one of which has a cached prefix. Finally,
+    score every position of a prompt.
     """
     import mlx.core as mx
 
@@ -49,6 +50,8 @@ def collect_logits(runner: ModelRunner) -> list[list[float]]:
         assert batch_logits is not None
         runner.add_to_batch(2, 2, 0)
         steps += [batch_logits, runner.decode(mx.array([[3], [4]]), 0)()]
+    runner.fork(3, 0, 0)
+    steps += [runner.compute_logits(runner.prefill_hidden(3, mx.array([chunk]))) for chunk in (PROMPT[:3], PROMPT[3:5])]
     logits: list[list[float]] = [row.tolist() for step in steps for row in step]
     runner.clear()
     runner.finish_tasks(1)

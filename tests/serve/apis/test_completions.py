@@ -69,8 +69,8 @@ async def test_completion_logprobs_are_parallel_arrays(node, api):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"echo": True, "logprobs": 0}, "echo: logprobs of the prompt are not supported"),
-        ({"echo": True, "prompt": [1, 2]}, "echo: requires a text prompt"),
+        ({"echo": True, "logprobs": 0, "suffix": "x"}, "suffix: cannot be combined"),
+        ({"suffix": "x", "prompt": [1, 2]}, "suffix: requires a text prompt"),
         ({"best_of": 2}, "best_of: "),
         ({"prompt": []}, "prompt: "),
         ({"prompt": ["a", ""]}, "prompt: "),
@@ -106,3 +106,50 @@ async def test_prompt_array_returns_n_echoed_choices_per_prompt(node, api):
     for event in (await complete(api, stream=True, **fields)).events:
         streamed[event["choices"][0]["index"]] += event["choices"][0]["text"]
     assert streamed == expected
+
+
+def score_prompt(*pieces):
+    """Return a node that scores a prompt of these tokens, two per event, and then generates "c" if it may."""
+    entries = [
+        {"token": piece.decode(errors="replace"), "logprob": -index, "bytes": list(piece), "top_logprobs": []}
+        for index, piece in enumerate(pieces)
+    ]
+
+    def chat(params):
+        for start in range(0, len(entries), 2):
+            yield {"type": "prompt_logprobs", "text": "", "logprobs": entries[start : start + 2]}
+        if not params.get("count_only"):
+            yield {"type": "chunk", "text": "c", "logprobs": LOGPROBS[1:] if "top_logprobs" in params else []}
+        return {"item": CHAT_RESULT}
+
+    return chat
+
+
+async def test_echo_locates_prompt_tokens_after_bos_and_inside_characters(node, api):
+    fake = node(chat=score_prompt(b"<s>", b" a", b"\xc3", b"\xa9", b"b"))
+    fields = {"prompt": "a\xe9b", "echo": True, "logprobs": 0}
+    [choice] = (await complete(api, **fields)).body["choices"]
+    assert fake.requests[0]["params"]["prompt_logprobs"] == 0
+    assert choice["text"] == "a\xe9bc"
+    assert choice["logprobs"]["token_logprobs"] == [None, -1, -2, -3, -4, -0.1]
+    assert choice["logprobs"]["top_logprobs"][:2] == [None, {" a": -1}]
+    assert choice["logprobs"]["text_offset"] == [0, 0, 1, 1, 2, 3]
+    events = (await complete(api, stream=True, **fields)).events
+    *streamed, _ = (event["choices"][0] for event in events if isinstance(event, dict))
+    assert [part["text"] for part in streamed] == ["a\xe9b", "c"]
+    assert [part["logprobs"]["text_offset"] for part in streamed] == [[0, 0, 1, 1, 2], [3]]
+
+
+@pytest.mark.parametrize("logprobs", [None, 1])
+async def test_echo_decodes_batched_token_prompts_without_output(node, api, logprobs):
+    node(chat=score_prompt(b"a", b"\xc3", b"\xa9"))
+    choices = (await complete(api, prompt=[[1, 2, 3]] * 2, echo=True, logprobs=logprobs, max_tokens=0)).body["choices"]
+    assert [(choice["text"], choice["finish_reason"]) for choice in choices] == [("a\xe9", "length")] * 2
+    assert (choices[1]["logprobs"] or {}).get("token_logprobs") == (logprobs and [None, -1, -2])
+
+
+async def test_node_that_ignores_prompt_logprobs_is_an_error(node, api):
+    node(chat=reply_with_chat("x"))
+    assert "does not report prompt logprobs" in (await complete(api, echo=True, logprobs=1)).error["message"]
+    [event] = (await complete(api, echo=True, logprobs=1, stream=True)).events
+    assert event["error"]["code"] == "unsupported"

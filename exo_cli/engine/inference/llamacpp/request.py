@@ -449,6 +449,9 @@ def _validate_params(params: ChatParams, vocab_size: int) -> None:
     # llama.cpp silently ignores out-of-range token IDs.
     check_tokens("logit_bias", (token for token, _ in params.logit_bias), vocab_size)
     check_tokens("the prompt", params.prompt_token_ids or (), vocab_size)
+    if params.prompt_logprobs is not None:
+        reason = "the llamacpp engine cannot report prompt logprobs, because llama.cpp's server does not compute them"
+        raise EngineError(f"{reason}: place the model with --engine mlx", "unsupported")
     if params.json_schema is not None and _has_occurrence_penalty(params.sampling):
         # Penalties need stepwise requests, and a grammar cannot resume mid-output.
         reason = "the llamacpp engine cannot combine presence or frequency penalties with a JSON schema"

@@ -70,6 +70,12 @@ class ModelRunner(Protocol):
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill a chunk [B, L] into a detached cache, optionally returning the last position's logits [B, V]."""
 
+    def prefill_hidden(self, cache_id: int, tokens: mx.array) -> mx.array:
+        """Prefill a chunk [1, L] and return the input of `compute_logits` for every position, as [L, 1, D]."""
+
+    def compute_logits(self, hidden: mx.array) -> mx.array:
+        """Return the logits [N, V] for N rows of the result of `prefill_hidden`."""
+
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the `count` rows of a detached cache into a batch with no step in flight."""
 
@@ -191,6 +197,16 @@ class LocalModelRunner:
         del hidden
         release_prefill_buffers()
         return None
+
+    def prefill_hidden(self, cache_id: int, tokens: mx.array) -> mx.array:
+        cache = self.kv_caches.get(cache_id)
+        hidden = positions_to_rows(self._model.forward_tokens(tokens, cache))
+        mx.eval(hidden, cache_state(cache))
+        release_prefill_buffers()
+        return hidden
+
+    def compute_logits(self, hidden: mx.array) -> mx.array:
+        return self._model.compute_logits(hidden)
 
     def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
         self.kv_caches.prepare_decode(batch, tokens.shape[1], n_tentative)

@@ -66,8 +66,8 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     """
     if params.raw:
         return _prepare_raw_prompt(params, formats.infill_format)
-    if params.suffix or params.prompt_token_ids:
-        raise EngineError("a suffix or token IDs require a raw prompt", "bad_request")
+    if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
+        raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
     params = params.model_copy(update={"think": _resolve_think(params), "json_schema": build_response_schema(params)})
     if len(params.messages) > 1 and params.messages[-1] == ChatMessage(role="assistant", content=""):
         params = params.model_copy(update={"messages": params.messages[:-1]})

@@ -51,6 +51,7 @@ class GenerationHandlers:
         Emits `waiting`, `started`, `chunk`, `reasoning` and `call`. Returns the usage, seed, finish reason and matched
         stop string (`stopped_by`). `timeout_seconds` bounds each wait for a ready instance. With `place`, a model
         that has no instance is placed on demand. With `report_prompt`, a `prompt` event precedes the output.
+        With `prompt_logprobs`, events of that type precede the output too.
         With `report_progress`, it also emits `prefill` (`prefilled_tokens`, `prompt_tokens`, `cached_tokens`).
         With `stream_calls`, `call_start` and `arguments` events may precede a `call` with the same ID and give a prefix
         of its arguments. No such `call` follows if the model's output is truncated or malformed.
@@ -172,7 +173,7 @@ class _Generation:
 
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Return the length of a prompt: infinite if it is too long to count, and 0 after any other error."""
-        request = request.model_copy(update={"count_only": True, "report_prompt": None})
+        request = request.model_copy(update={"count_only": True, "report_prompt": None, "prompt_logprobs": None})
         progress = RequestProgress(self._node, _discard_event)
         counter = _Generation(self._node, self._router, request, {"client": self._client}, None, progress)
         try:

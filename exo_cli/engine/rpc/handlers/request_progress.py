@@ -12,7 +12,7 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice, host_name, require_enabled
 
-_INVISIBLE_EVENTS = frozenset({"started", "prompt"})
+_INVISIBLE_EVENTS = frozenset({"started", "prompt", "prompt_logprobs"})
 
 
 class RequestProgress:

@@ -363,6 +363,7 @@ class ChatRequest(RoutingParams, total=False):
     json_schema: str | None
     relax_schema: bool | None
     top_logprobs: int | None
+    prompt_logprobs: int | None
     raw: bool | None
     reasoning_effort: str | None
     reasoning_budget: int | None
@@ -408,6 +409,7 @@ class GenerationEvent(TypedDict, total=False):
             "waiting",
             "started",
             "prompt",
+            "prompt_logprobs",
             "chunk",
             "reasoning",
             "call_start",

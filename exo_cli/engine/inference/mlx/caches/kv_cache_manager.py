@@ -77,7 +77,7 @@ class KVCacheManager:
         """Load the request's longest saved prefix into memory, if that is faster than prefilling it."""
         if self._disk is None or request.is_benchmark:
             return
-        tokens = request.tokens
+        tokens = request.reusable_tokens
         _, in_memory = self._prefixes.find_longest(tokens)
         min_length = in_memory + max(MIN_PREFIX_TOKENS, in_memory // _RESTORE_SPEEDUP)
         if min_length >= len(tokens):
@@ -96,7 +96,7 @@ class KVCacheManager:
             self._disk.save_chunk(request.cache_id, request.tokens, start, request.num_computed_tokens)
 
     def count_uncached_tokens(self, request: Request) -> int:
-        return len(request.tokens) - self._prefixes.find_longest(request.tokens)[1]
+        return len(request.tokens) - self._prefixes.find_longest(request.reusable_tokens)[1]
 
     def allocate(self, requests: list[Request]) -> None:
         """Allocate one cache for a prefill batch, seeding each row from the prefix cache.
@@ -104,7 +104,7 @@ class KVCacheManager:
         All rows must prefill the same length, so some recompute cached tokens and short prompts are left-padded.
         """
         cache_id = self.next_cache_id()
-        matches = [self._prefixes.find_longest(request.tokens) for request in requests]
+        matches = [self._prefixes.find_longest(request.reusable_tokens) for request in requests]
         longest = max(
             len(request.tokens) - prefix_length for request, (_, prefix_length) in zip(requests, matches, strict=True)
         )
@@ -172,7 +172,7 @@ class KVCacheManager:
 
     def count_reusable_tokens(self, request: Request, prefilling: Request) -> int:
         """Count the prefill tokens that `request` saves by waiting for `prefilling` to finish its prompt."""
-        prefix_length = common_prefix_length(request.tokens, prefilling.tokens)
+        prefix_length = common_prefix_length(request.reusable_tokens, prefilling.tokens)
         return (
             prefix_length + self.count_uncached_tokens(request) - len(request.tokens)
             if prefix_length >= MIN_PREFIX_TOKENS

@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TokenLogprob, Usage
@@ -16,6 +17,7 @@ from exo_cli.engine.inference import (
     TextDelta,
     check_tokens,
 )
+from exo_cli.engine.inference.mlx.generation.prompt_logprobs import PromptScorer
 from exo_cli.engine.inference.mlx.generation.sampler import LogprobCollector, Sampler, make_logits_processors
 from exo_cli.engine.inference.mlx.generation.sampling_ops import to_mlx
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
@@ -71,6 +73,7 @@ class Request:
         self._max_tokens = (
             0 if params.count_only else _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
         )
+        self.scorer = _create_scorer(params, self.prompt, tokenizer, context_tokens)
         self._seed = resolve_seed(params)
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
@@ -92,7 +95,7 @@ class Request:
         self._detokenizer = tokenizer.create_detokenizer(continues_text=prompt.continues_text)
         self._first_token_seconds: float | None = None
         self._num_generated = 0
-        self.finish_reason: FinishReason | None = None
+        self.finish_reason: FinishReason | None = "stop" if params.count_only else None
         self._reports_tokens = params.checkpoint is not None
         self._replayed = self._replay(params.checkpoint.tokens, tokenizer, context_tokens) if params.checkpoint else []
         self._queued_at = time.perf_counter()
@@ -102,6 +105,16 @@ class Request:
     def tokens(self) -> list[int]:
         """Prompt tokens followed by output tokens. Each token of an image is replaced with its negative cache key."""
         return self._keyed_prompt + self.output_tokens
+
+    @property
+    def is_scoring(self) -> bool:
+        """Whether the logprobs of some prompt tokens are still to be computed."""
+        return self.scorer is not None and not self.scorer.is_finished
+
+    @property
+    def reusable_tokens(self) -> list[int]:
+        """The tokens to look up in the prefix cache."""
+        return self.prompt[:1] if self.is_scoring else self.tokens
 
     @property
     def rope_position(self) -> int:
@@ -123,6 +136,9 @@ class Request:
         """Whether a grammar constrains the next token."""
         return self._grammar is not None
 
+    def pop_prompt_logprobs(self) -> list[TextDelta]:
+        return self.scorer.pop_outputs() if self.scorer else []
+
     def append_token(self, token: int) -> list[ParsedOutput]:
         """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
         self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
@@ -130,7 +146,7 @@ class Request:
         if self._report_prompt and not self.output_tokens:
             usage = Usage(prompt_tokens=len(self.prompt), cached_tokens=self.cached_tokens)
             outputs.append(TextDelta("", 0, prompt_usage=usage))
-        if self.finish_reason is not None:  # The checkpoint held the whole response.
+        if self.finish_reason is not None:  # The checkpoint held the whole response, or none is wanted.
             self.output_tokens.append(token)
             return outputs
         logprob = (
@@ -225,6 +241,25 @@ def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_toke
         if tokens > 2 * context_tokens:
             reason = f"the prompt has more than {2 * context_tokens} tokens; the context length is {context_tokens}"
             raise EngineError(reason, "context_overflow")
+
+
+def _create_scorer(
+    params: ChatParams, prompt: list[int], tokenizer: ModelTokenizer, context_tokens: int
+) -> PromptScorer | None:
+    """Return a scorer if the request asks for one. Without output, the prompt may fill the whole context."""
+    if params.prompt_logprobs is None:
+        return None
+    if not prompt or params.images:
+        raise EngineError("prompt logprobs require a prompt of text", "bad_request")
+    if len(prompt) > context_tokens:
+        raise ContextOverflowError(len(prompt), context_tokens)
+    return PromptScorer(prompt, params.prompt_logprobs, partial(_describe_token, tokenizer))
+
+
+def _describe_token(tokenizer: ModelTokenizer, token: int) -> tuple[str, tuple[int, ...]]:
+    text, vocabulary = tokenizer.decode_token(token), tokenizer.grammar_compiler
+    is_partial = "\N{REPLACEMENT CHARACTER}" in text
+    return text, tuple(vocabulary.get_token_bytes(token)) if is_partial and vocabulary else ()
 
 
 def _max_output_tokens(prompt_tokens: int, context_tokens: int, max_tokens: int | None) -> int:

@@ -28,6 +28,7 @@ from exo_cli.engine.inference.mlx.generation.decode_batch import (
     finish_request,
     sample_batch,
 )
+from exo_cli.engine.inference.mlx.generation.prompt_logprobs import MAX_SCORED_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
@@ -100,7 +101,7 @@ def _extend_prefill_batch(
     chunk_tokens: int,
 ) -> list[Request]:
     """Batch other new requests with `request` when the padding costs less than separate forward passes."""
-    if not cache_manager.supports_batched_prefill or request.images:
+    if not cache_manager.supports_batched_prefill or request.images or request.is_scoring:
         return [request]
     candidates = [request]
     for other in prefill_queue:
@@ -108,6 +109,7 @@ def _extend_prefill_batch(
             other is request
             or other.cache_id
             or other.images
+            or other.is_scoring
             or cache_manager.count_reusable_tokens(other, request) > _MAX_WASTED_TOKENS
         ):
             continue
@@ -188,7 +190,7 @@ class Scheduler:
         if self._uses_checkpoints and not params.count_only:
             boundaries = find_turn_boundaries(params, tokenizer, len(request.prompt))
             self._cache_manager.checkpoint_positions[request] = boundaries
-        (self._count_queue if params.count_only else self._prefill_queue).append(request)
+        (self._count_queue if params.count_only and not request.scorer else self._prefill_queue).append(request)
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one prefill or decode step and yield (task ID, output) pairs.
@@ -205,6 +207,8 @@ class Scheduler:
             yield from self._finish_cancelled()
             prefill_batch = self._schedule_prefill()
             sampled = self._prefill(prefill_batch) if prefill_batch else None
+            for request in prefill_batch:
+                yield from ((request.task_id, output) for output in request.pop_prompt_logprobs())
             if prefill_batch and sampled is None:
                 yield prefill_batch[0].task_id, TextDelta("", 0, prefill=_describe_progress(prefill_batch[0]))
                 return
@@ -233,6 +237,7 @@ class Scheduler:
     def _next_chunk(self, request: Request, chunk_tokens: int) -> list[int]:
         """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""
         start, tokens = request.num_computed_tokens, request.tokens
+        chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS) if request.is_scoring else chunk_tokens
         checkpoints = self._cache_manager.checkpoint_positions.get(request, ())
         end = min(position for position in (*checkpoints, len(tokens)) if position > start)
         end = start + self._config.budget.fit_chunk(min(chunk_tokens, end - start), start)
@@ -287,7 +292,10 @@ class Scheduler:
         if first.images is not None:
             start = first.num_computed_tokens
             self._model_runner.set_image_inputs(first.images.prefill_inputs(start, start + longest))
-        logits = self._model_runner.prefill(first.cache_id, input_ids, is_last)
+        if first.scorer and first.is_scoring:
+            logits = first.scorer.prefill(self._model_runner, first.cache_id, input_ids, is_last)
+        else:
+            logits = self._model_runner.prefill(first.cache_id, input_ids, is_last)
         for request, chunk in zip(prefill_batch, chunks, strict=True):
             request.num_computed_tokens += len(chunk)
         self._prefill_tokens_since_decode += input_ids.size

@@ -15,8 +15,8 @@ import mlx.core as mx
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, cache_state
-from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
-from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Op, Ring
+from exo_cli.engine.inference.mlx.model_runner import Stage
+from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, HiddenFuture, LeaderRank, Op, Ring
 
 _MAX_INT32 = (1 << 31) - 1
 
@@ -46,7 +46,7 @@ class Leader(LeaderRank):
         while self._pending_results:
             self._receive_result()
 
-    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
+    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
         start_time = time.perf_counter()
         hidden = self._stage.forward_tokens(tokens, cache)
         mx.eval(hidden, cache_state(cache))
@@ -55,14 +55,14 @@ class Leader(LeaderRank):
         if header.needs_logits:
             self._pending_results.append(result_slot)
 
-        def wait_for_logits() -> mx.array:
+        def wait_for_hidden() -> mx.array:
             while not result_slot:
                 self._receive_result()
             if isinstance(result_slot[0], EngineError):
                 raise result_slot[0]
-            return self._stage.compute_logits(result_slot[0])
+            return result_slot[0]
 
-        return wait_for_logits
+        return wait_for_hidden
 
     def _receive_result(self) -> None:
         """Receive the final hidden states [B, 1, D], or the error, of the oldest in-flight forward pass."""

@@ -16,7 +16,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -40,6 +40,8 @@ from exo_cli.engine.system.resources import usable_cpu_count
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
 
+HiddenFuture = Callable[[], mx.array]
+"""Blocks until the final hidden states [N, 1, D] of the positions that need logits are available."""
 _CLEAR_POOL_EVERY_STEPS = 256
 _DTYPES = (mx.float32, mx.float16, mx.bfloat16, mx.int32)
 _WAIT_HISTORY_SIZE = 8
@@ -102,10 +104,15 @@ class FrameHeader:
     tentative: int = 0
     recomputed: int = 0
     stage_microseconds: int = 0
+    scores_prompt: int = 0
 
     def select_outputs(self, hidden: mx.array) -> mx.array:
-        """Return the positions of [B, L, D] that need logits, as [N, 1, D]: the last in prefill, all in decode."""
-        return hidden[:, -1:, :] if self.target else positions_to_rows(hidden, self.recomputed)
+        """Return the positions of [B, L, D] that need logits, as [N, 1, D].
+
+        A prefill needs only the last, unless it `scores_prompt`.
+        """
+        is_last_only = self.target and not self.scores_prompt
+        return hidden[:, -1:, :] if is_last_only else positions_to_rows(hidden, self.recomputed)
 
     def to_ints(self) -> list[int]:
         """Serialize the fields in wire order."""
@@ -254,10 +261,10 @@ class LeaderRank(ABC):
         self.is_lazy = device.on_gpu()
 
     @abstractmethod
-    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
+    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
         """Start a forward pass of tokens [B, L] on all ranks.
 
-        Return a function that gives the logits. Call it only if `header.needs_logits` is set.
+        Call the returned function only if `header.needs_logits` is set.
         """
 
     def fork(self, cache_id: int, source: int, length: int) -> None:
@@ -342,9 +349,18 @@ class LeaderRank(ABC):
         header = FrameHeader(
             Op.COMPUTE, cache_id, positions=tokens.shape[1], rows=tokens.shape[0], needs_logits=return_logits
         )
-        logits = self._forward(tokens, self.kv_caches.get(cache_id), header)
+        hidden = self._forward(tokens, self.kv_caches.get(cache_id), header)
         release_prefill_buffers()
-        return logits() if return_logits else None
+        return self.compute_logits(hidden()) if return_logits else None
+
+    def prefill_hidden(self, cache_id: int, tokens: mx.array) -> mx.array:
+        header = FrameHeader(Op.COMPUTE, cache_id, positions=tokens.shape[1], needs_logits=True, scores_prompt=True)
+        hidden = self._forward(tokens, self.kv_caches.get(cache_id), header)
+        release_prefill_buffers()
+        return hidden()
+
+    def compute_logits(self, hidden: mx.array) -> mx.array:
+        return self._stage.compute_logits(hidden)
 
     def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
         rows, length = tokens.shape
@@ -358,7 +374,8 @@ class LeaderRank(ABC):
             recomputed=n_recomputed,
         )
         self.kv_caches.prepare_decode(batch, length, n_tentative)
-        return self._forward(tokens, self.kv_caches.batch_cache(batch), header)
+        hidden = self._forward(tokens, self.kv_caches.batch_cache(batch), header)
+        return lambda: self.compute_logits(hidden())
 
     def finish_tasks(self, tasks: int) -> None:
         """Send END with the number of finished tasks, releasing the other ranks from `follow`."""

@@ -15,8 +15,8 @@ import mlx.core as mx
 from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS
 from exo_cli.engine.inference import GroupLostError, patches
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, cache_state
-from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage
-from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, LeaderRank, Ring
+from exo_cli.engine.inference.mlx.model_runner import Stage
+from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, HiddenFuture, LeaderRank, Ring
 from exo_cli.engine.inference.mlx.parallel.tensor_channel import all_sum
 from exo_cli.engine.inference.mlx.parallel.tensor_slicing import slice_layer
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
@@ -45,7 +45,7 @@ class Leader(LeaderRank):
         if self.is_lazy:
             self.max_chunk_tokens = _FIRST_CHUNK_TOKENS
 
-    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> LogitsFuture:
+    def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
         hidden = self._stage.embed(tokens)
         with _guard_group(self._ring) if self.is_lazy else nullcontext():
             mx.eval(hidden)  # On a GPU, this is the wait for the previous step's all-reduces.
@@ -57,7 +57,7 @@ class Leader(LeaderRank):
             layer_seconds = (time.perf_counter() - start_time) / max(1, len(cache))
             n_tokens = max(MIN_CHUNK_TOKENS, int(tokens.size * _MAX_LAYER_SECONDS / layer_seconds))
             self.max_chunk_tokens = 1 << (n_tokens.bit_length() - 1)
-        return lambda: self._stage.compute_logits(header.select_outputs(hidden))
+        return lambda: header.select_outputs(hidden)
 
 
 class Follower(FollowerRank):
