@@ -48,13 +48,17 @@ class AccessPolicy:
         """Validate the request's API key. Raises AuthError with code `no_key` or `wrong_key`."""
         if not self.keys:
             return
-        scheme, _, token = headers.get("authorization", "").partition(" ")
-        client_key = (token if scheme.lower() == "bearer" else headers.get("x-api-key", "")).encode("latin-1").strip()
-        if not client_key:
+        if not (client_key := read_client_key(headers)):
             raise AuthError("an API key is required", code="no_key")
         # Compare every key, so that timing does not reveal which one matched.
         if not sum(hmac.compare_digest(client_key, key.encode()) for key in self.keys):
             raise AuthError("invalid API key", code="wrong_key")
+
+
+def read_client_key(headers: Headers) -> bytes:
+    """Return the API key that a request presents, which is empty if there is none."""
+    scheme, _, token = headers.get("authorization", "").partition(" ")
+    return (token if scheme.lower() == "bearer" else headers.get("x-api-key", "")).encode("latin-1").strip()
 
 
 def is_loopback(address: str) -> bool:

@@ -36,6 +36,10 @@ class NodeRequest:
     method: rpc.Method[..., Any, Any, Any]
     choices: Sequence[Mapping[str, object]]
 
+    def with_params(self, params: Mapping[str, object]) -> "NodeRequest":
+        """Return a copy in which every choice also has `params`."""
+        return NodeRequest(self.method, [{**choice, **params} for choice in self.choices])
+
 
 @dataclass(frozen=True, slots=True)
 class ChoiceDelta:

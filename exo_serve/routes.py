@@ -21,6 +21,7 @@ from exo_cli.api import BadStateError, ExoError, JsonObject, NotFoundError, Usag
 from exo_serve import handlers, models
 from exo_serve.apis import anthropic, embeddings, ollama, ollama_models, openai, tokenize
 from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
+from exo_serve.client_identity import identify_client
 from exo_serve.context import ServerContext
 from exo_serve.generation import Generation, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
@@ -98,19 +99,23 @@ def _generation_route(
 
 
 @asynccontextmanager
-async def _open_generation(context: ServerContext, id_prefix: str, body: Any) -> AsyncIterator[Generation]:
+async def _open_generation(
+    context: ServerContext, exchange: Exchange, id_prefix: str, body: Any
+) -> AsyncIterator[Generation]:
     is_ollama = "keep_alive" in type(body).model_fields
     async with (
         apply_placement_options(context, body) if is_ollama else nullcontext(context.build_node_request(body))
     ) as request:
-        with context.open_generation(id_prefix, request) as generation:
+        with context.open_generation(
+            id_prefix, request.with_params(identify_client(exchange.request, body))
+        ) as generation:
             yield generation
 
 
 async def _generate(
     context: ServerContext, exchange: Exchange, body: Any, make_serializer: SerializerFactory, id_prefix: str
 ) -> None:
-    async with _open_generation(context, id_prefix, body) as generation:
+    async with _open_generation(context, exchange, id_prefix, body) as generation:
         exchange.headers["x-request-id"] = generation.generation_id
         serializer = make_serializer(generation.generation_id, body)
         if body.stream:
@@ -132,7 +137,7 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
 
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body, started_at = parse_body(await exchange.read_body(), body_type), trio.current_time()
-        async with _open_generation(context, "embd-", body) as generation:
+        async with _open_generation(context, exchange, "embd-", body) as generation:
             exchange.headers["x-request-id"] = generation.generation_id
             if not generation.request.choices:
                 await models.find_model(context, body.model)
@@ -148,7 +153,7 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
 def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.TokenizerBody]) -> Route:
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body = parse_body(await exchange.read_body(), body_type)
-        async with _open_generation(context, "tokenize-", body) as generation:
+        async with _open_generation(context, exchange, "tokenize-", body) as generation:
             await exchange.reply(200, body.build_response(await collect_deltas(exchange, generation)))
 
     return Route("POST", path, summary, handle, body_type)

@@ -104,6 +104,13 @@ class _Connection(TCPServer):
         super().__init__(*args)
         self._read_scope = trio.CancelScope()
 
+    def _read_peer_address(self) -> tuple[str, int] | None:
+        try:
+            host, port = self.stream.socket.getpeername()[:2]
+        except OSError:  # The client has already reset the connection.
+            return None
+        return host, port
+
     async def run(self) -> None:
         """Serve requests until either side ends the connection. The caller closes the socket."""
         async with TaskGroup() as self._task_group:
@@ -114,7 +121,7 @@ class _Connection(TCPServer):
                 self._task_group,
                 ConnectionState(self.state),
                 ssl=False,
-                client=None,
+                client=self._read_peer_address(),
                 server=None,
                 send=self.protocol_send,
             )

@@ -128,7 +128,7 @@ class ThinkingBudget(RequestModel):
 
 
 class SamplingRequest(GenerationRequest):
-    """Fields shared by chat completion and text completion requests. `user` is ignored."""
+    """Fields shared by chat completion and text completion requests."""
 
     stream: bool = False
     stream_options: StreamOptions | None = None

@@ -63,7 +63,7 @@ class EmbeddingBody(RequestModel):
 
 
 class EmbeddingRequest(EmbeddingBody):
-    """Request body of `POST /v1/embeddings`. `user` is ignored."""
+    """Request body of `POST /v1/embeddings`."""
 
     input: Text | Annotated[list[Text], Field(min_length=1, max_length=MAX_INPUTS)]
     encoding_format: Literal["float", "base64"] = "float"

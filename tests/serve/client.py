@@ -30,6 +30,16 @@ MODEL_INFO = {
 }
 
 
+class _AnyDigest:
+    __hash__ = None
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, str) and len(bytes.fromhex(other)) == 8
+
+
+SERVER_IDENTITY = {"client": "exo serve", "account_id": _AnyDigest(), "user_id": _AnyDigest()}
+
+
 @dataclass(frozen=True)
 class Response:
     """A complete HTTP response."""

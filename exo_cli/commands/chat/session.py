@@ -1,5 +1,6 @@
 """Run a chat turn: select and place the model, and stream its response."""
 
+import os
 import shlex
 import time
 from contextlib import suppress
@@ -199,6 +200,7 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
             stop=conversation.stop,
             timeout_seconds=remaining_seconds,
             client=PRODUCT,
+            user_id=f"session {os.getsid(0)}",  # Each terminal gets a share, however many commands it runs.
             report_progress=host.console.can_redraw or None,
             **conversation.request_options,
         ),

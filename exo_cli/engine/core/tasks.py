@@ -11,6 +11,7 @@ from typing import Annotated, ClassVar, Literal, cast
 from pydantic import Field
 
 from exo_cli.engine.core.chunks import GeneratedToken
+from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
@@ -268,6 +269,7 @@ class ChatParams(ToolParams):
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
             `speculative` allows drafts.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
+        client_id: Set by that node too. Seats, queue places and time are divided among clients.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
@@ -296,6 +298,7 @@ class ChatParams(ToolParams):
     tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=_is_none)
     benchmark: Literal[True, "speculative"] | None = Field(default=None, exclude_if=_is_none)
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=_is_none)
+    client_id: ClientId = omitted_if_unset(())
 
     @property
     def kind(self) -> GenerationKind:
@@ -324,6 +327,7 @@ class ImageParams(FrozenModel):
     steps: int | None = Field(default=None, ge=1, le=200, exclude_if=_is_none)
     guidance: float | None = Field(default=None, ge=0, le=30, allow_inf_nan=False, exclude_if=_is_none)
     report_progress: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    client_id: ClientId = omitted_if_unset(())
     sampling: ClassVar[None] = None  # image requests have no sampling parameters to log
 
     @property
@@ -350,6 +354,7 @@ class EmbeddingParams(FrozenModel):
     truncate: bool = True
     dimensions: int | None = Field(default=None, ge=1)
     prompt_name: str | None = Field(default=None, max_length=256)
+    client_id: ClientId = omitted_if_unset(())
     sampling: ClassVar[None] = None
 
     @property

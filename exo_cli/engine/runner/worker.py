@@ -7,6 +7,7 @@ import queue
 import re
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ from typing import cast
 
 from pydantic import TypeAdapter, ValidationError
 
+from exo_cli.engine.core.fair_share import FairQueue
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.lib.frozen import FrozenModel
@@ -51,7 +53,7 @@ _TASK_ID: TypeAdapter[str] = TypeAdapter(Identifier)
 class SkippedTask:
     """The queue slot of a rejected or cancelled task whose Done has already been sent.
 
-    All ranks receive tasks in the same order, so rank 0 keeps the slot to tell the others to skip the task.
+    All ranks count their tasks, so rank 0 keeps the slot to tell the others to skip the task.
     """
 
     task_id: str
@@ -71,24 +73,30 @@ class EngineFailure:
     error: Exception
 
 
+@dataclass(frozen=True, slots=True)
+class _RequestSlot:
+    """The position of a request among the commands. Which request takes it is decided when a seat is free."""
+
+
 InboxEntry = RunnerCommand | SkippedTask | MalformedCommand | EngineFailure
 
 
 class Inbox:
-    """A FIFO of commands, filled by a reader thread, and the set of open tasks.
+    """A FIFO of commands, filled by a reader thread, and the set of open tasks. Requests leave in fair order.
 
     The thread acts immediately on Cancel and Ping, on Stop and Disconnect (which cancel all earlier commands) and on
-    EOF (which exits the process). Only rank 0 rejects requests when the queue is full.
+    EOF (which exits the process). When the queue is full, rank 0 rejects a request of the client that has the most.
     """
 
     def __init__(self, descriptor: int, send_done: Callable[[Done], None]) -> None:
         """Read commands from `descriptor`. The reader thread calls `send_done` for rejected or cancelled requests."""
         self._descriptor = descriptor
         self._send_done = send_done
-        self._entries: queue.SimpleQueue[InboxEntry] = queue.SimpleQueue()
-        self._peeked: InboxEntry | None = None
+        self._entries: queue.SimpleQueue[InboxEntry | _RequestSlot] = queue.SimpleQueue()
+        self._peeked: InboxEntry | _RequestSlot | None = None
         self._cancel_flags: dict[str, bool] = {}
-        self._waiting: set[str] = set()
+        self._waiting = FairQueue[Generate]()
+        self._skipped = deque[SkippedTask]()
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self.is_disconnecting = False
@@ -100,20 +108,19 @@ class Inbox:
         threading.Thread(target=self._read_commands, name="commands", daemon=True).start()
 
     def next(self) -> InboxEntry:
-        """Block for the next entry. A request cancelled while queued is returned as a `SkippedTask`."""
+        """Block for the next entry. A request that was cancelled or rejected is returned as a `SkippedTask`."""
         entry, self._peeked = self._peeked or self._entries.get(), None
-        if not isinstance(entry, Generate):
+        if not isinstance(entry, _RequestSlot):
             return entry
         with self._lock:
-            self._waiting.discard(entry.task_id)
-            return entry if entry.task_id in self._cancel_flags else SkippedTask(entry.task_id)
+            return self._skipped.popleft() if self._skipped else self._waiting.seat_next()
 
     def has_request(self) -> bool:
         """Return whether the next entry is a request, or cannot delay one, without blocking."""
         if self._peeked is None:
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
-        return isinstance(self._peeked, Generate | SkippedTask | LimitCache)
+        return isinstance(self._peeked, _RequestSlot | SkippedTask | LimitCache)
 
     def is_idle(self) -> bool:
         return not self._cancel_flags
@@ -133,6 +140,7 @@ class Inbox:
     def finish(self, task_id: str) -> None:
         with self._lock:
             self._cancel_flags.pop(task_id, None)
+            self._waiting.remove(task_id)
 
     def _read_commands(self) -> None:
         buffer = bytearray()
@@ -177,8 +185,7 @@ class Inbox:
         with self._lock:
             is_waiting = self.may_reject and task_id in self._waiting
             if is_waiting:
-                del self._cancel_flags[task_id]
-                self._waiting.remove(task_id)
+                self._withdraw(task_id)
             elif task_id in self._cancel_flags:
                 self._cancel_flags[task_id] = True
         if is_waiting:
@@ -188,16 +195,21 @@ class Inbox:
         with self._lock:
             if command.task_id in self._cancel_flags:
                 return
-            busy = self.may_reject and len(self._waiting) >= MAX_WAITING_TASKS
-            if not busy:
-                self._cancel_flags[command.task_id] = False
-                self._waiting.add(command.task_id)
-        if busy:
-            self._reject_request(
-                command.task_id, "busy", f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting)"
-            )
-        else:
-            self._entries.put(command)
+            self._cancel_flags[command.task_id] = False
+            self._waiting.add(command.task_id, command.params.client_id if command.params else (), command)
+            is_full = self.may_reject and len(self._waiting) > MAX_WAITING_TASKS
+            if rejected_id := self._waiting.select_excess() if is_full else None:
+                self._withdraw(rejected_id)
+        if rejected_id:
+            error = f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting), and this client has its share"
+            self._send_done(Done(task_id=rejected_id, reason="error", code="busy", error=error))
+        self._entries.put(_RequestSlot())
+
+    def _withdraw(self, task_id: str) -> None:
+        """Remove a waiting task, whose slot is then skipped. The caller holds the lock."""
+        del self._cancel_flags[task_id]
+        self._waiting.remove(task_id)
+        self._skipped.append(SkippedTask(task_id))
 
     def _reject_request(self, task_id: str, code: str, error: str) -> None:
         self._send_done(Done(task_id=task_id, reason="error", code=code, error=error))

@@ -1,6 +1,7 @@
 """Tests for one-shot `exo chat`: prompt sources, output formats, errors and automatic placement."""
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -39,6 +40,7 @@ def test_chat_writes_only_the_response_to_stdout(exo, node):
         "stop": ["a", "b"],
         "timeout_seconds": None,
         "client": PRODUCT,
+        "user_id": f"session {os.getsid(0)}",
         "report_progress": None,
     }
 

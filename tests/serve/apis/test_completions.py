@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.serve.client import parse_sse
+from tests.serve.client import SERVER_IDENTITY, parse_sse
 from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_chat, reply_with_events
 
 PATH = "/v1/completions"
@@ -29,7 +29,7 @@ async def test_completion_forwards_raw_prompt_and_returns_choices(node, api):
     params = [item["params"] for item in fake.requests]
     assert sorted(item["sampling"]["seed"] for item in params) == [5, 6]
     assert params[0] == {
-        "client": "exo serve",
+        **SERVER_IDENTITY,
         "model": "m",
         "messages": [{"role": "user", "content": "once"}],
         "raw": True,

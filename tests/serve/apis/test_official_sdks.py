@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from exo_cli.api import BadStateError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.images import MAX_IMAGE_CHARS
 from exo_serve.apis.openai import MAX_EDIT_IMAGE_BYTES
-from tests.serve.client import MESSAGES, MODEL_INFO, MODELS, serve_in_thread
+from tests.serve.client import MESSAGES, MODEL_INFO, MODELS, SERVER_IDENTITY, serve_in_thread
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
     STARTED,
@@ -69,7 +69,7 @@ def test_anthropic_message_returns_text_and_usage(node, anthropic_client):
     usage = response.usage
     assert (usage.input_tokens, usage.cache_read_input_tokens, usage.output_tokens) == (5, 4, 3)
     assert fake.requests[0]["params"] == {
-        "client": "exo serve",
+        **SERVER_IDENTITY,
         "model": "m",
         "messages": [{"role": "system", "content": "be brief"}, *MESSAGES],
         "sampling": {"max_tokens": 9},
@@ -233,7 +233,7 @@ def test_image_generation_returns_ordered_images_and_streams_partials(node, open
     response = openai_client.images.generate(model="m", prompt="a cat", n=2, size="256x256")
     assert [base64.b64decode(image.b64_json) for image in response.data] == [b"first", b"second"]
     assert fake.requests[0]["params"] == {
-        "client": "exo serve",
+        **SERVER_IDENTITY,
         "model": "m",
         "prompt": "a cat",
         "n": 2,

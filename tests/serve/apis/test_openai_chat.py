@@ -15,7 +15,7 @@ from exo_cli.api import (
     WaitTimeoutError,
 )
 from exo_serve.streaming import KEEP_ALIVE_SECONDS
-from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas
+from tests.serve.client import CHAT_PATH, MESSAGES, SERVER_IDENTITY, join_deltas
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
     STARTED,
@@ -56,7 +56,7 @@ async def test_chat_forwards_params_and_returns_completion(node, api):
         "usage": USAGE,
     }
     assert fake.requests[0]["params"] == {
-        "client": "exo serve",
+        **SERVER_IDENTITY,
         "model": "m",
         "messages": MESSAGES,
         "sampling": {"temperature": 0, "max_tokens": 5},
@@ -178,7 +178,7 @@ async def test_idle_stream_sends_keep_alives(mock_clock, node, api):
     fake = node(chat=reply_with_events(STARTED, outcome=None))
     async with api.connect() as client:
         await client.request("POST", CHAT_PATH, {"model": "m", "messages": MESSAGES, "stream": True})
-        params = {"client": "exo serve", "model": "m", "messages": MESSAGES, "sampling": {}, "stop": []}
+        params = {**SERVER_IDENTITY, "model": "m", "messages": MESSAGES, "sampling": {}, "stop": []}
         await trio.to_thread.run_sync(fake.wait_for_frame, {"id": 1, "method": "chat", "params": params})
         for _ in range(3):
             await trio.testing.wait_all_tasks_blocked()

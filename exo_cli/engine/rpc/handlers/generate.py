@@ -1,8 +1,10 @@
 """RPC handlers for text generation, image generation and embeddings."""
 
 import base64
+import hmac
 import itertools
 import math
+import os
 import shlex
 from collections.abc import Mapping
 from contextlib import aclosing
@@ -13,6 +15,7 @@ import trio
 
 from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, ProgressChunk, PromptChunk, TokenLogprob
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
+from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.image_input import describe_omission, replace_images
 from exo_cli.engine.core.images import ImageProgress
 from exo_cli.engine.core.instance import Instance
@@ -42,6 +45,7 @@ class GenerationHandlers:
 
     def __init__(self, node: RpcContext) -> None:
         self._node, self._router = node, RequestRouter(node)
+        self._client_salt = os.urandom(32)
 
     async def chat(
         self, params: rpc.ChatRequest, emit: rpc.Emit[rpc.GenerationEvent]
@@ -113,6 +117,7 @@ class GenerationHandlers:
         if preset and isinstance(request, ChatParams):
             request = preset.apply_defaults(request)
         check_generation(request)
+        request = request.model_copy(update={"client_id": _derive_client_id(params, self._client_salt)})
         return await _Generation(self._node, self._router, request, params, preset, progress).run()
 
 
@@ -318,6 +323,12 @@ def _select_fields(model: type[GenerationParams], params: Mapping[str, object]) 
 
 def _client_name(params: rpc.RoutingParams) -> str:
     return (params.get("client") or "unknown")[:64]
+
+
+def _derive_client_id(params: rpc.RoutingParams, salt: bytes) -> ClientId:
+    """Return digests of the account and the user, from which a peer cannot recover or guess either."""
+    levels = (_client_name(params), params.get("account_id")), params.get("user_id")
+    return tuple(hmac.digest(salt, ascii(level).encode(), "sha256")[:8].hex() for level in levels)
 
 
 def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:

@@ -342,10 +342,14 @@ class RoutingParams(Timeouts, total=False):
     """Where a request runs. With `place`, a model is placed on demand. Timeouts bound the wait for an instance.
 
     `placement` has the options for such a placement. Its `context_tokens` is also the minimum for any instance.
+    An instance is shared equally among accounts (`client` and `account_id`), and each account's share among the values
+    of `user_id`. The two IDs are never logged, and leave the node only as digests.
     """
 
     model: str | None
     client: str | None
+    account_id: str | None
+    user_id: str | None
     report_progress: bool | None
     place: bool
     placement: JsonObject

@@ -190,12 +190,10 @@ class DecodeBatch:
                 yield from finish_request(self.requests[index], "cancelled")
             self._release_rows(finished_rows)
 
-    def preempt_last(self) -> Request:
-        """Remove the newest request and discard its KV cache, to be recomputed later. No step may be in flight."""
-        request = self.requests[-1]
+    def preempt(self, request: Request) -> None:
+        """Remove a request and discard its KV cache, to be recomputed later. No step may be in flight."""
         request.num_computed_tokens = 0
-        self._release_rows([len(self) - 1])
-        return request
+        self._release_rows([self.requests.index(request)])
 
     def steal_request(self, source: "DecodeBatch") -> None:
         """Move the last request of `source` here. Both batches must be synchronized, with all tokens emitted."""

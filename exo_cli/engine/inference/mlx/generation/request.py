@@ -55,7 +55,7 @@ class Request:
             EngineError: The prompt or schema is invalid, or the prompt is too long (`context_overflow`).
         """
         self._start_time = time.perf_counter()
-        self.task_id, self.cancelled = task_id, cancelled
+        self.task_id, self.client_id, self.cancelled = task_id, params.client_id, cancelled
         _precheck_length(params, tokenizer, context_tokens)
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer)
         self.prompt = (

@@ -1,13 +1,13 @@
 """Continuous batching with chunked prefill, on rank 0.
 
 Each step runs either one prefill chunk (part of a long prompt, or several short ones) or one decode pass per batch.
-Prefill and decode alternate while both have work. The last prefill chunk yields the first token, so no position is
-computed twice.
+While both have work, `time_slicer.py` divides the time. The last prefill chunk yields the first token, so no position
+is computed twice.
 """
 
 import math
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import mlx.core as mx
 
 from exo_cli.engine.core.chunks import PrefillProgress, Usage
+from exo_cli.engine.core.fair_share import select_excess
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, CacheBudget
 from exo_cli.engine.core.sampling import Sampling
@@ -30,6 +31,7 @@ from exo_cli.engine.inference.mlx.generation.decode_batch import (
 )
 from exo_cli.engine.inference.mlx.generation.prompt_logprobs import MAX_SCORED_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx.generation.request import Request
+from exo_cli.engine.inference.mlx.generation.time_slicer import PrefillTurns, TimeSlicer
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
@@ -69,33 +71,42 @@ def select_pipeline_chunk(n_tokens: int, n_stages: int, overhead_tokens: float) 
 
 
 def select_prefill_batch(
-    prefill_queue: deque[Request], decoding: Sequence[Request], cache_manager: KVCacheManager, chunk_tokens: int
+    prefill_queue: deque[Request],
+    decoding: Sequence[Request],
+    cache_manager: KVCacheManager,
+    chunk_tokens: int,
+    turns: PrefillTurns,
 ) -> list[Request]:
-    """Select, round-robin, either one partly prefilled request or a batch of new requests that fit in memory.
+    """Select either one partly prefilled request or a batch of new requests that fit in memory.
 
-    A new request waits if another request will finish computing their shared prefix sooner than it could.
+    Clients take turns, and so do the requests of each. A new request waits if another request will finish computing
+    their shared prefix sooner than it could, or if a client with fewer running requests is waiting for memory.
     """
     prefilling = [other for other in prefill_queue if other.cache_id]
     running = [*prefilling, *decoding]
-    for _ in range(len(prefill_queue)):
-        request = prefill_queue[0]
-        prefill_queue.rotate(-1)
+    n_running, max_running = Counter(other.client_id for other in running), len(running)
+    turns.update(request.client_id for request in prefill_queue)
+    for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
+        prefill_queue.remove(request)
+        prefill_queue.append(request)
         if request.cache_id:
             return [request]
-        if any(
+        if n_running[request.client_id] > max_running or any(
             len(other.tokens) - other.num_computed_tokens <= cache_manager.count_reusable_tokens(request, other)
             for other in prefilling
         ):
             continue
         if cache_manager.can_admit(request, running):
             cache_manager.restore_from_disk(request)
-            return _extend_prefill_batch(request, prefill_queue, running, cache_manager, chunk_tokens)
+            others = [other for other in prefill_queue if n_running[other.client_id] <= max_running]
+            return _extend_prefill_batch(request, others, running, cache_manager, chunk_tokens)
+        max_running = n_running[request.client_id]
     return []
 
 
 def _extend_prefill_batch(
     request: Request,
-    prefill_queue: deque[Request],
+    prefill_queue: Sequence[Request],
     running: list[Request],
     cache_manager: KVCacheManager,
     chunk_tokens: int,
@@ -154,6 +165,7 @@ class SchedulerConfig:
     uses_disk: bool = False
     interleaved_chunk_tokens: int = INTERLEAVED_CHUNK_TOKENS
     forward_overhead_tokens: float = _CPU_FORWARD_OVERHEAD_TOKENS
+    clock: Callable[[], float] = time.perf_counter
 
 
 class Scheduler:
@@ -170,7 +182,8 @@ class Scheduler:
         self._prefill_queue: deque[Request] = deque()
         self._count_queue: deque[Request] = deque()
         self._reset_decode_batches()
-        self._prefill_tokens_since_decode = 0
+        self._slicer = TimeSlicer(model_runner.num_microbatches)
+        self._turns = PrefillTurns(min(config.chunk_tokens, config.interleaved_chunk_tokens))
         self._steps = 0
         self._drafter: Drafter | None = None
 
@@ -205,16 +218,25 @@ class Scheduler:
         try:
             self._cache_manager.prepare_step()
             yield from self._finish_cancelled()
-            prefill_batch = self._schedule_prefill()
-            sampled = self._prefill(prefill_batch) if prefill_batch else None
+            start_time = self._config.clock()
+            if not (prefill_batch := self._schedule_prefill()):
+                yield from self._decode()
+                self._slicer.record_decode(self._config.clock() - start_time)
+                return
+            first = prefill_batch[0]
+            delays_others = any(request.client_id != first.client_id for request in self._decoding)
+            n_tokens, sampled = self._prefill(prefill_batch)
             for request in prefill_batch:
                 yield from ((request.task_id, output) for output in request.pop_prompt_logprobs())
-            if prefill_batch and sampled is None:
-                yield prefill_batch[0].task_id, TextDelta("", 0, prefill=_describe_progress(prefill_batch[0]))
-                return
-            # From here on, an error fails all running requests.
-            prefilled, prefill_batch = prefill_batch, []
-            yield from self._decode() if sampled is None else self._start_decoding(prefilled, sampled)
+            if sampled is None:
+                yield first.task_id, TextDelta("", 0, prefill=_describe_progress(first))
+            else:
+                # From here on, an error fails all running requests.
+                prefilled, prefill_batch = prefill_batch, []
+                yield from self._start_decoding(prefilled, sampled)
+            seconds = self._config.clock() - start_time
+            self._slicer.record_prefill(n_tokens, seconds, delays_others=delays_others, is_last=sampled is not None)
+            self._turns.record(first.client_id, n_tokens)
         except GroupLostError:
             raise
         except Exception as error:  # Keep the scheduler usable for later requests.
@@ -262,21 +284,21 @@ class Scheduler:
             yield from decode_batch.finish_cancelled()
 
     def _schedule_prefill(self) -> list[Request]:
-        """Select the next prefill batch, or none if decode has already waited for a chunk's worth of tokens."""
+        """Select the next prefill batch, or none if it is decode's turn."""
         decoding, chunk_tokens, now = self._decoding, self._chunk_tokens, time.perf_counter()
-        has_budget = not decoding or self._prefill_tokens_since_decode < chunk_tokens
+        if not self._slicer.allows_prefill(chunk_tokens, is_decoding=bool(decoding)) or not self._prefill_queue:
+            return []
         # A batch is a single pass, during which the stages of a pipeline take turns.
         batch_tokens = min(chunk_tokens, self._config.chunk_tokens // self._model_runner.num_microbatches)
-        prefill_batch = (
-            select_prefill_batch(self._prefill_queue, decoding, self._cache_manager, batch_tokens) if has_budget else []
+        prefill_batch = select_prefill_batch(
+            self._prefill_queue, decoding, self._cache_manager, batch_tokens, self._turns
         )
-        self._prefill_tokens_since_decode = self._prefill_tokens_since_decode if prefill_batch else 0
         for request in prefill_batch:
             request.scheduled_at = request.scheduled_at or now
         return prefill_batch
 
-    def _prefill(self, prefill_batch: list[Request]) -> SampledTokens | None:
-        """Prefill one chunk. After the last chunk, sample and return the first tokens."""
+    def _prefill(self, prefill_batch: list[Request]) -> tuple[int, SampledTokens | None]:
+        """Prefill one chunk. Return its size with padding and, after the last chunk, the first tokens."""
         first = prefill_batch[0]
         if not first.cache_id:
             self._cache_manager.allocate(prefill_batch)
@@ -298,7 +320,6 @@ class Scheduler:
             logits = self._model_runner.prefill(first.cache_id, input_ids, is_last)
         for request, chunk in zip(prefill_batch, chunks, strict=True):
             request.num_computed_tokens += len(chunk)
-        self._prefill_tokens_since_decode += input_ids.size
         sampled = None if logits is None else sample_batch(prefill_batch, logits)
         if len(prefill_batch) == 1:
             self._cache_manager.save_chunk(first, first.num_computed_tokens - longest)
@@ -306,7 +327,7 @@ class Scheduler:
             self._cache_manager.snapshot_prompt(
                 first, [request for request in self._prefill_queue if not request.cache_id]
             )
-        return sampled
+        return input_ids.size, sampled
 
     def _start_decoding(
         self, prefill_batch: list[Request], sampled: SampledTokens
@@ -382,7 +403,7 @@ class Scheduler:
             drafter.costs.record_step(time.perf_counter() - start_time)
 
     def _preempt_if_needed(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Preempt the newest requests while the KV caches exceed the available memory."""
+        """Preempt the newest request of the client that has the most, while the KV caches exceed the memory."""
         if self._steps % CACHE_GROWTH_TOKENS:
             return
         for decode_batch in self._decode_batches:
@@ -393,7 +414,10 @@ class Scheduler:
             if fits or len(decoding) == 1:
                 return
             # Among batches of equal size, the last one has the newest request.
-            self._prefill_queue.append(max(reversed(self._decode_batches), key=len).preempt_last())
+            batches = {request: batch for batch in sorted(self._decode_batches, key=len) for request in batch.requests}
+            preempted = select_excess({request: request.client_id for request in batches})
+            batches[preempted].preempt(preempted)
+            self._prefill_queue.append(preempted)
 
     def _rebalance(self) -> Iterator[tuple[str, EngineOutput]]:
         """Move a request from the largest batch to the smallest if their sizes differ by more than one."""

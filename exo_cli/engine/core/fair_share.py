@@ -1,0 +1,107 @@
+"""Hierarchical fair sharing: equally among accounts, and within an account equally among its users.
+
+An account therefore gains nothing by naming more users.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from itertools import count
+from typing import Annotated, Generic, TypeVar
+
+from pydantic import Field
+
+ClientId = tuple[Annotated[str, Field(max_length=32)], ...]
+"""Opaque IDs of an account and of one of its users. It is empty for a node's own requests."""
+DECODE_SECONDS_PER_PREFILL_SECOND = 0.5
+"""Other clients' streams get a third of the time. Prefill gets the rest, and loses some of it to the interruptions."""
+T = TypeVar("T")
+
+
+def _list_levels(client: ClientId) -> tuple[ClientId, ClientId]:
+    return client[:1], client
+
+
+def _count_by_level(clients: Iterable[ClientId]) -> Counter[ClientId]:
+    return Counter(level for client in clients for level in set(_list_levels(client)))
+
+
+def select_excess(holders: Mapping[T, ClientId]) -> T:
+    """Return the last item of the client that holds the most items. Of equal clients, the one with the later item."""
+    counts, items = _count_by_level(holders.values()), list(holders)
+    account = holders[max(reversed(items), key=lambda item: counts[holders[item][:1]])][:1]
+    return max(
+        (item for item in reversed(items) if holders[item][:1] == account), key=lambda item: counts[holders[item]]
+    )
+
+
+class ClientRotation:
+    """The round-robin order of the clients that have work."""
+
+    def __init__(self) -> None:
+        self._turns: dict[ClientId, int] = {}
+        self._next_turn = count()
+
+    def update(self, clients: Iterable[ClientId], served: ClientId | None = None) -> None:
+        """Forget all but `clients`. New ones go to the end of the order, and `served` goes behind them."""
+        self._turns = {
+            level: self._turns[level] if level in self._turns else next(self._next_turn)
+            for client in clients
+            for level in _list_levels(client)
+        }
+        for level in () if served is None else self._turns.keys() & _list_levels(served):
+            self._turns[level] = next(self._next_turn)
+
+    def rank(self, client: ClientId) -> tuple[int, int]:
+        """Return a client's sort key: the turn of its account, and its own."""
+        return self._turns[client[:1]], self._turns[client]
+
+
+class FairQueue(Generic[T]):
+    """Tasks that wait for a seat, and those that hold one.
+
+    A free seat goes to the client that holds the fewest, and in turns among equals. A client's tasks keep their order.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: dict[str, ClientId] = {}
+        self._seated: dict[str, ClientId] = {}
+        self._values: dict[str, T] = {}
+        self._rotation = ClientRotation()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def __contains__(self, task_id: str) -> bool:
+        return task_id in self._waiting
+
+    def add(self, task_id: str, client: ClientId, value: T) -> None:
+        self._waiting[task_id], self._values[task_id] = client, value
+        self._update_rotation()
+
+    def select_excess(self) -> str:
+        """Return the newest waiting task of the client that has the most."""
+        return select_excess(self._waiting)
+
+    def seat_next(self) -> T:
+        """Give a seat to a waiting task, until `remove`, and return its value."""
+        n_seats = _count_by_level(self._seated.values())
+
+        def rank(task_id: str) -> list[tuple[int, int]]:
+            client = self._waiting[task_id]
+            turns = self._rotation.rank(client)
+            return [(n_seats[level], turn) for level, turn in zip(_list_levels(client), turns, strict=True)]
+
+        task_id = min(self._waiting, key=rank)
+        self._seated[task_id] = self._waiting.pop(task_id)
+        self._update_rotation(self._seated[task_id])
+        return self._values.pop(task_id)
+
+    def remove(self, task_id: str) -> None:
+        """Free a task's seat or its place in the queue. Unknown IDs are ignored."""
+        self._waiting.pop(task_id, None)
+        self._values.pop(task_id, None)
+        # A turn ends only here, so that even a single seat passes to a client that arrived meanwhile.
+        self._update_rotation(self._seated.pop(task_id, None))
+
+    def _update_rotation(self, served: ClientId | None = None) -> None:
+        self._rotation.update((*self._seated.values(), *self._waiting.values()), served)

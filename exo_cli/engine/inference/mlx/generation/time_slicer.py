@@ -1,0 +1,74 @@
+"""The division of an engine's time between prefill and decode, and of prefill between clients.
+
+Only rank 0 decides, so its clock is the only one that matters. The caller measures the times.
+"""
+
+from collections.abc import Iterable
+
+from exo_cli.engine.core.fair_share import DECODE_SECONDS_PER_PREFILL_SECOND, ClientId, ClientRotation
+
+_CHUNKS_PER_BUBBLE = 5
+"""Each switch to decode drains a pipeline, which idles for one chunk per further stage. This keeps that to a sixth."""
+
+
+class TimeSlicer:
+    """Alternates slices of prefill and decode.
+
+    A prefill slice is a chunk's worth of tokens. A decode slice is one step, which gives the highest throughput, plus
+    the time that prefill owes for having delayed the streams of other clients.
+    """
+
+    def __init__(self, n_stages: int) -> None:
+        self._n_stages = n_stages
+        self._slice_tokens = self._n_pipelined_chunks = self._n_draining_steps = 0
+        self._owed_seconds = 0.0
+
+    def allows_prefill(self, chunk_tokens: int, *, is_decoding: bool) -> bool:
+        """Return whether the next step may be a prefill."""
+        if not is_decoding:
+            self._n_pipelined_chunks, self._n_draining_steps, self._owed_seconds = 0, 0, 0.0
+            return True
+        if not self._slice_tokens:
+            return self._owed_seconds <= 0 and not self._n_draining_steps
+        is_filling = 0 < self._n_pipelined_chunks < _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
+        return self._slice_tokens < chunk_tokens or is_filling
+
+    def record_prefill(self, n_tokens: int, seconds: float, *, delays_others: bool, is_last: bool) -> None:
+        """Record a prefill pass. Unless it `is_last` of its prompt, the later stages of a pipeline still run it."""
+        self._slice_tokens += n_tokens
+        if delays_others:
+            self._owed_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
+        is_pipelined = delays_others and not is_last and self._n_stages > 1
+        self._n_pipelined_chunks = self._n_pipelined_chunks + 1 if is_pipelined else 0
+        # The decode passes that are already in flight return first, and the next one waits behind the chunks.
+        self._n_draining_steps = self._n_stages + 1 if is_pipelined else 0
+
+    def record_decode(self, seconds: float) -> None:
+        """Record a decode step. Waiting for a pipeline to drain counts as prefill."""
+        self._slice_tokens = self._n_pipelined_chunks = 0
+        if self._n_draining_steps:
+            self._n_draining_steps -= 1
+            self._owed_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
+        elif self._owed_seconds > 0:
+            self._owed_seconds -= seconds
+
+
+class PrefillTurns:
+    """Round robin among the clients that have prompts. A turn lasts `turn_tokens`, however many passes that takes."""
+
+    def __init__(self, turn_tokens: int) -> None:
+        self._turn_tokens, self._rotation = turn_tokens, ClientRotation()
+        self.rank = self._rotation.rank
+        self._client: ClientId | None = None
+        self._n_tokens = 0
+
+    def update(self, clients: Iterable[ClientId]) -> None:
+        """Set the clients that have prompts. Those that arrived during a turn come before its client's next one."""
+        is_over = self._n_tokens >= self._turn_tokens
+        self._rotation.update(clients, self._client if is_over else None)
+        if is_over:
+            self._n_tokens = 0
+
+    def record(self, client: ClientId, n_tokens: int) -> None:
+        self._n_tokens = n_tokens + (self._n_tokens if client == self._client else 0)
+        self._client = client

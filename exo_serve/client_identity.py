@@ -1,0 +1,32 @@
+"""Identify the client of an HTTP request, so that an instance can be shared fairly."""
+
+import hmac
+import os
+
+from starlette.requests import Request
+
+from exo_cli.api import rpc
+from exo_serve.auth import read_client_key
+
+_SALT = os.urandom(32)
+"""Without it, whoever sees a digest could test guesses of a key or a name."""
+
+
+def identify_client(request: Request, body: object) -> rpc.RoutingParams:
+    """Return the account (an API key, or else an address) and its user (a name, or else a program at an address)."""
+    address = request.client.host if request.client else ""
+    key, user = read_client_key(request.headers), _find_user(body)
+    return {
+        "account_id": _digest(("key", key) if key else ("address", address)),
+        "user_id": _digest(("user", user) if user else ("program", address, request.headers.get("user-agent"))),
+    }
+
+
+def _find_user(body: object) -> object:
+    """Return OpenAI's `user` or `safety_identifier`, or Anthropic's `metadata.user_id`."""
+    metadata = getattr(body, "metadata", None) or {}
+    return getattr(body, "user", None) or getattr(body, "safety_identifier", None) or metadata.get("user_id")
+
+
+def _digest(value: object) -> str:
+    return hmac.digest(_SALT, ascii(value).encode(), "sha256")[:8].hex()

@@ -1,0 +1,62 @@
+"""Seats and queue places are divided among accounts, and then among their users."""
+
+import random
+
+from exo_cli.engine.core.fair_share import FairQueue, select_excess
+
+A, B, C = ("a", "1"), ("b", "1"), ("c", "1")
+
+
+def make_queue(*tasks):
+    queue = FairQueue[str]()
+    for task_id, client in tasks:
+        queue.add(task_id, client, task_id)
+    return queue
+
+
+def test_lone_client_is_served_in_order():
+    queue = make_queue(*((f"a{number}", A) for number in range(5)))
+    assert [queue.seat_next() for _ in range(5)] == [f"a{number}" for number in range(5)]
+
+
+def test_newcomer_gets_the_next_free_seat():
+    for n_seats in (1, 2, 16):
+        queue = make_queue(*((f"a{number}", A) for number in range(60)))
+        seated = [queue.seat_next() for _ in range(n_seats)]
+        queue.add("b", B, "b")
+        queue.remove(seated[0])
+        assert queue.seat_next() == "b"
+
+
+def test_seats_converge_to_equal_shares_whoever_finishes():
+    rng = random.Random(0)
+    queue = make_queue(*((f"{client[0]}{number}", client) for client in (A, B, C) for number in range(60)))
+    seated = [queue.seat_next() for _ in range(15)]
+    for _ in range(60):
+        queue.remove(seated.pop(rng.randrange(15)))
+        seated.append(queue.seat_next())
+        assert [sum(task_id[0] == name for task_id in seated) for name in "abc"] == [5, 5, 5]
+
+
+def test_clients_that_keep_returning_do_not_starve_a_batch():
+    queue, order = make_queue(*((f"a{number}", A) for number in range(9)), ("b", B), ("c", C)), ""
+    for _ in range(9):
+        queue.remove(task_id := queue.seat_next())
+        order += task_id[0]
+        if task_id in {"b", "c"}:
+            queue.add(task_id, (task_id, "1"), task_id)
+    assert order == "abcabcabc"
+
+
+def test_account_gains_nothing_by_naming_more_users():
+    tasks = [(f"a{number}", ("a", str(number))) for number in range(8)] + [(f"b{number}", B) for number in range(5)]
+    queue = make_queue(*tasks)
+    assert queue.select_excess() == "a7"
+    assert "".join(queue.seat_next()[0] for _ in range(8)) == "abababab"
+
+
+def test_excess_is_the_newest_item_of_the_largest_holder():
+    assert select_excess({"a1": A, "a2": A, "b1": B}) == "a2"
+    assert select_excess({"a1": A, "a2": A, "b1": B, "b2": B}) == "b2"
+    assert select_excess({"a1": A, "a2": A, "colleague": ("a", "2"), "b1": B}) == "a2"
+    assert select_excess({"own1": (), "own2": (), "a1": A}) == "own2"
