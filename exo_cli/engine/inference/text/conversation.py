@@ -7,9 +7,11 @@ therefore tried from least to most invasive, by rendering the conversation with 
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby
+from contextlib import suppress
+from itertools import groupby, pairwise
 
 from exo_cli.engine.core.tasks import ChatMessage
+from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError
 
 Renderer = Callable[[Sequence[ChatMessage]], str]
@@ -29,6 +31,9 @@ def normalize_conversation(
     )
     if [message.role for message in merged] == ["user"]:
         return merged
+    roles = [message.role for message in merged]
+    if ("tool", "system") in pairwise(roles) and not _allows_system_after_result(render):
+        merged = _append_system_to_results(merged)
     rejected: list[list[ChatMessage]] = []
     for candidate in _generate_rewrites(merged):
         if candidate not in rejected:
@@ -57,8 +62,12 @@ def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage
 
 
 def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
-    """Check that every text and call reaches the prompt. Templates drop earlier reasoning by design."""
+    """Check that every text and call reaches the prompt, and that no later system message moves to the top.
+
+    Templates drop earlier reasoning by design.
+    """
     markers: list[str] = []
+    late_systems: list[int] = []
 
     def add_marker() -> str:
         markers.append(f"exo{len(markers)}marker")
@@ -69,11 +78,45 @@ def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
         calls = tuple(
             call.model_copy(update={"arguments": json.dumps({"key": add_marker()})}) for call in message.calls
         )
+        if message.role == "system" and message.content and markers:
+            late_systems.append(len(markers))
         probe.append(message.model_copy(update={"content": message.content and add_marker(), "calls": calls}))
     try:
-        return set(markers) <= set(_MARKER.findall(render(probe)))
+        positions = {marker: index for index, marker in enumerate(_MARKER.findall(render(probe)))}
     except EngineError:
         return False
+    return positions.keys() >= set(markers) and all(
+        positions[markers[index]] > positions[markers[index - 1]] for index in late_systems
+    )
+
+
+def _allows_system_after_result(render: Renderer) -> bool:
+    """Check that such a message stays in place and does not end the turn, which would drop its reasoning.
+
+    The probe is fixed, so that the answer, and with it the prompt's prefix, does not change as a conversation grows.
+    """
+    call = ToolCall(id="probe", name="probe", arguments="{}")
+    step = [
+        ChatMessage(role="assistant", content="", reasoning="exo1marker", calls=(call,)),
+        ChatMessage(role="tool", content="exo2marker", call_id=call.id),
+    ]
+    question, system = ChatMessage(role="user", content="exo0marker"), ChatMessage(role="system", content="exo3marker")
+    with suppress(EngineError):
+        expected = " ".join(_MARKER.findall(render([question, *step, *step])))
+        actual = " ".join(_MARKER.findall(render([question, *step, system, *step, system])))
+        return actual == expected.replace("exo2marker", "exo2marker exo3marker")
+    return False
+
+
+def _append_system_to_results(messages: list[ChatMessage]) -> list[ChatMessage]:
+    """Make each system message that follows a tool result part of it. As a user message, it would end the turn."""
+    folded = messages[:1]
+    for message in messages[1:]:
+        if (folded[-1].role, message.role) == ("tool", "system"):
+            folded[-1] = folded[-1].model_copy(update={"content": _join([folded[-1].content, message.content])})
+        else:
+            folded.append(message)
+    return folded
 
 
 def _merge_repeated_roles(messages: Iterable[ChatMessage]) -> list[ChatMessage]:

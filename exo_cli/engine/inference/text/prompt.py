@@ -18,6 +18,7 @@ from exo_cli.engine.inference.text.output_parser import (
     create_output_parser,
     resolve_enable_thinking,
 )
+from exo_cli.engine.inference.text.reasoning_history import inline_reasoning
 from exo_cli.engine.inference.text.tool_formats import detect_tool_format
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat
 from exo_cli.engine.inference.text.tool_prompt import inline_tools
@@ -74,15 +75,20 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     prefill = _get_prefill(params)
     get_tool_format = partial(detect_tool_format, formats.template)
     is_output_marker = partial(_is_output_marker, formats.reasoning_markers, get_tool_format)
-    template_params = inline_tools(formats.control_tokens.escape_request(params, is_output_marker), get_tool_format)
-    text = formats.template.render(
-        template_params.messages,
-        template_params.enabled_tools,
-        resolve_enable_thinking(params),
-        reasoning_effort=template_params.reasoning_effort,
-        template_kwargs=template_params.template_kwargs,
-        prefill=bool(prefill),
-    )
+
+    def render(request: ChatParams, *, prefill: bool = False) -> str:
+        template_params = inline_tools(request, get_tool_format)
+        return formats.template.render(
+            template_params.messages,
+            template_params.enabled_tools,
+            resolve_enable_thinking(params),
+            reasoning_effort=template_params.reasoning_effort,
+            template_kwargs=template_params.template_kwargs,
+            prefill=prefill,
+        )
+
+    escaped = formats.control_tokens.escape_request(params, is_output_marker)
+    text = render(inline_reasoning(escaped, formats.reasoning_markers, render), prefill=bool(prefill))
     markers, prompt_end = formats.reasoning_markers, text[-MAX_MARKER_CHARACTERS:]
     if prefill and markers:
         # The parser starts in the section that the prefill leaves open.

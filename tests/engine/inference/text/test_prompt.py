@@ -1,6 +1,7 @@
 """Conversation normalization, prefill, template variables and fill-in-the-middle."""
 
 import json
+from itertools import pairwise
 
 import pytest
 from tokenizers import Tokenizer
@@ -132,3 +133,42 @@ def test_infill_requires_its_tokens(load, tmp_path):
 def test_system_prompt_becomes_user_text_if_the_template_rejects_it(load):
     source = "{% for m in messages %}{{ raise_exception('no') if m.role == 'system' else m.content }}{% endfor %}"
     assert load(source).template.render(make_conversation("su")) == "Text0Z\n\nText1Z"
+
+
+AGENT_SOURCES = {
+    "hoists_system": make_source(messages="messages if m.role == 'system'").removesuffix("[assistant]")
+    + make_source("m.reasoning_content ~ m.content ~ m.tool_calls", "messages if m.role != 'system'"),
+    "reasons_since_user": make_source(
+        "(m.reasoning_content if 'user' not in messages[loop.index:] | map(attribute='role') else '') ~ m.content"
+        " ~ m.tool_calls if loop.first or m.role != 'system' else raise_exception('no')"
+    ),
+}
+
+
+def make_reasoned(shape):
+    turns = enumerate(make_conversation(shape))
+    return tuple(turn.model_copy(update={"reasoning": f"Why{i}Z"}) if turn.calls else turn for i, turn in turns)
+
+
+@pytest.mark.parametrize("name", AGENT_SOURCES)
+def test_later_system_message_keeps_the_prefix_and_the_reasoning(name):
+    template = ChatTemplate(AGENT_SOURCES[name], {})
+    prompts = [template.render(make_reasoned(shape)) for shape in ("sus", "suscts", "susctscts")]
+    assert all(later.startswith(earlier) for earlier, later in pairwise(prompts))
+    assert all(text in prompts[-1] for text in ("Why3Z", "Why6Z", "[tool]Text4Z\n\nText5Z;"))
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        ("m.content", "[assistant]<think>\nWhy5Z\n</think>\n<tool_call>"),
+        ("m.reasoning_content ~ '|' ~ m.content", "[assistant]Why5Z|<tool_call>"),
+        ("m.content.split('</think>')[-1]", "[assistant]<tool_call>"),
+        ("'<think></think>' ~ m.content", "[assistant]<think></think><tool_call>"),
+    ],
+)
+def test_reasoning_of_the_current_calls_goes_in_the_content_if_only_that_renders_it(load, body, expected):
+    tokenizer = load(make_source(body), ["<think>", "</think>"])
+    prompt = prepare_prompt("t", ChatParams(messages=make_reasoned("uctauct")), tokenizer)[0].content
+    assert expected in prompt.partition("Text4Z")[2]
+    assert "<think>\nWhy1Z" not in prompt

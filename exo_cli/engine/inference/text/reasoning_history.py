@@ -1,0 +1,63 @@
+"""Keep a model's reasoning between its tool calls, even if its chat template has no field for it."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
+
+_QUESTION, _REASONING, _RESULT = "exo0marker", "exo1marker", "exo2marker"
+
+
+def inline_reasoning(
+    params: ChatParams, markers: ReasoningMarkers | None, render: Callable[[ChatParams], str]
+) -> ChatParams:
+    """Move the reasoning of the calls since the last user message into their content, if only that renders it.
+
+    A template that removes reasoning from the content too, or adds an empty section of its own, is left alone.
+    """
+    if markers is None or markers.ignored:  # Such a format wraps the content, so reasoning cannot go inside it.
+        return params
+    messages = list(params.messages)
+    start = max((index for index, message in enumerate(messages) if message.role == "user"), default=0)
+    layouts = dict[bool, tuple[str, str] | None]()
+    for index, message in enumerate(messages[start:], start):
+        if message.calls and message.reasoning:
+            if (has_text := bool(message.content)) not in layouts:
+                layouts[has_text] = _select_layout(markers, partial(_render_probe, params, render), message)
+            if layout := layouts[has_text]:
+                messages[index] = _move_reasoning(message, *layout)
+    return params.model_copy(update={"messages": tuple(messages)})
+
+
+def _select_layout(
+    markers: ReasoningMarkers, render_turn: Callable[[ChatMessage], str], message: ChatMessage
+) -> tuple[str, str] | None:
+    """Return the texts to put around the reasoning. gpt-oss's template writes a call's content as reasoning itself."""
+    call = message.calls[0].model_copy(update={"arguments": "{}"})
+    probe = ChatMessage(role="assistant", content=message.content and "text", reasoning=_REASONING, calls=(call,))
+    if _REASONING in render_turn(probe):
+        return None
+    for layout in ((f"{markers.start}\n", f"\n{markers.end}\n"), ("", "\n\n")):
+        before, found, after = render_turn(_move_reasoning(probe, *layout)).partition(_REASONING)
+        is_open = before.count(markers.start) == 1 and markers.end not in before.partition(markers.start)[2]
+        if found and is_open and markers.end in after:
+            return layout
+    return None
+
+
+def _render_probe(params: ChatParams, render: Callable[[ChatParams], str], message: ChatMessage) -> str:
+    """Return the text between a question and the result of the call in `message`, which another call follows."""
+    result = ChatMessage(role="tool", content=_RESULT, call_id=message.calls[0].id)
+    next_call = ChatMessage(role="assistant", content="", calls=message.calls)
+    messages = (ChatMessage(role="user", content=_QUESTION), message, result, next_call, result)
+    with suppress(EngineError):
+        return render(params.model_copy(update={"messages": messages})).partition(_QUESTION)[2].partition(_RESULT)[0]
+    return ""
+
+
+def _move_reasoning(message: ChatMessage, opening: str, closing: str) -> ChatMessage:
+    content = f"{opening}{(message.reasoning or '').strip()}{closing}{message.content}"
+    return message.model_copy(update={"content": content.rstrip("\n"), "reasoning": None})
