@@ -37,7 +37,8 @@ async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance
 async def apply_placement_options(context: ServerContext, body: PlacingBody) -> AsyncIterator[NodeRequest]:
     """Yield the node request for a body, and apply its `keep_alive` and `num_ctx` around the block.
 
-    `num_ctx` is a minimum: a larger instance is reused. A smaller one is replaced once the request has succeeded.
+    `num_ctx` is a minimum: a larger instance is reused, and the node may give a new one more. If all are smaller, they
+    are replaced once the request has succeeded.
     """
     request, seconds = context.build_node_request(body), parse_keep_alive(body.keep_alive)
     if seconds is None and body.num_ctx is None:
@@ -52,17 +53,20 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
     instances = await find_instances(context, body.model)
     context_tokens = body.num_ctx and await _clamp_context(context, body.model, body.num_ctx)
     smaller = [item for item in instances if item["context_tokens"] < (context_tokens or 0)]
-    options = _inherit_options(smaller[0]) if smaller else {}
-    options |= drop_none(context_tokens=context_tokens, keep_alive_seconds=max(0, seconds) if seconds else None)
-    for item in instances:
-        if seconds and item not in smaller and (item["keep_alive_seconds"] or 0) != max(0, seconds):
+    adequate = [item for item in instances if item not in smaller]
+    replaces = bool(smaller) and not any(item["status"] == "ready" for item in adequate)
+    options = _inherit_options(smaller) if smaller else {}
+    options |= {"context_tokens": context_tokens, "context_is_minimum": True} if context_tokens else {}
+    options |= drop_none(keep_alive_seconds=max(0, seconds) if seconds else None)
+    for item in _prefer_staying(adequate):
+        if seconds and (item["keep_alive_seconds"] or 0) != max(0, seconds):
             await _set_keep_alive(context, item, max(0, seconds))
     try:
         placement = rpc.RoutingParams(placement=options)
         yield NodeRequest(request.method, [{**choice, **placement} for choice in request.choices])
     finally:
         with suppress(ExoError):  # The response is complete, and the node may be gone.
-            await _release(context, body.model, context_tokens if smaller else None, unloads=seconds == 0)
+            await _release(context, body.model, context_tokens if replaces else None, unloads=seconds == 0)
 
 
 async def _clamp_context(context: ServerContext, name: str, context_tokens: int) -> int:
@@ -72,9 +76,20 @@ async def _clamp_context(context: ServerContext, name: str, context_tokens: int)
     return context_tokens
 
 
-def _inherit_options(instance: rpc.Instance) -> JsonObject:
+def _is_retiring(instance: rpc.Instance) -> bool:
+    return instance["keep_alive_seconds"] == rpc.UNLOAD_WHEN_IDLE_SECONDS
+
+
+def _prefer_staying(instances: list[rpc.Instance]) -> list[rpc.Instance]:
+    return [item for item in instances if not _is_retiring(item)] or instances
+
+
+def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
+    """Return the options for a replacement. The idle timeout of a retiring instance only serves to remove it."""
+    instance = max(_prefer_staying(instances), key=lambda item: item["context_tokens"])
     options = {key: value for key in _INHERITED_OPTIONS if (value := instance.get(key)) is not None}
-    return options | {"engine": instance["engine"], "keep_alive_seconds": instance["keep_alive_seconds"] or 0}
+    keep_alive = {} if _is_retiring(instance) else {"keep_alive_seconds": instance["keep_alive_seconds"] or 0}
+    return options | {"engine": instance["engine"], **keep_alive}
 
 
 async def _release(context: ServerContext, name: str, context_tokens: int | None, *, unloads: bool) -> None:

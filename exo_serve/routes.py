@@ -137,6 +137,7 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
 
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body, started_at = parse_body(await exchange.read_body(), body_type), trio.current_time()
+        await body.prepare()
         async with _open_generation(context, exchange, "embd-", body) as generation:
             exchange.headers["x-request-id"] = generation.generation_id
             if not generation.request.choices:

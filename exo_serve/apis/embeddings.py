@@ -7,39 +7,44 @@ import math
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, Unpack
+from itertools import islice, zip_longest
+from typing import Annotated, Any, Literal, Unpack, cast
 
-from pydantic import Field, field_validator
+from pydantic import Field, PrivateAttr, field_validator
 
 from exo_cli.api import JsonObject, decode_vector, rpc, split_inputs
+from exo_serve.apis.openai_tokens import decode_openai_tokens
 from exo_serve.generation import ChoiceResult, NodeRequest
-from exo_serve.validation import RequestModel, embedding_params
+from exo_serve.validation import RequestModel, drop_none, embedding_params
 
 MAX_INPUTS = 2048
 """The limit of the OpenAI API."""
 Text = Annotated[str, Field(min_length=1)]
+TokenIds = Annotated[list[Annotated[int, Field(ge=0, lt=1 << 31)]], Field(min_length=1)]
 Count = Annotated[int, Field(ge=1, le=1_000_000)]
 
 
 @dataclass(frozen=True, slots=True)
 class EmbeddingResult:
-    """The merged results of a request's tasks. `vectors` are base64, and `truncated` holds input indexes."""
+    """The merged results of a request's tasks. `vectors` are base64; `truncated` and `decoded` are input indexes."""
 
     request_id: str
     vectors: list[str]
     truncated: list[int]
     tokens: int
     seconds: float
+    decoded: Sequence[int] = ()
 
 
 def merge_results(request_id: str, results: Sequence[ChoiceResult], seconds: float) -> EmbeddingResult:
     """Concatenate task results in input order."""
-    vectors, truncated = list[str](), list[int]()
+    vectors, truncated, decoded = list[str](), list[int](), list[int]()
     for result in sorted(results, key=lambda result: result.choice):
         truncated += [len(vectors) + index for index in result.item["truncated"]]
+        decoded += [len(vectors) + index for index in result.item.get("decoded", ())]
         vectors += result.item["vectors"]
     tokens = sum(result.item["usage"]["prompt_tokens"] for result in results)
-    return EmbeddingResult(request_id, vectors, truncated, tokens, seconds)
+    return EmbeddingResult(request_id, vectors, truncated, tokens, seconds, decoded)
 
 
 class EmbeddingBody(RequestModel):
@@ -47,6 +52,9 @@ class EmbeddingBody(RequestModel):
 
     model: str
     truncate: bool = True
+
+    async def prepare(self) -> None:
+        """Do any slow work that `to_node_request` needs."""
 
     @abstractmethod
     def to_node_request(self, model: str | None) -> NodeRequest:
@@ -65,26 +73,47 @@ class EmbeddingBody(RequestModel):
 class EmbeddingRequest(EmbeddingBody):
     """Request body of `POST /v1/embeddings`."""
 
-    input: Text | Annotated[list[Text], Field(min_length=1, max_length=MAX_INPUTS)]
+    input: (
+        Text
+        | Annotated[list[Text], Field(min_length=1, max_length=MAX_INPUTS)]
+        | TokenIds
+        | Annotated[list[TokenIds], Field(min_length=1, max_length=MAX_INPUTS)]
+    )
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: Count | None = None
     prompt_name: Text | None = None
     user: str | None = None
+    _decoded_texts: list[str | None] = PrivateAttr(default_factory=list)
 
     @field_validator("input", mode="before")
     @classmethod
-    def _reject_token_ids(cls, value: object) -> object:
-        # Clients send the IDs of OpenAI's tokenizer, which would give meaningless vectors.
-        match value:
-            case [int() | [int(), *_], *_]:
-                raise ValueError(
-                    "token IDs are not supported; send text (in LangChain: check_embedding_ctx_length=False)"
-                )
-            case _:
-                return value
+    def _check_count(cls, value: object) -> object:
+        """Name the limit, where the union would report that a text is no token ID."""
+        if isinstance(value, list) and len(value) > MAX_INPUTS and not isinstance(value[0], int):
+            raise ValueError(f"should have at most {MAX_INPUTS} items")
+        return value
+
+    @property
+    def token_inputs(self) -> list[list[int]]:
+        """The inputs, if they are token IDs."""
+        if isinstance(self.input[0], str):
+            return []
+        return cast("list[list[int]]", [self.input] if isinstance(self.input[0], int) else self.input)
+
+    async def prepare(self) -> None:
+        if self.token_inputs:
+            self._decoded_texts = await decode_openai_tokens(self.token_inputs)
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(self.input, model=model, dimensions=self.dimensions, prompt_name=self.prompt_name)
+        options = embedding_params(model=model, dimensions=self.dimensions, prompt_name=self.prompt_name)
+        if not self.token_inputs:
+            return self._build_tasks(cast("str | list[str]", self.input), **options)
+        options |= embedding_params(truncate=self.truncate)
+        inputs = (
+            drop_none(token_ids=ids, text=text) for ids, text in zip_longest(self.token_inputs, self._decoded_texts)
+        )
+        groups = [list(islice(inputs, len(group))) for group in split_inputs(map(str, self.token_inputs))]
+        return NodeRequest(rpc.embed, [options | embedding_params(inputs=group) for group in groups])
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         vectors = result.vectors if self.encoding_format == "base64" else map(decode_vector, result.vectors)
@@ -93,6 +122,7 @@ class EmbeddingRequest(EmbeddingBody):
             "data": [{"object": "embedding", "index": i, "embedding": vector} for i, vector in enumerate(vectors)],
             "model": self.model,
             "usage": {"prompt_tokens": result.tokens, "total_tokens": result.tokens},
+            **drop_none(exo_decoded_from_cl100k_base=result.decoded or None),
         }
 
 

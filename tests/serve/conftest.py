@@ -4,13 +4,27 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import tiktoken
 import trio
 
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
+from exo_serve.apis import openai_tokens
 from exo_serve.context import ServerContext
 from tests.serve.client import ServerHandle
 from tests.support.fake_rpc_server import FakeNode, Method
+
+
+@pytest.fixture(autouse=True)
+def openai_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace cl100k_base, which would be downloaded, with the bytes and token 256 for "00"."""
+
+    def get_encoding() -> tiktoken.Encoding:
+        ranks = {bytes([byte]): byte for byte in range(256)} | {b"00": 256}
+        return tiktoken.Encoding("bytes", pat_str=r"\S+|\s+", mergeable_ranks=ranks, special_tokens={})
+
+    monkeypatch.setattr(openai_tokens, "_get_encoding", get_encoding)
+    monkeypatch.setattr(openai_tokens, "_vocabulary", openai_tokens._Vocabulary())
 
 
 @pytest.fixture

@@ -112,7 +112,11 @@ async def test_ollama_options_resize_and_unload_an_instance(home, context, api):
         items = home.call("instances")["items"]
         return [(item["context_tokens"], item["keep_alive_seconds"]) for item in items if item["model"] == "sized"]
 
-    await chat([(256, 600)], options={"num_ctx": 256}, keep_alive="10m")
-    await chat([(512, 600)], options={"num_ctx": 512})
+    default = home.call("place", model="sized", dry_run=True)["item"]["context_tokens"]
+    await chat([(default, 600)], options={"num_ctx": 256}, keep_alive="10m")
+    await chat([], keep_alive=0)
+    home.call("place", model="sized", context_tokens=256, keep_alive_seconds=600)
+    for num_ctx in (300, 350, 400):
+        await chat([(default, 600)], options={"num_ctx": num_ctx})
     await chat([], options={"num_ctx": 128}, keep_alive=0)
-    await chat([(128, None)], options={"num_ctx": 128})
+    await chat([(default, None)], options={"num_ctx": 128})

@@ -97,8 +97,29 @@ async def test_larger_num_ctx_replaces_the_instance_only_if_it_can_be_placed(fak
     (_, params), *others = list_changes(fake)
     assert params["placement"] == {
         "context_tokens": 8192, "engine": "mlx", "strategy": "pipeline", "kv_bits": 8, "keep_alive_seconds": 0,
+        "context_is_minimum": True,
     }  # fmt: skip
     assert [(keep["instance_id"], keep["keep_alive_seconds"]) for _, keep in others] == [("i-1", 1)] * fits
+
+
+@pytest.mark.parametrize("others", [[], [{"instance_id": "i-2", "context_tokens": 4096, "keep_alive_seconds": 600}]])
+async def test_replacement_does_not_inherit_the_timeout_of_a_retiring_instance(fake, api, others):
+    fake.methods["instances"] = reply_with(
+        {"items": [INSTANCE | each for each in ({"keep_alive_seconds": 1}, *others)]}
+    )
+    await api.request("POST", "/api/generate", {"model": "smollm2", "options": {"num_ctx": 5000}})
+    [(_, params)] = list_changes(fake)
+    assert params["placement"].get("keep_alive_seconds") == (600 if others else None)
+
+
+async def test_request_that_an_instance_can_serve_neither_retires_nor_revives_others(fake, api):
+    instances = [{"keep_alive_seconds": 1}, {"instance_id": "i-2", "context_tokens": 4096, "keep_alive_seconds": 600}]
+    fake.methods["instances"] = reply_with({"items": [INSTANCE | each for each in instances]})
+    for num_ctx in (1000, 3000):
+        await api.request(
+            "POST", "/api/generate", {"model": "smollm2", "keep_alive": 600, "options": {"num_ctx": num_ctx}}
+        )
+    assert [method for method, _ in list_changes(fake)] == ["chat"] * 2
 
 
 async def test_pull_streams_progress(fake, api):

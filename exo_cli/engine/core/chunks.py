@@ -130,6 +130,8 @@ class Embeddings(FrozenModel):
 
     vectors: tuple[str, ...]
     truncated: tuple[int, ...] = ()
+    decoded: tuple[int, ...] = Field(default=(), exclude_if=lambda value: not value)
+    """The indexes of the `TokenInput`s whose text was embedded."""
 
 
 class PrefillProgress(FrozenModel):

@@ -339,6 +339,20 @@ class ImageParams(FrozenModel):
         return "image" if self.image is None else "image_edit"
 
 
+class TokenInput(FrozenModel):
+    """An embedding input of token IDs, which clients take from either the model's tokenizer or OpenAI's.
+
+    `text` is set if OpenAI's tokenizer encodes it to exactly these IDs. The engine decides which is meant.
+    """
+
+    token_ids: tuple[Annotated[int, Field(ge=0, lt=2**31)], ...] = Field(min_length=1)
+    text: str | None = None
+
+    def __len__(self) -> int:
+        """Return the number of values and characters, as a measure of its size."""
+        return len(self.token_ids) + len(self.text or "")
+
+
 class EmbeddingParams(FrozenModel):
     """The parameters of an embedding request. Like `ChatParams`, they are sent point to point and never logged.
 
@@ -349,7 +363,7 @@ class EmbeddingParams(FrozenModel):
         prompt_name: Prepend this prompt from the model's sentence-transformers config.
     """
 
-    inputs: tuple[str, ...] = Field(min_length=1, max_length=MAX_TASK_INPUTS)
+    inputs: tuple[str | TokenInput, ...] = Field(min_length=1, max_length=MAX_TASK_INPUTS)
     query: str | None = None
     truncate: bool = True
     dimensions: int | None = Field(default=None, ge=1)

@@ -443,7 +443,7 @@ def _prompt_digest(params: GenerationParams) -> str:
             include={"messages", "tools", "suffix", "prompt_token_ids"}, exclude_defaults=True
         )
     elif isinstance(params, EmbeddingParams):
-        content = [params.query, params.inputs]
+        content = [params.query, params.model_dump(include={"inputs"})["inputs"]]
     else:
         content = [params.prompt, params.image]
     return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:16]

@@ -2,20 +2,23 @@
 
 import base64
 import struct
+from pathlib import Path
 
 import pytest
 
+from exo_serve.apis import openai_tokens
 from tests.serve.client import MODELS
 from tests.support.fake_rpc_server import reply_with
 
 
 def embed(params):
     yield {"type": "started"}
-    texts = params["inputs"]
+    texts = [item if isinstance(item, str) else item.get("text", "-1") for item in params["inputs"]]
     return {
         "item": {
             "vectors": [base64.b64encode(struct.pack("<f", float(text))).decode() for text in texts],
             "truncated": [index for index, text in enumerate(texts) if text == "200"],
+            "decoded": [index for index, item in enumerate(params["inputs"]) if "text" in item],
             "usage": {"prompt_tokens": len(texts), "tokens": 0, "first_token_seconds": None},
         }
     }
@@ -47,9 +50,26 @@ async def test_empty_ollama_request_checks_the_model(api):
 
 @pytest.mark.parametrize(
     ("value", "message"),
-    [([], "at least 1"), (["1", ""], "input.1"), ([[1, 2]], "token IDs"), ([1], "token IDs"), (["1"] * 2049, "2048")],
+    [([], "at least 1"), (["1", ""], "input.1"), ([[1], []], "input.1"), ([-1], "input.0"), (["1"] * 2049, "2048")],
 )
 async def test_invalid_input_is_rejected(api, value, message):
     response = await api.request("POST", "/v1/embeddings", {"model": "m", "input": value})
     assert response.status == 400
     assert message in response.body["error"]["message"]
+
+
+async def test_token_ids_have_a_text_only_if_it_encodes_to_them(api, fake):
+    cut_in_character = [0xA9, *b"0.", *b"5" * 70]
+    inputs = [[*b"12"], [*b"100"], [9999], [0xA9, *b"1"], *[[*b"1", 256]] * 200, cut_in_character]
+    body = (await api.request("POST", "/v1/embeddings", {"model": "m", "input": inputs})).body
+    assert [item["embedding"][0] for item in body["data"]] == pytest.approx([12, -1, -1, -1, *[100] * 200, 5 / 9])
+    assert body["exo_decoded_from_cl100k_base"] == [0, *range(4, 205)]
+    assert [len(request["params"]["inputs"]) for request in fake.requests] in ([128, 77], [77, 128])
+
+
+async def test_token_ids_are_forwarded_without_openai_vocabulary(api, fake, monkeypatch, caplog):
+    monkeypatch.setattr(openai_tokens, "_get_encoding", Path("/nonexistent").read_text)
+    for _ in range(2):
+        await api.request("POST", "/v1/embeddings", {"model": "m", "input": [49]})
+    assert [request["params"]["inputs"] for request in fake.requests] == [[{"token_ids": [49]}]] * 2
+    assert caplog.text.count("cannot download cl100k_base") == 1

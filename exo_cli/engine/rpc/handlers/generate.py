@@ -137,10 +137,8 @@ class _Generation:
         self._progress, self._emit = progress, progress.emit
         self._model, self._client = params.get("model"), _client_name(params)
         self._reports_progress = bool(params.get("report_progress"))
-        options = (params.get("placement") or {}).items()
-        placement = cast(
-            "rpc.PlaceParams", {key: value for key, value in options if key in options_of(PlacementOptions)}
-        )
+        options, known = (params.get("placement") or {}).items(), {*options_of(PlacementOptions), "context_is_minimum"}
+        placement = cast("rpc.PlaceParams", {key: value for key, value in options if key in known})
         self._auto_place: rpc.PlaceParams | None = (
             {**placement, "client": self._client} if params.get("place") else None
         )
@@ -386,6 +384,8 @@ def _result_or_raise(frame: Finish, task_id: str, instance: Instance) -> rpc.Ite
         item["stopped_by"] = frame.stopped_by
     if frame.embeddings is not None:
         item |= {"vectors": list(frame.embeddings.vectors), "truncated": list(frame.embeddings.truncated)}
+        if frame.embeddings.decoded:
+            item["decoded"] = list(frame.embeddings.decoded)
     if frame.reason in {"stop", "length"}:
         return {"item": item}
     details = dict(item)

@@ -38,6 +38,7 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, Ch
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.on_demand_context import select_shared_context
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
@@ -252,6 +253,9 @@ class RequestRouter:
             "capability": capability,
         }
         try:
+            if params.pop("context_is_minimum", False) and (min_tokens := params.pop("context_tokens", None)):
+                command = (await self._commands.resolve_placement(params)).command
+                params["context_tokens"] = select_shared_context(self._node.state, command, min_tokens)
             return (await self._commands.place(params, None))["item"]
         except UnavailableError as error:
             if error.code != "hashing":

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from exo_cli.engine.core.lib.vectors import decode_vector
-from exo_cli.engine.core.tasks import EmbeddingParams
+from exo_cli.engine.core.tasks import EmbeddingParams, TokenInput
 from exo_cli.engine.inference import EngineError, GenerationResult
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
 from exo_cli.engine.inference.mlx.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
@@ -65,6 +65,27 @@ def test_prompts_and_length_limit():
         encode("ccc", prompt_name="query", truncate=False)
     with pytest.raises(EngineError, match="no prompt named 'x'"):
         encode("a", prompt_name="x")
+
+
+def test_token_ids_are_the_models_only_between_its_special_tokens(tmp_path):
+    def encode(folder, token_ids, text=None, **options):
+        params = EmbeddingParams(inputs=(TokenInput(token_ids=token_ids, text=text),), **options)
+        [item] = InputTokenizer(folder, 8).encode(params)
+        return item.token_ids, item.is_truncated, item.is_decoded
+
+    bert = DATA / "bert"
+    assert encode(bert, (0, 6, 2), "a") == ([0, 6, 2], False, False)
+    assert encode(bert, (0, *[6] * 9, 2)) == ([0, *[6] * 6, 2], True, False)
+    assert encode(bert, (7, 7), "c") == ([0, 11, 12, 6, 2], False, True), "text gets the default prompt"
+    with pytest.raises(EngineError, match=r"not the model's \(which start with \[0\] and end with \[2\]\)"):
+        encode(bert, (6, 6))
+    with pytest.raises(EngineError, match="context length of 8"):
+        encode(bert, (0, *[6] * 9, 2), truncate=False)
+    document = json.loads((bert / "tokenizer.json").read_text()) | {"post_processor": None}
+    (tmp_path / "tokenizer.json").write_text(json.dumps(document))
+    assert encode(tmp_path, (6,)) == ([6], False, False)
+    with pytest.raises(EngineError, match="may be the model's or OpenAI's"):
+        encode(tmp_path, (6,), "a")
 
 
 def run_scheduler(lengths_by_task, *, cancelled=(), dimensions=None):

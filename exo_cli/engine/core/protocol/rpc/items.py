@@ -647,6 +647,7 @@ class Generation(Completion, total=False):
     dropped_messages: int
     vectors: list[str]
     truncated: list[int]
+    decoded: list[int]
 
 
 class Logprob(TypedDict):

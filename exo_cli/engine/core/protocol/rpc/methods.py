@@ -221,6 +221,7 @@ class PlaceParams(CommandMetadata, total=False):
 
     Attributes:
         again: Default to the keep-alive of the model's last instance, unless a user deleted it.
+        context_is_minimum: Only for a placement on demand; see `RoutingParams`.
         retry_hashing: The client repeats the call after a `hashing` error. Otherwise, a local model that is slow to
             hash is placed without a digest.
         capability: Fail unless the instance would serve this kind of request.
@@ -235,6 +236,7 @@ class PlaceParams(CommandMetadata, total=False):
     evict: bool
     force: bool
     again: bool
+    context_is_minimum: bool
     retry_hashing: bool
     capability: str
     dry_run: bool
@@ -341,7 +343,8 @@ fit_models = Method("fit_models", SearchParams, ListResult[items.ModelFit], Neve
 class RoutingParams(Timeouts, total=False):
     """Where a request runs. With `place`, a model is placed on demand. Timeouts bound the wait for an instance.
 
-    `placement` has the options for such a placement. Its `context_tokens` is also the minimum for any instance.
+    `placement` has the options for such a placement. Its `context_tokens` is also the minimum for any instance. With
+    `context_is_minimum` in it, a new instance gets the default context if that is larger, or else room to grow.
     An instance is shared equally among accounts (`client` and `account_id`), and each account's share among the values
     of `user_id`. The two IDs are never logged, and leave the node only as digests.
     """
@@ -398,7 +401,7 @@ class ImageRequest(RoutingParams, total=False):
 class EmbeddingRequest(RoutingParams, total=False):
     """The keys of `EmbeddingParams`, which documents and validates them."""
 
-    inputs: list[str]
+    inputs: list[str] | list[JsonObject]
     query: str | None
     truncate: bool
     dimensions: int | None

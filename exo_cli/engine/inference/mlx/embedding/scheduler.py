@@ -91,6 +91,7 @@ class EmbeddingScheduler:
         embeddings = Embeddings(
             vectors=tuple(base64.b64encode(row.tobytes()).decode() for row in vectors.astype("<f4")),
             truncated=tuple(index for index, item in enumerate(request.inputs) if item.is_truncated),
+            decoded=tuple(index for index, item in enumerate(request.inputs) if item.is_decoded),
         )
         n_tokens = sum(len(item.token_ids) for item in request.inputs)
         usage = Usage(prompt_tokens=n_tokens, seconds=time.monotonic() - request.started_at)
