@@ -42,6 +42,13 @@ _ESCAPE = re.compile(rb"\\(?:\\|ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2}|(ud[89a-
 """Matches an escaped backslash or surrogate pair, and captures a lone surrogate."""
 _UNSUPPORTED_CONSTRAINTS = {
     **dict.fromkeys(("previous_response_id", "conversation"), RESEND_HISTORY),
+    **dict.fromkeys(
+        ("web_search_options", "search_parameters", "enable_search", "mcp_servers", "data_sources"),
+        "hosted tools are not supported; define a function that the client runs",
+    ),
+    "documents": "not supported; put them in a message, or in chat_template_kwargs if the template reads them",
+    "prompt_logprobs": "not supported; use echo with logprobs on /v1/completions",
+    "lora": "not supported; place the model with --adapter",
     **dict.fromkeys(("functions", "function_call"), "not supported; use tools and tool_choice"),
     **dict.fromkeys(
         (
@@ -56,7 +63,7 @@ _UNSUPPORTED_CONSTRAINTS = {
             *("max_tokens", "max_completion_tokens", "max_output_tokens", "max_new_tokens", "n_predict"),
             *("logit_bias", "allowed_token_ids", "bad_words", "logprobs", "top_logprobs"),
             *("messages", "prompt", "system", "instructions", "suffix", "chat_template", "tools", "images"),
-            *("audio", "background", "mask"),
+            *("audio", "background", "mask", "prompt_embeds", "input_prefix", "input_suffix"),
         ),
         "not supported on this endpoint",
     ),
@@ -112,6 +119,8 @@ class GenerationRequest(RequestModel):
             if name in _UNSUPPORTED_CONSTRAINTS and value and value != -1:
                 raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
             match name, value:
+                case ("web_search_options", dict()) | ("prompt_logprobs", 0) if value is not False:
+                    raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
                 case "text" | "output_config", {"format": {"type": "json_object" | "json_schema"}}:
                     raise field_error(f"{name}.format", _UNSUPPORTED_CONSTRAINTS["format"])
                 case _:

@@ -18,8 +18,18 @@ from exo_serve.apis.chat_types import (
     build_tool_call,
     build_tool_params,
     build_tool_result,
+    list_hosted_tools,
 )
-from exo_serve.apis.content import Content, Fallback, TextPart, choose_fallbacks, convert_content, flatten_content
+from exo_serve.apis.content import (
+    Content,
+    Fallback,
+    Parts,
+    TextPart,
+    choose_fallbacks,
+    convert_content,
+    flatten_content,
+)
+from exo_serve.apis.opaque_reasoning import decode_reasoning, encode_reasoning
 from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
@@ -42,7 +52,6 @@ from exo_serve.validation import (
     chat_params,
     drop_none,
     normalize_stops,
-    warn_ignored,
 )
 
 _ERROR_TYPES = {
@@ -58,10 +67,11 @@ _BlockType = Literal["chunk", "reasoning", "call"]
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
 # Claude Code starts the system prompt with this line. It can change with each request, which defeats the prefix cache.
 _BILLING_HEADER = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
+_REMINDER = re.compile(r"\s*<system-reminder>(?:(?!</system-reminder>).)*</system-reminder>\s*", re.DOTALL)
 
 
 class ThinkingBlock(RequestModel):
-    """A content block with the model's reasoning."""
+    """A content block with the model's reasoning. If that is not displayed, the signature holds it."""
 
     type: Literal["thinking"]
     thinking: str = ""
@@ -80,13 +90,19 @@ class CallBlock(RequestModel):
 
 
 class ResultBlock(RequestModel):
-    """A tool result. `is_error` is ignored: the model sees only the content."""
+    """A tool result."""
 
     type: Literal["tool_result"]
     tool_use_id: str
     content: Content = ""
     is_error: bool = False
     cache_control: dict[str, JsonValue] | None = None
+
+    def to_parts(self) -> Parts:
+        """Return the content. Templates have no flag for a failure, so the text has to say it."""
+        parts = convert_content(self.content)
+        says_error = any(isinstance(part, str) and "error" in part[:64].lower() for part in parts)
+        return ["Error:", *parts] if self.is_error and not says_error else parts
 
 
 AnyBlock = Annotated[TextPart | ThinkingBlock | CallBlock | ResultBlock | OpaqueItem, ByType()]
@@ -103,11 +119,15 @@ class Message(RequestModel):
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
         results = [
-            build_tool_result(block.tool_use_id, convert_content(block.content))
+            build_tool_result(block.tool_use_id, block.to_parts())
             for block in self.content
             if isinstance(block, ResultBlock)
         ]
-        reasoning = "".join(block.thinking for block in self.content if isinstance(block, ThinkingBlock))
+        reasoning = "".join(
+            block.thinking or decode_reasoning(block.signature)
+            for block in self.content
+            if isinstance(block, ThinkingBlock)
+        )
         calls = [
             build_tool_call(block.id, block.name, block.input) for block in self.content if isinstance(block, CallBlock)
         ]
@@ -116,7 +136,10 @@ class Message(RequestModel):
         content = convert_content(parts, "placeholder" if results else fallback)
         if results and not content and not calls:
             return results
-        return [*results, build_message(self.role, content, reasoning, calls)]
+        # A user message would end the turn, after which templates drop its reasoning.
+        is_reminder = results and all(isinstance(part, str) and _REMINDER.fullmatch(part) for part in content)
+        role = "system" if is_reminder and self.role == "user" and not calls else self.role
+        return [*results, build_message(role, content, reasoning, calls)]
 
 
 class Thinking(RequestModel):
@@ -147,9 +170,9 @@ class ToolChoice(RequestModel):
     name: str | None = None
     disable_parallel_tool_use: bool | None = None
 
-    def to_node_params(self, tools: list[JsonObject]) -> JsonObject:
+    def to_node_params(self, tools: list[JsonObject], hosted: Sequence[str]) -> JsonObject:
         mode = "required" if self.type in {"any", "tool"} else self.type
-        params = build_tool_params(tools, mode, [self.name or ""] if self.type == "tool" else None)
+        params = build_tool_params(tools, mode, [self.name or ""] if self.type == "tool" else None, hosted)
         return params | chat_params(several_calls=not self.disable_parallel_tool_use)
 
 
@@ -209,18 +232,24 @@ class MessagesRequest(GenerationRequest):
         return NodeRequest(rpc.chat, [params | self._build_tool_params()])
 
     def _build_tool_params(self) -> JsonObject:
-        tools = list[JsonObject]()
-        for tool in self.tools or ():
-            if isinstance(tool, Tool):
-                tools.append(build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict))
-            else:
-                warn_ignored("tool of type", tool.type)
-        return self.tool_choice.to_node_params(tools) if self.tool_choice else build_tool_params(tools, None)
+        tools = [
+            build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict)
+            for tool in self.tools or ()
+            if isinstance(tool, Tool)
+        ]
+        hosted = [] if self.max_tokens == 0 else list_hosted_tools(self.tools or ())  # A token count needs no results.
+        if self.tool_choice:
+            return self.tool_choice.to_node_params(tools, hosted)
+        return build_tool_params(tools, None, hosted=hosted)
 
     @property
     def includes_thinking(self) -> bool:
         """Whether the response includes thinking blocks. Clients expect them only if they enabled thinking."""
-        return self.thinking is not None and self.thinking.type != "disabled" and self.thinking.display != "omitted"
+        return self.thinking is not None and self.thinking.type != "disabled"
+
+    @property
+    def displays_thinking(self) -> bool:
+        return self.thinking is not None and self.includes_thinking and self.thinking.display != "omitted"
 
 
 def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
@@ -230,11 +259,16 @@ def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
 
 
 class MessageSerializer(ResponseSerializer):
-    """Serializes a generation as an Anthropic message with text, thinking and tool use blocks."""
+    """Serializes a generation as an Anthropic message with text, thinking and tool use blocks.
+
+    Reasoning that is not displayed travels in a signature. If the client did not enable thinking, it gets such a block
+    only before a tool call, because the model needs its reasoning to go on.
+    """
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
         self._common_fields = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
-        self._includes_thinking = body.includes_thinking
+        self._includes_thinking, self._displays_thinking = body.includes_thinking, body.displays_thinking
+        self._hidden_reasoning = list[str]()
         self._block_index = -1
         self._open_block_type: _BlockType | None = None
         self._last_call: StreamedCall | None = None
@@ -267,13 +301,18 @@ class MessageSerializer(ResponseSerializer):
 
     def _encode_content(self, output: rpc.GenerationEvent) -> bytes:
         """Encode a content delta, starting a new block for a tool call or when the content type changes."""
-        if output["type"] == "reasoning" and not self._includes_thinking:
-            return b""
         start_events = b""
+        if output["type"] == "reasoning" and not self._displays_thinking:
+            self._hidden_reasoning.append(output["text"])
+            if not self._includes_thinking or (output["text"] and self._open_block_type == "reasoning"):
+                return b""
+            output = {"type": "reasoning", "text": ""}
         if output["type"] in {"call_start", "arguments", "call"}:
             if self._last_call is None or not self._last_call.is_continued_by(output):
                 self._last_call = StreamedCall(output)
-                start_events = self._start_block("call", output["id"], output["name"])
+                if not self._includes_thinking and any(self._hidden_reasoning):
+                    start_events = self._start_block("reasoning")
+                start_events += self._start_block("call", output["id"], output["name"])
             # SDKs accept incomplete JSON, so only a complete call may set the stop reason that makes them run it.
             self._has_tool_calls |= output["type"] == "call"
             delta: JsonObject = {"type": "input_json_delta", "partial_json": self._last_call.add_event(output)}
@@ -304,10 +343,17 @@ class MessageSerializer(ResponseSerializer):
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
-        outputs = [
-            block for block in merge_content_blocks(pieces) if block["type"] != "reasoning" or self._includes_thinking
-        ]
-        blocks = [_format_block(block) for block in outputs or [{"type": "chunk", "text": ""}]]
+        outputs, blocks = merge_content_blocks(pieces), list[JsonObject]()
+        for output in outputs:
+            if output["type"] == "reasoning":
+                self._hidden_reasoning += [] if self._displays_thinking else [output["text"]]
+                if self._includes_thinking:
+                    blocks.append(self._format_thinking(output["text"] if self._displays_thinking else ""))
+                continue
+            if output["type"] == "call" and self._hidden_reasoning:
+                blocks.append(self._format_thinking(""))
+            blocks.append(_format_block(output))
+        blocks = blocks or [_format_block({"type": "chunk", "text": ""})]
         stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
         usage = _format_final_usage(end.item["usage"])
         return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage}
@@ -320,7 +366,19 @@ class MessageSerializer(ResponseSerializer):
 
     def _close_block(self) -> bytes:
         was_open, self._open_block_type = self._open_block_type, None
-        return _encode_event("content_block_stop", index=self._block_index) if was_open else b""
+        signature = b""
+        if was_open == "reasoning":
+            delta = {"type": "signature_delta", "signature": self._pop_signature()}
+            signature = _encode_event("content_block_delta", index=self._block_index, delta=delta)
+        return signature + _encode_event("content_block_stop", index=self._block_index) if was_open else b""
+
+    def _format_thinking(self, text: str) -> JsonObject:
+        return {"type": "thinking", "thinking": text, "signature": self._pop_signature()}
+
+    def _pop_signature(self) -> str:
+        """Return the signature of a thinking block. Clients discard a block that has none, even if it has text."""
+        hidden, self._hidden_reasoning = "".join(self._hidden_reasoning), []
+        return encode_reasoning(hidden)
 
 
 class TokenCountSerializer(MessageSerializer):

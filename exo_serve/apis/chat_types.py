@@ -253,9 +253,22 @@ def build_tool(
     return {"name": name, **drop_none(description=description, parameters=parameters, strict=strict or None)}
 
 
-def build_tool_params(tools: list[JsonObject], mode: str | None, allowed: Sequence[str] | None = None) -> JsonObject:
-    """Build the node's `tools` and `tool_choice`. Raises UsageError if a required call is impossible."""
+def build_tool_params(
+    tools: list[JsonObject], mode: str | None, allowed: Sequence[str] | None = None, hosted: Sequence[str] = ()
+) -> JsonObject:
+    """Build the node's `tools` and `tool_choice`. `hosted` has the types of the tools that came without a definition.
+
+    Raises:
+        UsageError: A required call is impossible, or the model would have to invent the result of a hosted tool.
+    """
     enabled = [tool for tool in tools if allowed is None or tool["name"] in allowed]
+    if hosted and not enabled and mode != "none":
+        reason = (
+            f"this request depends on {hosted[0][:64]!a}, but hosted tools and built-in tool types are not supported"
+        )
+        raise field_error("tools", f"{reason}; define a function that the client runs")
+    for tool_type in hosted:
+        warn_ignored("tool of type", tool_type)
     if mode == "required" and not enabled:
         raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
     if mode == "required" and allowed and len(allowed) == 1 and allowed[0] not in get_args(ToolChoiceMode):
@@ -263,24 +276,28 @@ def build_tool_params(tools: list[JsonObject], mode: str | None, allowed: Sequen
     return chat_params(tools=enabled or None, tool_choice=mode)
 
 
-def convert_tool_params(tools: Iterable[AnyTool], choice: ToolChoice | None) -> JsonObject:
+def convert_tool_params(tools: Sequence[AnyTool], choice: ToolChoice | None) -> JsonObject:
     """Convert OpenAI or Ollama `tools` and `tool_choice` to the node's parameters."""
+    hosted = list_hosted_tools(tools)
     if choice is None or isinstance(choice, str):
-        return build_tool_params(_convert_tools(tools), choice)
+        return build_tool_params(_convert_tools(tools), choice, hosted=hosted)
     subset = choice.allowed_tools if isinstance(choice, AllowedTools) else ToolSubset(mode="required", tools=[choice])
     return build_tool_params(
-        _convert_tools(tools), subset.mode, [tool["name"] for tool in _convert_tools(subset.tools)]
+        _convert_tools(tools), subset.mode, [tool["name"] for tool in _convert_tools(subset.tools)], hosted
     )
 
 
+def list_hosted_tools(tools: Iterable[object]) -> list[str]:
+    """Return the types of the tools that the provider would run or define, such as web search."""
+    return [tool.type for tool in tools if isinstance(tool, OpaqueItem)]
+
+
 def _convert_tools(tools: Iterable[AnyTool]) -> list[JsonObject]:
-    converted = list[JsonObject]()
-    for tool in tools:
-        if isinstance(tool, OpaqueItem):
-            warn_ignored("tool of type", tool.type)
-        else:
-            converted.append((tool.function if isinstance(tool, FunctionTool) else tool.custom).to_node_tool())
-    return converted
+    return [
+        (tool.function if isinstance(tool, FunctionTool) else tool.custom).to_node_tool()
+        for tool in tools
+        if not isinstance(tool, OpaqueItem)
+    ]
 
 
 class CalledFunction(RequestModel):

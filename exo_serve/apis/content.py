@@ -102,6 +102,8 @@ def _render(part: Any, fallback: Fallback) -> Parts:
             )
         case {"type": "document", "source": {"type": "text", "data": body} | {"type": "content", "content": body}}:
             return _texts(part.get("title"), part.get("context")) + _render(body, fallback)
+        case {"type": "compaction", "content": str(summary)}:
+            return _texts(summary)
         case {"type": "search_result", "content": body}:
             return _texts(part.get("title"), part.get("source")) + _render(body, fallback)
         case {"file": {"file_data": str(url)}} | {"file_data": str(url)} if decoded := _decode_text_file(url):

@@ -318,6 +318,9 @@ class CompletionRequest(SamplingRequest):
             raise field_error("prompt", f"at most {MAX_COMPLETIONS} completions per request")
         if not self.suffix and not all(self.prompts):
             raise field_error("prompt", "should not be empty")
+        has_text = any(isinstance(prompt, str) for prompt in self.prompts)
+        if has_text and (self.model_extra or {}).get("add_special_tokens") is False:
+            raise field_error("add_special_tokens", "false is not supported; send token IDs from /tokenize")
         if self.best_of > self.n:
             raise field_error("best_of", "values above n are not supported")
         if self.suffix and not all(isinstance(prompt, str) for prompt in self.prompts):

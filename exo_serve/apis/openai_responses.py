@@ -23,8 +23,10 @@ from exo_serve.apis.chat_types import (
     build_tool_params,
     build_tool_result,
     extract_custom_input,
+    list_hosted_tools,
 )
 from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_content
+from exo_serve.apis.opaque_reasoning import decode_reasoning, encode_reasoning
 from exo_serve.apis.openai import format_openai_error
 from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
@@ -133,6 +135,12 @@ class ReasoningTurn(_Item):
     content: list[ReasoningPart] | None = None
     encrypted_content: Any = None
 
+    @property
+    def text(self) -> str:
+        """The reasoning, from whichever field the client kept. Proxies move it to the summary."""
+        content, summary = ("\n".join(part.text for part in parts or ()) for parts in (self.content, self.summary))
+        return content or (decode_reasoning(self.encrypted_content) if self.encrypted_content else summary)
+
 
 class ToolsTurn(_Item):
     """An input item that makes more tools available."""
@@ -179,8 +187,11 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
             arguments = item.arguments if item.type == "function_call" else {"input": item.input}
             call = build_tool_call(item.call_id, _qualify(item.namespace, item.name), arguments)
             return build_message("assistant", "", None, [call])
-        case ReasoningTurn() if item.content:
-            return build_message("assistant", "", "\n".join(part.text for part in item.content))
+        case ReasoningTurn() if reasoning := item.text:
+            return build_message("assistant", "", reasoning)
+        case OpaqueItem(type="compaction"):
+            reason = "the earlier conversation is in a compaction item that only its provider can decrypt"
+            raise field_error("input", f"{reason}; resend the full history, or start a new conversation")
         case OpaqueItem():
             warn_ignored("input item of type", item.type)
         case _:
@@ -301,24 +312,27 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
 
     def flatten_tools(self) -> dict[str, tuple[str | None, Tool | FreeformTool]]:
         """Map each qualified tool name to its namespace and definition, skipping hosted tools."""
+        return {
+            _qualify(namespace, tool.name): (namespace, tool)
+            for namespace, tool in self._list_tools()
+            if not isinstance(tool, OpaqueItem)
+        }
+
+    def _list_tools(self) -> list[tuple[str | None, Tool | FreeformTool | OpaqueItem]]:
         added = [tool for item in self.input if isinstance(item, ToolsTurn) for tool in item.tools]
-        tools = dict[str, tuple[str | None, Tool | FreeformTool]]()
-        for entry in (self.tools or []) + added:
-            namespace = entry.name if isinstance(entry, Namespace) else None
-            for tool in entry.tools if isinstance(entry, Namespace) else [entry]:
-                if isinstance(tool, OpaqueItem):
-                    warn_ignored("tool of type", tool.type)
-                else:
-                    tools[_qualify(namespace, tool.name)] = namespace, tool
-        return tools
+        return [
+            (entry.name if isinstance(entry, Namespace) else None, tool)
+            for entry in (self.tools or []) + added
+            for tool in (entry.tools if isinstance(entry, Namespace) else [entry])
+        ]
 
     def _build_tool_params(self) -> JsonObject:
         tools = [tool.to_node_tool() | {"name": name} for name, (_, tool) in self.flatten_tools().items()]
-        choice = self.tool_choice
+        choice, hosted = self.tool_choice, list_hosted_tools(tool for _, tool in self._list_tools())
         if choice is None or isinstance(choice, str):
-            return build_tool_params(tools, choice)
+            return build_tool_params(tools, choice, hosted=hosted)
         mode, chosen = (choice.mode, choice.tools) if isinstance(choice, ChosenTools) else ("required", [choice])
-        return build_tool_params(tools, mode, [_qualify(tool.namespace, tool.name) for tool in chosen])
+        return build_tool_params(tools, mode, [_qualify(tool.namespace, tool.name) for tool in chosen], hosted)
 
 
 _EMPTY_TEXT: rpc.GenerationEvent = {"type": "chunk", "text": ""}
@@ -355,6 +369,7 @@ class ResponsesApiSerializer(ResponseSerializer):
             "incomplete_details": None,
         }
         self._tools = body.flatten_tools()
+        self._encodes_reasoning = body.store is False or "reasoning.encrypted_content" in (body.include or ())
         self._output = list[JsonObject]()
         self._open_block: rpc.GenerationEvent | None = None
         self._open_call: StreamedCall | None = None
@@ -488,8 +503,10 @@ class ResponsesApiSerializer(ResponseSerializer):
                     return {"id": f"ctc_{id_suffix}", "type": "custom_tool_call", **call, "input": text}
                 return {"id": f"fc_{id_suffix}", "type": "function_call", **call, "arguments": block["arguments"]}
             case "reasoning":
-                parts = [_format_content_part(block)]
-                return {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": [], "content": parts}
+                item: JsonObject = {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": []}
+                if self._encodes_reasoning and status in {"completed", "incomplete"}:
+                    item["encrypted_content"] = encode_reasoning(block["text"])
+                return item | {"content": [_format_content_part(block)]}
             case _:
                 message = {"id": f"msg_{id_suffix}", "type": "message", "role": "assistant", "status": status}
                 return message | {"content": [_format_content_part(block)]}

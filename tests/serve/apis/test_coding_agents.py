@@ -2,6 +2,10 @@
 
 import json
 
+import anthropic
+import pytest
+import trio
+
 from exo_cli.api import UsageError
 from tests.serve.client import MESSAGES
 from tests.support.fake_rpc_server import (
@@ -78,11 +82,11 @@ async def test_claude_code_tool_round_trip(node, api):
     assert events[0]["message"]["usage"] == {"input_tokens": 5, "cache_read_input_tokens": 4, "output_tokens": 0}
     assert events[-2]["delta"]["stop_reason"] == "tool_use"
     blocks = [event["content_block"] for event in events if "content_block" in event]
-    assert [block["type"] for block in blocks] == ["text", "tool_use"]
+    assert [block["type"] for block in blocks] == ["thinking", "text", "tool_use"]
 
     history = [
         *CLAUDE_CODE["messages"],
-        {"role": "assistant", "content": [{**blocks[1], "input": {"city": "Rome"}}]},
+        {"role": "assistant", "content": [{**blocks[2], "input": {"city": "Rome"}}]},
         {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c1", "content": "sunny", **CACHED}]},
     ]
     await stream(api, "/v1/messages?beta=true", {**CLAUDE_CODE, "messages": history})
@@ -136,3 +140,40 @@ async def test_codex_tool_round_trip(node, api):
     ]
     assert [tool["name"] for tool in params["tools"]] == ["weather", "sea__weather", "note"]
     assert "start: W" in params["tools"][2]["description"]
+
+
+@pytest.mark.parametrize("streams", [False, True])
+@pytest.mark.parametrize(
+    ("thinking", "expected"),
+    [
+        ({"type": "adaptive"}, ["so", "text", "tool_use"]),
+        ({"type": "adaptive", "display": "omitted"}, ["", "text", "tool_use"]),
+        (anthropic.omit, ["text", "", "tool_use"]),
+    ],
+)
+async def test_anthropic_reasoning_survives_a_tool_call(node, api, thinking, expected, streams):
+    fake = node(chat=reply_with_events(STARTED, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT}))
+
+    def create(messages):
+        request = {"model": "m", "max_tokens": 9, "messages": messages, "thinking": thinking}
+        with anthropic.Anthropic(base_url=api.url.removesuffix("/v1"), api_key="x") as client:
+            if not streams:
+                return client.messages.create(**request).content
+            with client.messages.stream(**request) as events:
+                return events.get_final_message().content
+
+    blocks = await trio.to_thread.run_sync(create, MESSAGES)
+    assert [getattr(block, "thinking", block.type) for block in blocks] == expected
+    assert all(block.signature for block in blocks if block.type == "thinking")
+    history = [*MESSAGES, {"role": "assistant", "content": [block.model_dump() for block in blocks]}]
+    await api.request("POST", "/v1/messages", {"model": "m", "messages": history})
+    assert fake.requests[-1]["params"]["messages"][1]["reasoning"] == "so"
+
+
+async def test_responses_reasoning_survives_as_encrypted_content_alone(node, api):
+    fake = node(chat=reply_with_events(STARTED, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT}))
+    events = await stream(api, "/v1/responses", CODEX)
+    reasoning, *others = (event["item"] for event in events if event["type"] == "response.output_item.done")
+    kept = {"type": "reasoning", "encrypted_content": reasoning["encrypted_content"]}
+    await stream(api, "/v1/responses", {**CODEX, "input": [*MESSAGES, kept, *others]})
+    assert fake.requests[-1]["params"]["messages"][1]["reasoning"] == "so"

@@ -28,6 +28,7 @@ IMAGE = {"data": "YQ==", "offset": 0, "optional": True}
 SCHEMA = {"type": "object", "properties": {"a": {"const": None}}}
 FORMAT = {"type": "json_schema", "schema": SCHEMA}
 FUNCTIONS = [{"type": "function", "function": {"name": name}} for name in ("f", "none")]
+HOSTED = {"type": "web_search"}
 STOPS = [str(number) for number in range(20)]
 
 
@@ -69,7 +70,6 @@ def test_nested_unknown_fields_are_logged_once(api, caplog, monkeypatch):
     ("api", "fields"),
     [
         ("chat", {"store": True, "verbosity": "low", "service_tier": "flex", "metadata": {"a": [1]}}),
-        ("chat", {"tools": [{"type": "web_search"}]}),
         ("responses", {"truncation": "auto", "background": False, "store": True, "text": {"verbosity": "low"}}),
         ("responses", {"input": [*MESSAGES, {"type": "reasoning", "encrypted_content": "x"}, {"type": "mcp_call"}]}),
         ("messages", {"system": "x-anthropic-billing-header: cch=1;"}),
@@ -85,6 +85,9 @@ def test_hints_are_ignored(api, fields):
     ("api", "fields", "name", "expected"),
     [
         *((api, {"stop": STOPS}, "stop", STOPS) for api in APIS if api != "messages"),
+        ("chat", {"tools": [HOSTED, FUNCTIONS[0]]}, "tools", [{"name": "f"}]),
+        ("chat", {"tools": [HOSTED], "tool_choice": "none"}, "tool_choice", "none"),
+        ("messages", {"tools": [HOSTED], "max_tokens": 0}, "count_only", True),
         ("messages", {"stop_sequences": STOPS}, "stop", STOPS),
         ("chat", {"seed": 2**40 + 5}, "sampling", {"seed": 5}),
         ("ollama", {"options": {"max_tokens": 5, "top_k": 4.0}}, "sampling", {"max_tokens": 5, "top_k": 4}),
@@ -126,6 +129,13 @@ def test_constraints_are_forwarded(api, fields, name, expected):
         ("responses", {"input": [{"type": "function_call"}]}, "^input.0.name: field required"),
         ("responses", {"conversation": "conv_1"}, "resend the full history"),
         ("responses", {"tools": [{"type": "web_search"}], "tool_choice": {"type": "web_search"}}, "hosted tools"),
+        *((api, {"tools": [HOSTED]}, "^tools: this request depends on 'web_search'") for api in IMAGES),
+        ("chat", {"web_search_options": {}}, "^web_search_options: hosted tools"),
+        ("messages", {"mcp_servers": [{"name": "docs"}]}, "^mcp_servers: hosted tools"),
+        ("chat", {"documents": [{"text": "x"}]}, "^documents: not supported"),
+        ("completions", {"prompt_logprobs": 0}, "use echo with logprobs"),
+        ("completions", {"add_special_tokens": False}, "^add_special_tokens: false"),
+        ("responses", {"input": [{"type": "compaction", "encrypted_content": "x"}, *MESSAGES]}, "compaction item"),
         ("generate", {"context": [1]}, "resend the full history"),
         ("generate", {"images": ["cat.png"]}, "^an image must be base64"),
     ],
@@ -222,3 +232,13 @@ def test_misplaced_output_format_is_rejected(api, fields):
 
 def test_empty_system_prompt_is_kept():
     assert convert("messages", system="")["messages"][0] == {"role": "system", "content": ""}
+
+
+@pytest.mark.parametrize(
+    ("text", "role"),
+    [("<system-reminder>\na\n</system-reminder>", "system"), ("<system-reminder>a</system-reminder> Stop.", "user")],
+)
+def test_failed_tool_result_says_so_and_a_reminder_beside_it_is_no_user_turn(text, role):
+    result = {"type": "tool_result", "tool_use_id": "c", "content": "exit 1", "is_error": True}
+    messages = convert_history("messages", {"role": "user", "content": [result, {"type": "text", "text": text}]})
+    assert [(each["role"], each["content"]) for each in messages] == [("tool", "Error:\nexit 1"), (role, text)]
