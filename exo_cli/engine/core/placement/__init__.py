@@ -2,7 +2,8 @@
 
 Reading order: `memory` (costs), `pools` (budgets and reservations), `feasibility` (candidate nodes), `plan`,
 `selection` (the best plan and evictions), `replicas` (anti-affinity), `offload` (llama.cpp on one machine's GPUs and
-RAM), `throughput` and `fastest` (`--strategy auto`), `explain` (reports and suggestions).
+RAM), `throughput` and `fastest` (`--strategy auto`), `context_limits` and `explain` (reports and
+suggestions).
 """
 
 from dataclasses import replace

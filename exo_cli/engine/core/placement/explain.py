@@ -13,12 +13,14 @@ from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement.context_length import default_context_plan
+from exo_cli.engine.core.placement.context_limits import ContextLimit, describe_context_limits, find_context_limits
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.feasibility import build_problem, reject_infeasible, select_budget, validate_sharding
 from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.pools import RAM, MemoryPools, has_failed_permanently
+from exo_cli.engine.core.placement.replicas import satisfies_command
 from exo_cli.engine.core.placement.selection import best_plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.throughput import DecodeModel, ring_hops
 from exo_cli.engine.core.placement_options import PlacementOptions, option_values, options_of
@@ -63,10 +65,14 @@ class NodeFit(FrozenModel):
 
 
 class Nearest(FrozenModel):
-    """The smallest change that makes a model fit: its description (`what`) and the command that applies it."""
+    """The smallest change that makes a model fit: its description (`what`) and the command that applies it.
+
+    If the change is a shorter context, `contexts` lists the longest that fit now, most precise cache first.
+    """
 
     what: str
     command: str
+    contexts: tuple[ContextLimit, ...] = omitted_if_unset(())
 
 
 class Fit(FrozenModel):
@@ -340,7 +346,11 @@ _MAX_DELETE_CANDIDATES, _MAX_NODES_LISTED = 16, 8
 
 def suggest_alternative(state: State, command: PlaceInstance) -> Nearest | None:
     """Find the smallest change that makes the model fit: relax one constraint, else delete one instance."""
-    for description, relaxed in _relax_constraints(command):
+    # Recordings of older nodes contain the default context as the suggestion.
+    finds_longest = all((node.facts.protocol or 1) >= 5 for node in state.nodes.values())
+    if finds_longest and command.context_tokens is not None and (nearest := suggest_context(state, command)):
+        return nearest
+    for description, relaxed in _relax_constraints(command, relaxes_context=not finds_longest):
         if plan := _find_fitting_plan(state, relaxed):
             names = [shard.node_id for shard in plan.shards]
             nodes = ", ".join(names) if len(names) <= _MAX_NODES_LISTED else f"{len(names)} nodes"
@@ -353,6 +363,24 @@ def suggest_alternative(state: State, command: PlaceInstance) -> Nearest | None:
         if _find_fitting_plan(without_instances(state, [instance]), command):
             description = f"it fits once {instance.instance_id} ({instance.served_card.model_id}) is deleted"
             return Nearest(what=description, command=f"exo delete {instance.instance_id}")
+    return None
+
+
+def suggest_context(state: State, command: PlaceInstance) -> Nearest | None:
+    """Offer the longest context up to the command's that fits and is not placed yet, if need be in place of those."""
+    any_context = _amend_command(command, context_tokens=None)
+    placed = [] if command.new else [each for each in state.instances.values() if satisfies_command(each, any_context)]
+    placed_tokens = max((each.context_tokens for each in placed), default=0)
+    for deleted in ([], placed) if placed else ([],):
+        if limits := find_context_limits(without_instances(state, deleted), command, above_tokens=placed_tokens):
+            what = f"it fits with {describe_context_limits(limits, command.kv_bits)}"
+            place = format_place_command(_amend_command(command, **limits[0].model_dump()))
+            if not deleted:
+                return Nearest(what=what, command=place, contexts=limits)
+            names = [each.instance_id for each in deleted]
+            return Nearest(
+                what=f"without {', '.join(names)}, {what}", command=f"exo delete {' '.join(names)} && {place}"
+            )
     return None
 
 
@@ -386,9 +414,9 @@ def format_place_command(command: PlaceInstance) -> str:
     return shlex.join(["exo", "place", format_model_argument(command.model_card), *arguments])
 
 
-def _relax_constraints(command: PlaceInstance) -> Iterator[tuple[str, PlaceInstance]]:
+def _relax_constraints(command: PlaceInstance, *, relaxes_context: bool) -> Iterator[tuple[str, PlaceInstance]]:
     """Yield a description template and a copy of the command for each constraint that can be dropped."""
-    if command.context_tokens is not None:
+    if relaxes_context and command.context_tokens is not None:
         yield "with {context} tokens of context", _amend_command(command, context_tokens=None)
     if command.layers is not None:
         unpinned = _amend_command(command, layers=None, min_nodes=len(command.nodes))

@@ -5,7 +5,6 @@ import hmac
 import itertools
 import math
 import os
-import shlex
 from collections.abc import Mapping
 from contextlib import aclosing
 from functools import partial
@@ -19,14 +18,18 @@ from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.image_input import describe_omission, replace_images
 from exo_cli.engine.core.images import ImageProgress
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
+from exo_cli.engine.core.placement.explain import suggest_context
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import StartGeneration
+from exo_cli.engine.core.scheduler.instances import replacement_command
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
+from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams, ImageParams, Migration
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RpcContext
@@ -296,7 +299,8 @@ class _Generation:
                 async for frame in frames:
                     if isinstance(frame, Finish):
                         is_finished = True
-                        return _result_or_raise(response.finish(frame, trio.current_time()), task_id, instance)
+                        finish = response.finish(frame, trio.current_time())
+                        return _result_or_raise(self._node.state, finish, task_id, instance)
                     self._progress.add_frame(frame)
                     chunk = response.add_chunk(frame, trio.current_time())
                     if chunk is not None and (self._reports_progress or not isinstance(chunk, ProgressChunk)):
@@ -362,15 +366,22 @@ def _logprob_item(logprob: TokenLogprob) -> rpc.Logprob:
     return {"token": logprob.text, "token_id": logprob.token, "logprob": logprob.logprob, "bytes": data}
 
 
-def _overflow_hint(instance: Instance) -> str:
+def _overflow_hint(state: State, instance: Instance) -> str:
     card = instance.model_card
     if instance.context_tokens >= card.context_length:
         return f"exo models search  # {card.model_id} is at its maximum context: shorten the prompt or switch models"
     context_tokens = min(card.context_length, max(AGENT_CONTEXT_TOKENS, 2 * instance.context_tokens))
-    return f"exo place --context {context_tokens} {shlex.quote(card.path or card.model_id)}"
+    changes = {"context_tokens": context_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
+    if instance.strategy == "pipeline":  # The default, which needs no flag.
+        changes["strategy"] = None
+    nearest = suggest_context(state, copy_with(replacement_command(instance), changes))
+    if nearest is None:
+        return "exo models fit  # no longer context fits in memory: shorten the prompt or switch models"
+    is_partial = not nearest.contexts or nearest.contexts[0].context_tokens < context_tokens
+    return f"{nearest.command}  # {nearest.what}" if is_partial else nearest.command
 
 
-def _result_or_raise(frame: Finish, task_id: str, instance: Instance) -> rpc.ItemResult[rpc.Generation]:
+def _result_or_raise(state: State, frame: Finish, task_id: str, instance: Instance) -> rpc.ItemResult[rpc.Generation]:
     model, instance_id = instance.served_card.model_id, instance.instance_id
     item: rpc.Generation = {
         "task_id": task_id,
@@ -392,7 +403,7 @@ def _result_or_raise(frame: Finish, task_id: str, instance: Instance) -> rpc.Ite
     if instance.engine == "mlx-embedding" and frame.code in {"context_overflow", "bad_request"}:
         raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=details)
     if frame.code == "context_overflow":
-        raise UsageError(frame.error or frame.reason, _overflow_hint(instance), code=frame.code, details=details)
+        raise UsageError(frame.error or frame.reason, _overflow_hint(state, instance), code=frame.code, details=details)
     if frame.code == "bad_template":
         hint = "exo models search instruct  # or put a valid chat_template.jinja in the model's directory"
         raise UsageError(f"{model}: {frame.error}", hint, code=frame.code, details=details)

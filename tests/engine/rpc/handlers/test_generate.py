@@ -21,7 +21,7 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
 from exo_cli.engine.rpc.server import discard_event
-from tests.support.builders import make_card, make_instance, make_record, make_state
+from tests.support.builders import make_card, make_instance, make_node_facts, make_record, make_state
 
 CHAT_PARAMS = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
 DELETED = Finish(task_id="t", sequence=9, reason="error", error="instance i was deleted", code="instance_deleted")
@@ -97,9 +97,18 @@ async def test_request_fails_over_to_another_instance():
     assert node.admitted == ["i", "j"]
 
 
-@pytest.mark.parametrize(("limit", "hint"), [(100_000, "exo place --context 32768 tiny"), (512, "maximum context")])
-async def test_context_overflow_suggests_a_longer_context_if_the_model_has_one(limit, hint):
+@pytest.mark.parametrize(
+    ("limit", "memory_mib", "hint"),
+    [
+        (100_000, 8192, "exo place tiny --context 32768"),
+        (100_000, 450, "exo delete i && exo place tiny --context"),
+        (100_000, 100, "no longer context fits"),
+        (512, 8192, "maximum context"),
+    ],
+)
+async def test_context_overflow_suggests_a_longer_context_that_fits(limit, memory_mib, hint):
     node = FakeNode("Ready", streams=[[CONTEXT_OVERFLOW]])
+    node.state.nodes = make_state(nodes={"a": make_node_facts(memory_bytes=memory_mib << 20)}).nodes
     node.state.instances["i"] = make_instance("i", ("a",), make_card(context_length=limit))
     with pytest.raises(UsageError) as raised:
         await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)

@@ -356,11 +356,22 @@ class NodeFit(TypedDict):
     pools: NotRequired[list[PoolFit]]
 
 
+class ContextLimit(TypedDict):
+    """The longest context that fits with `kv_bits`, which is null for an unquantized cache."""
+
+    context_tokens: int
+    kv_bits: int | None
+
+
 class Nearest(TypedDict):
-    """The smallest change that makes a model fit: its description (`what`) and the command that applies it."""
+    """The smallest change that makes a model fit: its description (`what`) and the command that applies it.
+
+    If the change is a shorter context, `contexts` lists the longest that fit now, most precise cache first.
+    """
 
     what: str
     command: str
+    contexts: NotRequired[list[ContextLimit]]
 
 
 class Edge(TypedDict, total=False):
