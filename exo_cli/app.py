@@ -413,9 +413,16 @@ def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     parameter = getattr(error, "param", None)
     source = option_source(context, parameter.name) if context and parameter else None
     message = text[:1].lower() + text[1:].rstrip(".")
+    if context and hasattr(error, "possibilities") and _forwards_arguments(context.command):
+        hint = f"{path} ... -- {error.option_name}  # arguments after -- are passed on"
+        return UsageError(f"no such option: {error.option_name}", hint, f"{path} --help")
     if source:
         return UsageError(f"{message} (from {source})", "exo config explain", f"{path} --help")
     return UsageError(message, f"{path} --help")
+
+
+def _forwards_arguments(command: Any) -> bool:
+    return any((parameter.metavar or "").startswith("[-- ") for parameter in command.params)
 
 
 def _find_command_path(argv: Sequence[str]) -> str:

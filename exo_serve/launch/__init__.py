@@ -2,6 +2,10 @@
 
 import shlex
 import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -9,8 +13,8 @@ import typer
 from exo_cli.api import (
     Client,
     EndpointOption,
+    ExoError,
     Host,
-    InfeasibleError,
     NotFoundError,
     UnavailableError,
     UsageError,
@@ -18,11 +22,12 @@ from exo_cli.api import (
     rpc,
 )
 from exo_serve import DEFAULT_LISTEN, require_server_packages
-from exo_serve.launch.agents import AGENTS, Backend
+from exo_serve.launch.agents import AGENTS
+from exo_serve.launch.placement import ModelRequest, find_instances, no_model_error, prepare_instance
+from exo_serve.launch.script import format_script
+from exo_serve.launch.settings import Agent, Backend
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-DEFAULT_CONTEXT_TOKENS = 65_536
-"""With 32,768 tokens, Claude Code compacts after every tool call and soon gives up."""
 
 
 @app.command()
@@ -39,126 +44,126 @@ def launch(
     context: Annotated[
         int | None,
         typer.Option(
-            metavar="TOKENS", min=1, help="Minimum context length.", show_default="65536, or the model's maximum"
+            metavar="TOKENS", min=1, help="Minimum context length.", show_default="65536, or the most that fits"
+        ),
+    ] = None,
+    kv_bits: Annotated[
+        int | None,
+        typer.Option(
+            metavar="BITS", help="Quantize the KV cache to 8 or 4 bits.", show_default="8 if memory is short, else none"
         ),
     ] = None,
     print_only: Annotated[
         bool, typer.Option("--print", help="Print the settings for exo serve as a shell script, and start nothing.")
     ] = False,
+    api_key_file: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="With --print, use the first API key in FILE.")
+    ] = None,
     endpoint: EndpointOption = None,
 ) -> None:
     """Run a coding agent with a model on the cluster.
 
     Starts a node if none is running, places the model unless an instance has enough context, and serves it on a
-    private loopback port until the agent exits. The agent must be installed. It is configured through variables and
-    arguments only, so its config files do not change. Exits with the agent's exit code.
+    private loopback port until the agent exits. The agent must be installed. Variables, arguments and temporary files
+    override its saved server and model; its config files do not change. Exits with the agent's exit code.
     """
     host = Host.of(ctx)
     if agent not in AGENTS:
         raise UsageError(f"unknown agent {agent!a}: expected one of {', '.join(AGENTS)}", "exo launch claude -m MODEL")
-    model = normalize_model_name(model) if model else None
+    if kv_bits not in (None, 4, 8):
+        raise UsageError(f"--kv-bits: expected 8 or 4, got {kv_bits}", "exo launch --help")
+    if api_key_file is not None and not print_only:
+        raise UsageError("--api-key-file requires --print, since the private server needs no key", "exo launch --help")
+    AGENTS[agent].check_managed_settings()
+    request = ModelRequest(AGENTS[agent], normalize_model_name(model) if model else "", context, kv_bits)
     if print_only:
-        settings = AGENTS[agent].configure(_predict_backend(host, agent, model, context))
-        for name, value in settings.variables.items():
-            host.console.data(f"export {name}={shlex.quote(value)}")
-        host.console.data(shlex.join([agent, *settings.arguments, *(arguments or ())]))
-        return
-    if (program := shutil.which(agent)) is None:
-        raise NotFoundError(f"{agent} is not installed, or not on PATH", AGENTS[agent].install_command)
+        _print_script(host, request, arguments or (), api_key_file)
+    else:
+        raise typer.Exit(_run_session(host, request, arguments or ()))
+
+
+def _run_session(host: Host, request: ModelRequest, arguments: Sequence[str]) -> int:
+    agent = request.agent
+    if (program := shutil.which(agent.name)) is None:
+        raise NotFoundError(f"{agent.name} is not installed, or not on PATH", agent.install_command)
+    # Report invalid settings before a model is downloaded and loaded.
+    agent.configure(Backend("", request.model, request.wanted_tokens), arguments, Path())
     require_server_packages("exo launch")
     from exo_serve.launch.session import SessionContext, run_agent
 
     # A node that is started here exits when this connection closes.
-    with _connect(host, agent, model) as client:
-        name, context_tokens = _prepare_model(host, client, agent, model, context)
-        minimum = min(context_tokens, context or DEFAULT_CONTEXT_TOKENS)
-        server = SessionContext(host.async_client(), aliases={name: model or name}, model=name, context_tokens=minimum)
-        code = run_agent(
-            host,
-            server,
-            program,
-            arguments or (),
-            lambda url: AGENTS[agent].configure(Backend(url, name, context_tokens)),
+    with _connect(host, agent, request.model, start=True) as client:
+        model, instances = find_instances(client, agent, request.model or None)
+        item = prepare_instance(host, client, replace(request, model=model), instances)
+        is_preset = model == item.get("preset") or model in item.get("presets", ())
+        name, context_tokens = model if is_preset else item["model"], item["context_tokens"]
+        backend = _describe_backend(host, name, context_tokens, _fetch_model_info(client, model, item))
+        placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": item.get("kv_bits")}
+        server = SessionContext(host.async_client(), aliases={name: model}, model=name, placement=placement)
+        return run_agent(
+            host, server, program, lambda url, folder: agent.configure(replace(backend, url=url), arguments, folder)
         )
-    raise typer.Exit(code)
 
 
-def _connect(host: Host, agent: str, model: str | None, *, start: bool = True) -> Client:
+def _print_script(host: Host, request: ModelRequest, arguments: Sequence[str], api_key_file: Path | None) -> None:
+    """Print the settings for what `exo serve` would offer on its default address."""
+    item, info = None, rpc.ModelInfo()
     try:
-        return host.connect_or_start("session", start=start and model is not None)
-    except UnavailableError as error:
-        if model is None and error.details.get("reason") == "absent":
-            raise _no_model_error(agent) from None
-        raise
-
-
-def _no_model_error(agent: str) -> UsageError:
-    return UsageError("no model is placed, so --model is required", f"exo launch {agent} -m MODEL", "exo models fit")
-
-
-def _find_instances(client: Client, agent: str, model: str | None) -> tuple[str, list[rpc.Instance]]:
-    """Return the model to use and its instances, longest context first."""
-    reply = client.call(rpc.instances(model=model) if model else rpc.instances())
-    if model is None:
-        instances = [item for item in reply["items"] if "completion" in item.get("capabilities", ["completion"])]
-        names = sorted({item["model"] for item in instances})
-        if not names:
-            raise _no_model_error(agent)
-        if len(names) > 1:
-            hint = f"exo launch {agent} -m {shlex.quote(names[0])}"
-            raise UsageError(f"multiple models are placed: {', '.join(names)}", hint, code="several_models")
-        model = names[0]
-    else:
-        instances = [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
-    return model, sorted(instances, key=lambda item: -item["context_tokens"])
-
-
-def _predict_backend(host: Host, agent: str, model: str | None, context: int | None) -> Backend:
-    """Describe what `exo serve` would offer on its default address."""
-    instances = list[rpc.Instance]()
-    try:
-        with _connect(host, agent, model, start=False) as client:
-            model, instances = _find_instances(client, agent, model)
+        with _connect(host, request.agent, request.model, start=False) as client:
+            model, instances = find_instances(client, request.agent, request.model or None)
+            request, item = replace(request, model=model), request.select_instance(instances)
+            info = _fetch_model_info(client, model, item)
     except UnavailableError:
-        if model is None:
+        if not request.model:
             raise
-    placed_tokens = instances[0]["context_tokens"] if instances else 0
-    context_tokens = max(placed_tokens, context or 0) or DEFAULT_CONTEXT_TOKENS
-    place = "" if placed_tokens == context_tokens else f"exo place {shlex.quote(model)} --context {context_tokens} && "
-    host.console.info(f"these settings need: {place}exo serve")
-    return Backend(f"http://{DEFAULT_LISTEN}", model, context_tokens)
+    commands = [["exo", "serve", *(("--api-key-file", str(api_key_file)) if api_key_file else ())]]
+    if item is None:
+        context_tokens = request.context_tokens or min(request.wanted_tokens, info.get("context_length", 1 << 30))
+        replace(request, context_tokens=context_tokens).check_context()
+        kv_option = ("--kv-bits", str(request.kv_bits)) if request.kv_bits else ()
+        commands.insert(0, ["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
+    else:
+        context_tokens = item["context_tokens"]
+    backend = _describe_backend(host, request.model, context_tokens, info)
+    if api_key_file is not None:
+        require_server_packages("--api-key-file")
+        from exo_serve.auth import read_keys
+
+        backend = replace(backend, api_key=read_keys(api_key_file)[0])
+    lines = format_script(request.agent, backend, arguments)
+    host.console.info(f"these settings need: {' && '.join(map(shlex.join, commands))}")
+    for line in lines:
+        host.console.data(line)
 
 
-def _prepare_model(host: Host, client: Client, agent: str, model: str | None, context: int | None) -> tuple[str, int]:
-    """Wait for an instance with enough context, placing one if needed. Return its served name and context length."""
-    model, instances = _find_instances(client, agent, model)
-    wanted_tokens = context or DEFAULT_CONTEXT_TOKENS
+def _connect(host: Host, agent: Agent, model: str, *, start: bool) -> Client:
     try:
-        item = _find_or_place(host, client, agent, model, instances, wanted_tokens)
-    except UsageError as error:
-        if context or not isinstance(max_tokens := error.details.get("context_length"), int):
-            raise
-        host.console.info(f"warning: {model} supports only {max_tokens} tokens of context; agents need {wanted_tokens}")
-        item = _find_or_place(host, client, agent, model, instances, max_tokens)
-    if "completion" not in item.get("capabilities", ["completion"]):
-        raise UsageError(f"{model} is not a chat model", "exo models search instruct")
-    if item.get("status") != "ready":
-        item = host.wait_until_ready(client, item, None)
-    is_preset = model == item.get("preset") or model in item.get("presets", ())
-    return model if is_preset else item["model"], item["context_tokens"]
-
-
-def _find_or_place(
-    host: Host, client: Client, agent: str, model: str, instances: list[rpc.Instance], context_tokens: int
-) -> rpc.Instance:
-    if instances and instances[0]["context_tokens"] >= context_tokens:
-        return instances[0]
-    try:
-        return host.place(client, {"model": model, "context_tokens": context_tokens, "evict": True})
-    except InfeasibleError as error:
-        hints = [
-            f"exo delete {item['instance_id']}  # its context is only {item['context_tokens']}" for item in instances
-        ]
-        shorter = instances[0]["context_tokens"] if instances else context_tokens // 2
-        error.hints = (*hints, f"exo launch {agent} -m {shlex.quote(model)} --context {shorter}", *error.hints)
+        return host.connect_or_start("session", start=start and bool(model))
+    except UnavailableError as error:
+        if not model and error.details.get("reason") == "absent":
+            raise no_model_error(agent) from None
         raise
+
+
+def _fetch_model_info(client: Client, model: str, item: rpc.Instance | None) -> rpc.ModelInfo:
+    """Return a model's size and capabilities, or nothing if it is neither placed nor stored."""
+    with suppress(ExoError):
+        request = rpc.model_info(model=item.get("placement_id", item["model"]) if item else model)
+        return client.call(request, deadline_seconds=120)["item"]
+    return {}
+
+
+def _describe_backend(host: Host, name: str, context_tokens: int, info: rpc.ModelInfo) -> Backend:
+    capabilities = info.get("capabilities", [])
+    # Every model whose chat template could be read has tools.
+    if "tools" not in capabilities:
+        images = "" if capabilities else " and cannot see images"
+        host.console.info(f"warning: cannot read the chat template of {name}; assuming that it reasons{images}")
+    return Backend(
+        f"http://{DEFAULT_LISTEN}",
+        name,
+        context_tokens,
+        has_vision="vision" in capabilities,
+        can_reason="thinking" in capabilities or "tools" not in capabilities,
+        n_parameters=info.get("parameters"),
+    )

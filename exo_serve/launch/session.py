@@ -3,18 +3,20 @@
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import trio
 
 from exo_cli.api import FailedError, Host, rpc
 from exo_serve.context import GenerationBody, ServerContext
 from exo_serve.generation import NodeRequest
-from exo_serve.launch.agents import AgentSettings
+from exo_serve.launch.settings import LOOPBACK, AgentSettings, bypass_proxies
 from exo_serve.server import serve
+from exo_serve.validation import drop_none
 
-_LOOPBACK = "127.0.0.1"
 _MAX_LOGGED_ERRORS = 10
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 _KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
@@ -38,28 +40,23 @@ class SessionContext(ServerContext):
     """A server that can place only the session's model, which may be evicted while the user takes a break."""
 
     model: str
-    context_tokens: int
+    placement: Mapping[str, object]
 
     def build_node_request(self, body: GenerationBody) -> NodeRequest:
         request = ServerContext.build_node_request(self, body)
         if body.model != self.model:
             return request
-        routing = rpc.RoutingParams(place=True, placement={"context_tokens": self.context_tokens})
+        routing = rpc.RoutingParams(place=True, placement=drop_none(**self.placement))
         return NodeRequest(request.method, [{**choice, **routing} for choice in request.choices])
 
 
-def run_agent(
-    host: Host,
-    context: ServerContext,
-    program: str,
-    arguments: Sequence[str],
-    configure: Callable[[str], AgentSettings],
-) -> int:
-    """Run `program` with the settings for the server's URL, and return its exit code as a shell reports it."""
+def run_agent(host: Host, context: ServerContext, program: str, configure: Callable[[str, Path], AgentSettings]) -> int:
+    """Run `program` with the settings for the server's URL and a temporary directory. Return a shell's exit code."""
     errors, logger = _DeferredErrors(), logging.getLogger("exo_serve")
     logger.addHandler(errors)
     try:
-        result = trio.run(_run, context, program, arguments, configure)
+        with TemporaryDirectory(prefix="exo-launch-") as directory:
+            result = trio.run(_run, context, program, lambda url: configure(url, Path(directory)))
     finally:
         logger.removeHandler(errors)
         for message in errors.messages:
@@ -69,16 +66,16 @@ def run_agent(
     return result if result >= 0 else 128 - result
 
 
-async def _run(
-    context: ServerContext, program: str, arguments: Sequence[str], configure: Callable[[str], AgentSettings]
-) -> int | OSError:
+async def _run(context: ServerContext, program: str, configure: Callable[[str], AgentSettings]) -> int | OSError:
     stopping = trio.Event()
     with trio.open_signal_receiver(*_FORWARDED_SIGNALS, *_KEYBOARD_SIGNALS) as signals:
         try:
-            listeners = await trio.open_tcp_listeners(0, host=_LOOPBACK)
-            settings = configure(f"http://{_LOOPBACK}:{listeners[0].socket.getsockname()[1]}")
-            environment = {**os.environ, **_bypass_proxies(os.environ), **settings.variables}
-            process = await trio.lowlevel.open_process([program, *settings.arguments, *arguments], env=environment)
+            listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
+            settings = configure(f"http://{LOOPBACK}:{listeners[0].socket.getsockname()[1]}")
+            for path, content in settings.files.items():
+                await trio.Path(path).write_text(content, encoding="utf-8")
+            environment = {**os.environ, **bypass_proxies(), **settings.variables}
+            process = await trio.lowlevel.open_process([program, *settings.arguments], env=environment)
         except OSError as error:
             return error
         async with trio.open_nursery() as forwarder:
@@ -95,11 +92,3 @@ async def _forward_signals(signals: AsyncIterator[int], process: trio.Process) -
     async for signum in signals:
         if signum in _FORWARDED_SIGNALS:
             process.send_signal(signum)
-
-
-def _bypass_proxies(environment: Mapping[str, str]) -> dict[str, str]:
-    """Exempt the server from the user's HTTP proxy, which could not reach it and would see every prompt."""
-    hosts = environment.get("no_proxy") or environment.get("NO_PROXY")
-    return dict.fromkeys(
-        ("no_proxy", "NO_PROXY"), hosts if hosts == "*" else ",".join(filter(None, (hosts, _LOOPBACK)))
-    )

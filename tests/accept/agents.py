@@ -1,27 +1,23 @@
 """Real coding agents finish long sessions through `exo launch`, and never send a request twice.
 
-EXO_TEST_AGENTS names a directory with your own copies of `claude`, `codex` and `opencode`, installed from npm. Each
-session has an empty HOME and environment, and a network namespace with only loopback, so this needs root. The scripted
-engine supplies the answers. Sessions run side by side for about 13 minutes; EXO_TEST_SLOW_SECONDS shortens them.
+The scripted engine supplies the answers. Sessions run side by side for about 13 minutes; EXO_TEST_SLOW_SECONDS shortens
+them. tests/support/coding_agents.py says what this needs.
 """
 
 import json
 import os
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import wait_until
-from tests.e2e.namespaces import create_isolated_machine
+from tests.support.coding_agents import create_agent_machine, start_scripted_node
 
-AGENTS_DIR = os.environ.get("EXO_TEST_AGENTS")
 SLOW_SECONDS = float(os.environ.get("EXO_TEST_SLOW_SECONDS", 660))
 N_CALLS, N_LINES, LINE = 20, 660, 'line {n} <é> \\\\ \\"quoted\\"'
 PROMPT, ANSWER = "Do the work.", "All done."
 AGENTS = {
-    "claude": ("Bash", "command", ("-p", PROMPT, "--allowedTools", "Bash", "--permission-mode", "default")),
-    "codex": ("exec_command", "cmd", ("exec", "--skip-git-repo-check", "--sandbox", "workspace-write", PROMPT)),
+    "claude": ("Bash", "command", ("-p", PROMPT, "--allowedTools", "Bash")),
+    "codex": ("exec_command", "cmd", ("exec", "--sandbox", "workspace-write", PROMPT)),
     "opencode": ("bash", "command", ("run", "--title", "test", PROMPT)),
 }
 """Each agent's shell tool, that tool's argument, and the arguments for an unattended session."""
@@ -66,30 +62,17 @@ def expect_file(case):
 @pytest.fixture(scope="module")
 def sessions(request, homes_root, script):
     """Start the session of every selected test."""
-    if not AGENTS_DIR:
-        pytest.skip("set EXO_TEST_AGENTS to a directory with the agents' executables")
     selected = [item.callspec.params for item in request.session.items if item.module is request.module]
     started = {}
     with ExitStack() as stack:
         for agent, case in ((params["agent"], params["case"]) for params in selected):
-            assert (Path(AGENTS_DIR) / agent).exists(), f"{agent} is not in {AGENTS_DIR}"
-            machine = stack.enter_context(create_isolated_machine(homes_root / f"{agent}-{case}"))
-            (home := machine.path.parent / "user").mkdir()
-            (project := machine.path.parent / "project").mkdir()
-            machine.environment = {
-                "HOME": str(home),
-                "PATH": f"{AGENTS_DIR}:/usr/bin:/bin:/usr/sbin:/sbin",
-                "EXO_HOME": str(machine.path),
-            }
+            machine = stack.enter_context(create_agent_machine(homes_root / f"{agent}-{case}", agent))
             turns = enumerate(write_script(agent, case), 1)
-            engine = script(*(line for number, turn in turns for line in (f"request {number}:", *turn)))
-            # Unlike a real prefill, `sleep` reports no progress to the watchdog.
-            machine.node = machine.spawn("node", "start", "--engine", f"scripted:{engine}", EXO_STALL_SECONDS="inf")
-            wait_until(lambda machine=machine: (machine.show() or {}).get("master_address"), "the node", 120)
-            machine.working_dir = project
+            lines = (line for number, turn in turns for line in (f"request {number}:", *turn))
+            start_scripted_node(machine, script(*lines))
             timeouts = IDLE_TIMEOUTS[agent] if case == "keep_alive" else ()
             command = machine.spawn("launch", agent, "-m", "coder", "--", *timeouts, *AGENTS[agent][2])
-            started[agent, case] = machine, command, project
+            started[agent, case] = machine, command, machine.working_dir
         yield started
 
 

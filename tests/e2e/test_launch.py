@@ -1,33 +1,23 @@
-"""`exo launch` with stand-ins for the agents. tests/accept/agents.py runs the real ones."""
+"""`exo launch` with stand-ins for the agents. tests/accept/agent*.py run the real ones."""
 
-import json
 import signal
 import sys
-import tomllib
 
 import pytest
 
-from exo_serve.launch.agents import AGENTS, Backend
-
 AGENT = """\
 import json, os, subprocess, sys, time, urllib.request
+assert json.load(open(sys.argv[2]))["env"]["ANTHROPIC_BASE_URL"] == os.environ["ANTHROPIC_BASE_URL"]
 if "--delete" in sys.argv:
     subprocess.run([sys.argv[-1], "delete", "coder"], check=True, capture_output=True)
 body = {"model": os.environ["ANTHROPIC_MODEL"], "messages": [{"role": "user", "content": "hi"}]}
 with urllib.request.urlopen(os.environ["ANTHROPIC_BASE_URL"] + "/v1/messages", json.dumps(body).encode()) as reply:
     text = json.load(reply)["content"][0]["text"]
 context = os.environ["CLAUDE_CODE_MAX_CONTEXT_TOKENS"]
-print(text, context, repr(os.environ["ANTHROPIC_API_KEY"]), sys.argv[1:], flush=True)
+print(text, context, repr(os.environ["ANTHROPIC_API_KEY"]), sys.argv[3:], flush=True)
 time.sleep(30 if "--wait" in sys.argv else 0)
 sys.exit(42)
 """
-
-
-def test_model_name_stays_text():
-    backend = Backend("http://127.0.0.1:1", 'org/é "x"\\', 4096)
-    assert tomllib.loads("\n".join(AGENTS["codex"].configure(backend).arguments[1::2]))["model"] == backend.model
-    config = json.loads(AGENTS["opencode"].configure(backend).variables["OPENCODE_CONFIG_CONTENT"])
-    assert config["provider"]["exo"]["models"][backend.model]["limit"] == {"context": 4096, "output": 1024}
 
 
 @pytest.mark.long
@@ -39,9 +29,11 @@ def test_launch_places_the_model_and_runs_the_agent(new_home, script, tmp_path):
     (tmp_path / "claude").chmod(0o755)
     home.exo("launch", "claude", PATH=path).failed(2, "--model is required")
     assert "model_context_window=65536" in home.exo("launch", "codex", "-m", "coder", "--print").ok().out
+    home.exo("launch", "claude", "-m", "coder", "--continue").failed(2, "exo launch ... -- --continue")
     assert home.show() is None, "nothing above may start a node"
 
     home.start(engine=script("token hello"))
+    home.exo("launch", "claude", "-m", "coder", "--context", 8192, PATH=path).failed(2, "needs at least 40960")
     environment = {"PATH": path, "ANTHROPIC_API_KEY": "real", "http_proxy": f"http://127.0.0.1:{home.port + 3}"}
     result = home.exo("launch", "claude", "-m", "coder", "--", "-m", "a b", "--help", **environment)
     assert (result.code, result.out) == (42, "hello 65536 '' ['-m', 'a b', '--help']\n"), result

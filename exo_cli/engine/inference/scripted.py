@@ -25,6 +25,7 @@ in `block hard`. A script has one directive per line; blank lines and lines star
     on PHASE DIRECTIVE  run DIRECTIVE during connect, load, warmup, follow or stop
 
     request N:          start a section for the process's Nth request (from 1)
+    turn N:             start a section for requests that offer tools and hold N - 1 tool results
     rank N:             start a section for rank N only
     always:             return to the default section: all ranks, and requests without their own section
 
@@ -111,26 +112,30 @@ class Directive:
 
 @dataclass(slots=True)
 class Script:
-    """One rank's directives, by request number (0 is the default) and by phase."""
+    """One rank's directives, by request number (0 is the default), by turn and by phase."""
 
     max_concurrent_requests: int = 1
     requests: dict[int, list[Directive]] = field(default_factory=dict[int, list[Directive]])
+    turns: dict[int, list[Directive]] = field(default_factory=dict[int, list[Directive]])
     phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
 
-    def request_directives(self, number: int) -> list[Directive]:
-        return self.requests.get(number, self.requests.get(0, []))
+    def request_directives(self, number: int, turn: int | None = None) -> list[Directive]:
+        default = self.requests.get(0, [])
+        return self.requests.get(number, default if turn is None else self.turns.get(turn, default))
 
 
 def parse_script(lines: Iterable[str], rank: int) -> Script:
     """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
     script, request, applies_to_rank = Script(), 0, True
+    sections = script.requests
     for number, raw in enumerate(lines, 1):
         line = raw.strip()
         if not line or line.startswith("#"):
             continue
         try:
-            if section := re.fullmatch(r"(request|rank|always)(?:\s+(\d+))?\s*:", line):
+            if section := re.fullmatch(r"(request|turn|rank|always)(?:\s+(\d+))?\s*:", line):
                 request, applies_to_rank = _parse_section(section[1], section[2], rank)
+                sections = script.turns if section[1] == "turn" else script.requests
             elif line.startswith("seats "):
                 script.max_concurrent_requests = max(
                     1, int(_parse_number("seats", line.removeprefix("seats ").strip()))
@@ -145,7 +150,7 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
             else:
                 directive = _parse_directive(line)
                 if applies_to_rank:
-                    script.requests.setdefault(request, []).append(directive)
+                    sections.setdefault(request, []).append(directive)
         except ValueError as error:
             raise EngineError(f"script line {number}: {error}", "bad_script") from error
     return script
@@ -153,7 +158,7 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
 
 def _parse_section(kind: str, number: str | None, rank: int) -> tuple[int, bool]:
     if (number is None) != (kind == "always"):
-        raise ValueError("expected `request N:`, `rank N:` or `always:`")
+        raise ValueError("expected `request N:`, `turn N:`, `rank N:` or `always:`")
     if kind == "rank":
         return 0, int(number or 0) == rank
     return int(number or 0), True
@@ -315,7 +320,7 @@ class ScriptedEngine:
         directives: Sequence[Directive] = ()
         if not (isinstance(params, ChatParams) and params.count_only):
             self._request_count += 1
-            directives = self._script.request_directives(self._request_count)
+            directives = self._script.request_directives(self._request_count, _count_turn(params))
         self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, directives))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -359,6 +364,12 @@ class ScriptedEngine:
         except _FinishedError as finished:
             if finished.reason == "cancelled":
                 raise OperationCancelledError(phase) from None
+
+
+def _count_turn(params: ChatParams | ImageParams) -> int | None:
+    if isinstance(params, ImageParams) or not params.enabled_tools:
+        return None
+    return 1 + sum(message.role == "tool" for message in params.messages)
 
 
 def _create_parser(task_id: str, params: ChatParams | ImageParams) -> OutputParser:

@@ -231,6 +231,7 @@ class PlaceParams(CommandMetadata, total=False):
     model: str
     engine: str | None
     context_tokens: int | None
+    kv_bits: int | None
     draft: str | None
     adapter: str | None
     evict: bool

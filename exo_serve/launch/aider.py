@@ -1,0 +1,58 @@
+"""Settings for aider."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from exo_serve.launch.settings import TIMEOUT_SECONDS, Agent, AgentSettings, Backend, bypass_proxies
+
+_MIN_DIFF_PARAMETERS = 10**10
+"""Smaller models often get aider's search-and-replace format wrong, so they rewrite whole files."""
+
+
+def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
+    name, url = f"openai/{backend.model}", f"{backend.url}/v1"
+    metadata = {
+        "litellm_provider": "openai",
+        "mode": "chat",
+        "max_input_tokens": backend.input_tokens,
+        "max_output_tokens": backend.output_tokens,
+        "supports_vision": backend.has_vision,
+    }
+    writes_diffs = backend.n_parameters is None or backend.n_parameters >= _MIN_DIFF_PARAMETERS
+    model = {
+        "name": name,
+        "edit_format": "diff" if writes_diffs else "whole",
+        "use_repo_map": writes_diffs,
+        # aider would send a temperature of 0, at which reasoning tends to loop.
+        "use_temperature": not backend.can_reason,
+        "accepts_settings": ["reasoning_effort"] if backend.can_reason else [],
+    }
+    # These parameters override every variable and every model's entry.
+    request = {"api_base": url, "base_url": url, "api_key": backend.api_key, "max_tokens": backend.output_tokens}
+    # A saved .env file overrides the environment, and this one is read last.
+    variables = {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": backend.api_key, **bypass_proxies()}
+    files = {
+        "model-metadata-file": _dump({name: metadata}),
+        "model-settings-file": _dump([model, {"name": "aider/extra_params", "extra_params": request}]),
+        "env-file": "".join(f"{key}={_dump(value)}\n" for key, value in variables.items()),
+    }
+    options = {
+        **dict.fromkeys(("model", "weak-model", "editor-model"), name),
+        **{option: directory / option for option in files},
+        "openai-api-base": url,
+        "timeout": TIMEOUT_SECONDS,
+        "max-chat-history-tokens": backend.context_tokens // 4,
+    }
+    return AgentSettings(
+        arguments=(*(f"--{option}={value}" for option, value in options.items()), *arguments),
+        files={directory / option: content for option, content in files.items()},
+    )
+
+
+def _dump(value: object) -> str:
+    """Serialize to JSON that is also valid in YAML and .env files, which do not decode all its escapes."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+AIDER = Agent("aider", _configure, "pipx install aider-chat", min_context_tokens=8192)

@@ -1,0 +1,87 @@
+"""Settings for Claude Code."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import cast
+
+from exo_cli.api import JsonObject, UsageError
+from exo_serve.launch.settings import TIMEOUT_MS, Agent, AgentSettings, Backend, bypass_proxies, merge_settings
+
+_PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")
+_MAX_FILE_TOKENS = 25_000  # Claude Code's default.
+
+
+def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
+    routing = {
+        "ANTHROPIC_BASE_URL": backend.url,
+        "ANTHROPIC_AUTH_TOKEN": backend.api_key,
+        # Any of these would take precedence.
+        "ANTHROPIC_API_KEY": "",
+        "ANTHROPIC_UNIX_SOCKET": "",
+        **{f"CLAUDE_CODE_USE_{provider}": "" for provider in _PROVIDERS},
+        **bypass_proxies(),
+        "ANTHROPIC_MODEL": backend.model,
+        **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": backend.model for tier in ("FABLE", "OPUS", "SONNET", "HAIKU")},
+        "ANTHROPIC_SMALL_FAST_MODEL": backend.model,
+        "CLAUDE_CODE_SUBAGENT_MODEL": backend.model,
+    }
+    limits = {
+        "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(backend.context_tokens),
+        "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(backend.output_tokens),
+        "CLAUDE_CODE_FILE_READ_MAX_OUTPUT_TOKENS": str(min(_MAX_FILE_TOKENS, backend.context_tokens // 4)),
+        **({} if backend.can_reason else {"MAX_THINKING_TOKENS": "0"}),
+        "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
+        "API_TIMEOUT_MS": str(TIMEOUT_MS),
+        "CLAUDE_STREAM_IDLE_TIMEOUT_MS": str(TIMEOUT_MS),
+        "CLAUDE_ASYNC_AGENT_STALL_TIMEOUT_MS": str(TIMEOUT_MS),
+    }
+    # Saved settings override the environment, and --settings overrides those. Only the last --settings counts.
+    given, others = _extract_settings(arguments)
+    # Auto mode lets a classifier model approve commands. Without it, Claude Code asks the user.
+    settings = merge_settings({"env": limits, "disableAutoMode": "disable", "permissions": {"deny": []}}, given)
+    settings = merge_settings(settings, {"env": routing})
+    settings["permissions"]["deny"] = [*settings["permissions"]["deny"], "WebSearch"]  # It runs on Anthropic's servers.
+    path = directory / "settings.json"
+    # With this variable, no settings file can select a provider, including those that are not listed above.
+    variables = {**routing, **limits, "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1"}
+    return AgentSettings(variables, ("--settings", str(path), *others), {path: json.dumps(settings)})
+
+
+def _extract_settings(arguments: Sequence[str]) -> tuple[JsonObject, list[str]]:
+    """Return the content of the user's `--settings`, and the other arguments."""
+    settings, others, remaining = JsonObject(), list[str](), iter(arguments)
+    for argument in remaining:
+        flag, has_value, value = argument.partition("=")
+        if flag == "--settings":
+            settings = _load_settings(value if has_value else next(remaining, ""))
+        else:
+            others += [argument, *remaining] if argument == "--" else [argument]
+    return settings, others
+
+
+def _load_settings(source: str) -> JsonObject:
+    try:
+        settings = json.loads(source if source.lstrip().startswith("{") else Path(source).read_bytes())
+    except (OSError, ValueError) as error:
+        raise UsageError(f"--settings: expected JSON or a JSON file: {error}", "claude --help") from None
+    match merge_settings({"permissions": {"deny": []}}, settings) if isinstance(settings, dict) else None:
+        case {"permissions": {"deny": list()}}:
+            return cast("JsonObject", settings)
+        case _:
+            raise UsageError("--settings: expected an object, in which permissions.deny is a list", "claude --help")
+
+
+CLAUDE = Agent(
+    "claude",
+    _configure,
+    "npm install -g @anthropic-ai/claude-code",
+    # Its prompt has 12,000 tokens, and it compacts 13,000 tokens before the space for the response.
+    min_context_tokens=40_960,
+    managed_files=tuple(
+        f"{directory}/{name}"
+        for directory in ("etc/claude-code", "Library/Application Support/ClaudeCode")
+        for name in ("managed-settings.json", "managed-settings.d/*.json")
+    ),
+    routing_keys=f"ANTHROPIC_BASE_URL|CLAUDE_CODE_USE_(?:{'|'.join(_PROVIDERS)})",
+)

@@ -1,0 +1,120 @@
+"""Settings for Codex."""
+
+import json
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from exo_cli.api import ConflictError, JsonObject
+from exo_serve.launch.settings import LOOPBACK, TIMEOUT_MS, Agent, AgentSettings, Backend
+
+_KEY_VARIABLE = "EXO_LAUNCH_API_KEY"
+_MAX_TOOL_OUTPUT_TOKENS = 10_000  # As for Codex's own models.
+_EFFORTS = {"none": "Answer without reasoning", "low": "Reason briefly", "medium": "Reason", "high": "Reason at length"}
+# A catalog entry must bring its own system prompt. Codex adds the rules for its sandbox and approvals, and AGENTS.md.
+_INSTRUCTIONS = """\
+You are a coding agent in the Codex CLI, working in the user's project. Use your tools to finish the task, and stop \
+only when it is done or you need a decision from the user.
+
+- Run commands with exec_command. Search with rg, and read the code before you change it.
+- Change only what the task needs, in the style of the surrounding code. Follow the AGENTS.md files that apply to it.
+- Keep changes that you did not make. Do not commit, or run a destructive command, unless the user asks for it.
+- Check your work with the project's tests where you can. If a tool fails, read its error before you try again.
+- End with a short report of what you changed, what you checked and what is left.
+
+Edit files with the apply_patch tool. Its input is a patch with relative paths, like this:
+
+*** Begin Patch
+*** Update File: src/shapes.py
+@@
+ def area(width, height):
+-    return width + height
++    return width * height
+*** Add File: notes.txt
++Each line of a new file starts with a plus sign.
+*** Delete File: old.txt
+*** End Patch
+
+In an update, start each group of changes with @@, and copy up to three unchanged lines around it exactly, each after \
+one space.
+"""
+
+
+def _describe_model(backend: Backend) -> JsonObject:
+    """Build the model's entry in Codex's catalog."""
+    efforts = _EFFORTS if backend.can_reason else {}
+    return {
+        "slug": backend.model,
+        "display_name": backend.model,
+        "description": "Served by exo",
+        "base_instructions": _INSTRUCTIONS,
+        "context_window": backend.context_tokens,
+        "max_context_window": backend.context_tokens,
+        "input_modalities": backend.input_modalities,
+        "supported_reasoning_levels": [{"effort": effort, "description": text} for effort, text in efforts.items()],
+        "supports_reasoning_summaries": backend.can_reason,
+        "default_reasoning_summary": "none",
+        "support_verbosity": False,
+        "shell_type": "unified_exec",
+        "apply_patch_tool_type": "freeform",
+        "supports_parallel_tool_calls": True,
+        "experimental_supported_tools": [],
+        "truncation_policy": {"mode": "tokens", "limit": min(_MAX_TOOL_OUTPUT_TOKENS, backend.context_tokens // 8)},
+        "visibility": "list",
+        "supported_in_api": True,
+        "priority": 0,
+    }
+
+
+def _check_saved_proxy() -> None:
+    """Raise ConflictError if Codex's .env file, which nothing overrides, would send prompts through a proxy."""
+    path = Path(os.environ.get("CODEX_HOME") or Path.home() / ".codex", ".env")
+    text = path.read_text(errors="replace") if path.is_file() and os.access(path, os.R_OK) else ""
+    saved = dict(re.findall(r"^\s*(?:export\s+)?(\w+)\s*=([^#\n]*)", text, re.MULTILINE))
+    variables = {**os.environ, **saved}
+    if not any(value.strip("\"' ") for name, value in variables.items() if name.lower() in {"http_proxy", "all_proxy"}):
+        return
+    for name, hosts in saved.items():
+        if name.lower() == "no_proxy" and {LOOPBACK, "*"}.isdisjoint(re.split(r"[\s,\"']", hosts)):
+            raise ConflictError(
+                f"{path} sets {name} without {LOOPBACK}, so codex would send prompts through your proxy",
+                f"add {LOOPBACK} to {name} in that file",
+            )
+
+
+def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
+    _check_saved_proxy()
+    catalog = directory / "models.json"
+    settings = {
+        "model": backend.model,
+        "review_model": backend.model,
+        "model_catalog_json": str(catalog),
+        "model_context_window": backend.context_tokens,
+        # Codex has no output limit, so this is what leaves room for a response.
+        "model_auto_compact_token_limit": backend.input_tokens,
+        "web_search": "disabled",  # It runs on OpenAI's servers.
+        "model_provider": "exo",
+        "model_providers.exo.name": "exo",
+        "model_providers.exo.base_url": f"{backend.url}/v1",
+        "model_providers.exo.env_key": _KEY_VARIABLE,
+        "model_providers.exo.wire_api": "responses",
+        "model_providers.exo.stream_idle_timeout_ms": TIMEOUT_MS,
+    }
+    # Values are TOML, which shares JSON's syntax for strings and integers.
+    pairs = (f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items())
+    return AgentSettings(
+        {_KEY_VARIABLE: backend.api_key},
+        (*(argument for pair in pairs for argument in ("-c", pair)), *arguments),
+        {catalog: json.dumps({"models": [_describe_model(backend)]})},
+    )
+
+
+CODEX = Agent(
+    "codex",
+    _configure,
+    "npm install -g @openai/codex",
+    min_context_tokens=16_384,
+    managed_files=("etc/codex/managed_config.toml",),
+    routing_keys="model_provider",
+)

@@ -1,0 +1,156 @@
+"""Find or place an instance with a context in which an agent can work."""
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import cast
+
+from exo_cli.api import Client, ExoError, Host, InfeasibleError, UsageError, rpc
+from exo_serve.launch.agents import AGENTS
+from exo_serve.launch.settings import Agent
+
+DEFAULT_CONTEXT_TOKENS = 65_536
+_MIN_GAIN = 1.125
+"""How much longer a context must be to justify a quantized cache, or loading a placed model again."""
+_MIN_AUTO_KV_BITS = 8
+"""Four bits cost enough accuracy that the user should ask for them."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRequest:
+    """The agent and the options of `exo launch`. `context_tokens` is a minimum."""
+
+    agent: Agent
+    model: str
+    context_tokens: int | None = None
+    kv_bits: int | None = None
+
+    @property
+    def wanted_tokens(self) -> int:
+        return max(self.context_tokens or DEFAULT_CONTEXT_TOKENS, self.agent.min_context_tokens)
+
+    def format_command(self) -> str:
+        options = {"-m": self.model, "--context": self.context_tokens, "--kv-bits": self.kv_bits}
+        words = (str(word) for option in options.items() if option[1] is not None for word in option)
+        return shlex.join(["exo", "launch", self.agent.name, *words])
+
+    def select_instance(self, instances: Sequence[rpc.Instance]) -> rpc.Instance | None:
+        """Return the instance with the longest context among those that the agent and the options allow."""
+        min_tokens = max(self.context_tokens or 0, self.agent.min_context_tokens)
+        usable = (
+            item
+            for item in instances
+            if item["context_tokens"] >= min_tokens and self.kv_bits in (None, item.get("kv_bits"))
+        )
+        return max(usable, key=lambda item: item["context_tokens"], default=None)
+
+    def check_context(self) -> None:
+        """Raise UsageError if the agent cannot work in an instance that is placed with this context."""
+        if self.context_tokens and self.context_tokens < self.agent.min_context_tokens:
+            hint = ModelRequest(self.agent, self.model, self.agent.min_context_tokens, self.kv_bits).format_command()
+            raise UsageError(f"--context: {_describe_minimum(self.agent)}, got {self.context_tokens}", hint)
+
+
+def no_model_error(agent: Agent) -> UsageError:
+    """Build the error for a launch that neither names a model nor finds one."""
+    hint = f"exo launch {agent.name} -m MODEL"
+    return UsageError("no model is placed, so --model is required", hint, "exo models fit")
+
+
+def find_instances(client: Client, agent: Agent, model: str | None) -> tuple[str, list[rpc.Instance]]:
+    """Return the model to use, by default the only placed one, and its instances."""
+    if model is not None:
+        reply = client.call(rpc.instances(model=model))
+        return model, [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
+    instances = [item for item in client.call(rpc.instances())["items"] if _can_chat(item)]
+    names = sorted({item["model"] for item in instances})
+    if not names:
+        raise no_model_error(agent)
+    if len(names) > 1:
+        hint = ModelRequest(agent, names[0]).format_command()
+        raise UsageError(f"multiple models are placed: {', '.join(names)}", hint, code="several_models")
+    return names[0], instances
+
+
+def prepare_instance(
+    host: Host, client: Client, request: ModelRequest, instances: Sequence[rpc.Instance]
+) -> rpc.Instance:
+    """Return a ready instance: one of `instances` if its context is long enough, or else the best that fits."""
+    item = request.select_instance(instances)
+    if item is None or item["context_tokens"] < request.wanted_tokens:
+        request.check_context()
+        item = _place_best(host, client, request, item)
+    if not _can_chat(item):
+        raise UsageError(f"{request.model} is not a chat model", "exo models search instruct")
+    return item if item.get("status") == "ready" else host.wait_until_ready(client, item, None)
+
+
+def _can_chat(item: rpc.Instance) -> bool:
+    return "completion" in item.get("capabilities", ["completion"])
+
+
+def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.Instance | None) -> rpc.Instance:
+    """Place the wanted context or, unless the user chose it, the best that the model and the memory allow."""
+    choice: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
+    while True:  # Each refusal shortens the context or shrinks the cache.
+        params: rpc.PlaceParams = {"model": request.model, "context_tokens": choice["context_tokens"], "evict": True}
+        if choice["kv_bits"]:  # Null would override a preset's.
+            params["kv_bits"] = choice["kv_bits"]
+        try:
+            return host.place(client, params)
+        except UsageError as error:
+            if not isinstance(max_tokens := error.details.get("context_length"), int):
+                raise
+            refusal: ExoError = error
+            cause = f"{request.model} supports only {max_tokens} tokens of context"
+            limits: list[rpc.ContextLimit] = [{"context_tokens": max_tokens, "kv_bits": choice["kv_bits"]}]
+        except InfeasibleError as error:
+            refusal = error
+            cause = f"{choice['context_tokens']} tokens of context do not fit in memory"
+            limits = cast("rpc.Nearest", error.details.get("nearest") or {}).get("contexts", [])
+        best = None if request.context_tokens else _choose_limit(request, [each for each in limits if each != choice])
+        if placed and (best is None or best["context_tokens"] < _MIN_GAIN * placed["context_tokens"]):
+            host.console.info(f"warning: {cause}; using {placed['instance_id']}, with {placed['context_tokens']}")
+            return placed
+        if best is None:
+            raise _explain_refusal(refusal, request, limits)
+        cache = f" with the KV cache quantized to {best['kv_bits']} bits" if best["kv_bits"] else ""
+        host.console.info(f"warning: {cause}; using {best['context_tokens']} tokens{cache}")
+        choice = best
+
+
+def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> rpc.ContextLimit | None:
+    """Choose among limits, which have the most precise cache first, or return None if the agent can use none."""
+    best = None
+    for limit in limits:
+        is_allowed = limit["kv_bits"] in (request.kv_bits, request.kv_bits or _MIN_AUTO_KV_BITS)
+        min_tokens = _MIN_GAIN * best["context_tokens"] if best else request.agent.min_context_tokens
+        if is_allowed and limit["context_tokens"] >= min_tokens:
+            best = limit
+    return best
+
+
+def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> ExoError:
+    """Replace the hints of `exo place` with launches that would work."""
+    if not limits:
+        return error
+    agent, longest = request.agent, limits[-1]
+    hints = [
+        ModelRequest(agent, request.model, **limit).format_command()
+        for limit in limits
+        if limit["context_tokens"] >= agent.min_context_tokens
+    ]
+    message = error.message
+    if limits[0]["context_tokens"] < agent.min_context_tokens:
+        message = f"{_describe_minimum(agent)}: {message.removeprefix('--context: ')}"
+    others = [
+        ModelRequest(other, request.model, **limit).format_command()
+        for limit in (limits[0], longest)
+        for other in AGENTS.values()
+        if limit["context_tokens"] >= other.min_context_tokens
+    ]
+    return type(error)(message, *hints or [*others[:1], "exo models fit"], code=error.code, details=error.details)
+
+
+def _describe_minimum(agent: Agent) -> str:
+    return f"{agent.name} needs at least {agent.min_context_tokens} tokens of context"

@@ -1,0 +1,97 @@
+"""What `exo launch` tells an agent, and the forms in which an agent takes it."""
+
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import cast
+
+from exo_cli.api import ConflictError, JsonObject
+
+LOOPBACK = "127.0.0.1"
+TIMEOUT_SECONDS = 6 * 3600
+"""A home cluster can take very long over one response. The server reports failures, so agents need not guess."""
+TIMEOUT_MS = 1000 * TIMEOUT_SECONDS
+_MAX_OUTPUT_TOKENS = 32_000
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """What an agent talks to. `url` has no `/v1`, and `n_parameters` is None if unknown."""
+
+    url: str
+    model: str
+    context_tokens: int
+    has_vision: bool = False
+    can_reason: bool = True
+    n_parameters: int | None = None
+    api_key: str = "exo"  # Agents require one, and must not send the user's real key.
+
+    @property
+    def output_tokens(self) -> int:
+        """The limit on one response. Agents reserve this much of the context when they decide to compact."""
+        return min(_MAX_OUTPUT_TOKENS, max(1, self.context_tokens // 4))
+
+    @property
+    def input_tokens(self) -> int:
+        return self.context_tokens - self.output_tokens
+
+    @property
+    def input_modalities(self) -> list[str]:
+        return ["text", "image"] if self.has_vision else ["text"]
+
+
+@dataclass(frozen=True, slots=True)
+class AgentSettings:
+    """Environment variables, all arguments, and the content of the temporary files that they name."""
+
+    variables: Mapping[str, str] = field(default_factory=dict[str, str])
+    arguments: tuple[str, ...] = ()
+    files: Mapping[Path, str] = field(default_factory=dict[Path, str])
+
+
+@dataclass(frozen=True, slots=True)
+class Agent:
+    """A coding agent.
+
+    Attributes:
+        name: The name of its executable.
+        configure: Returns the settings for a backend, the user's arguments and a directory for files.
+        min_context_tokens: The shortest context that holds its own prompt, a response and a few tool results.
+        managed_files: Its administrator's settings.
+        routing_keys: A pattern for the keys in those files that select a server.
+    """
+
+    name: str
+    configure: Callable[[Backend, Sequence[str], Path], AgentSettings]
+    install_command: str
+    min_context_tokens: int
+    managed_files: tuple[str, ...] = ()
+    routing_keys: str = ""
+
+    def check_managed_settings(self, root: Path = Path("/")) -> None:
+        """Raise ConflictError if an administrator has chosen the agent's server."""
+        # One pattern serves JSON, JSON with comments, and TOML.
+        assignment = re.compile(rf"""(?:^|[{{,])\s*["']?({self.routing_keys})["']?\s*[:=]""", re.MULTILINE)
+        for path in (path for pattern in self.managed_files for path in sorted(root.glob(pattern))):
+            if os.access(path, os.R_OK) and (match := assignment.search(path.read_text(errors="replace"))):
+                raise ConflictError(
+                    f"{path} sets {match[1]}, so {self.name} is meant to use another server",
+                    "ask the administrator of this machine to remove that setting",
+                )
+
+
+def merge_settings(base: JsonObject, overrides: JsonObject) -> JsonObject:
+    """Merge JSON objects recursively."""
+    merged = base | overrides
+    for key in base.keys() & overrides.keys():
+        if isinstance(base[key], dict) and isinstance(overrides[key], dict):
+            merged[key] = merge_settings(cast("JsonObject", base[key]), cast("JsonObject", overrides[key]))
+    return merged
+
+
+def bypass_proxies() -> dict[str, str]:
+    """Return variables that exempt the server from the user's HTTP proxy, which would see every prompt."""
+    hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    return dict.fromkeys(("no_proxy", "NO_PROXY"), hosts if hosts == "*" else ",".join(filter(None, (hosts, LOOPBACK))))

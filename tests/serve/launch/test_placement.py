@@ -1,0 +1,65 @@
+"""The context that `exo launch` chooses, against the real planner."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from exo_cli.api import ExoError
+from exo_cli.engine.core.errors import Rejection, rejection_to_error
+from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.rpc.handlers.instances import build_place_command
+from exo_serve.launch.agents import AGENTS
+from exo_serve.launch.placement import ModelRequest, prepare_instance
+from tests.engine.core.placement.test_context_limits import CARD, make_cluster
+
+
+def launch(agent, fitting_tokens, *, placed_tokens=None, max_tokens=131_072, **options):
+    """Return the context and the cache bits of the chosen instance, and the warnings."""
+    card, warnings = CARD.model_copy(update={"context_length": max_tokens}), []
+
+    def place(_client, params):
+        plan = plan_placement(make_cluster(fitting_tokens), build_place_command(params, card, "mlx", []))
+        if isinstance(plan, Rejection):
+            raise rejection_to_error(plan)
+        return {**params, "status": "ready"}
+
+    host = SimpleNamespace(place=place, console=SimpleNamespace(info=warnings.append))
+    instances = [{"instance_id": "i", "context_tokens": placed_tokens, "status": "ready"}] if placed_tokens else []
+    item = prepare_instance(host, None, ModelRequest(AGENTS[agent], "llama", **options), instances)
+    return item["context_tokens"], item.get("kv_bits"), "\n".join(warnings)
+
+
+@pytest.mark.parametrize(
+    ("fitting_tokens", "options", "expected", "warning"),
+    [
+        (65_536, {}, (65_536, None), ""),
+        (61_440, {}, (61_440, None), "65536 tokens of context do not fit in memory; using 61440 tokens"),
+        (44_032, {}, (65_536, 8), "using 65536 tokens with the KV cache quantized to 8 bits"),
+        (65_536, {"max_tokens": 49_152}, (49_152, None), "supports only 49152"),
+        (32_768, {"max_tokens": 49_152}, (49_152, 8), "49152 tokens of context do not fit"),
+        (61_440, {"placed_tokens": 60_416}, (60_416, None), "using i, with 60416"),
+        (1024, {"placed_tokens": 44_032}, (44_032, None), "using i, with 44032"),
+        (65_536, {"placed_tokens": 32_768}, (65_536, None), ""),
+        (65_536, {"placed_tokens": 65_536, "kv_bits": 4}, (65_536, 4), ""),
+    ],
+)
+def test_takes_the_best_context_and_says_so(fitting_tokens, options, expected, warning):
+    *choice, warnings = launch("claude", fitting_tokens, **options)
+    assert tuple(choice) == expected
+    assert warning in warnings if warning else not warnings
+
+
+@pytest.mark.parametrize(
+    ("fitting_tokens", "options", "message", "hint"),
+    [
+        (65_536, {"context_tokens": 8192}, "at least 40960", "claude -m llama --context 40960"),
+        (44_032, {"context_tokens": 65_536}, "it fits with 44032", "claude -m llama --context 44032"),
+        (12_288, {}, "at least 40960", "--kv-bits 4"),
+        (8192, {"placed_tokens": 8192}, "at least 40960", "aider -m llama --context 8192"),
+        (65_536, {"max_tokens": 32_768}, "supports at most 32768", "codex -m llama --context 32768"),
+    ],
+)
+def test_refuses_with_a_launch_that_would_work(fitting_tokens, options, message, hint):
+    with pytest.raises(ExoError, match=message) as raised:
+        launch("claude", fitting_tokens, **options)
+    assert raised.value.hints[0].endswith(hint)

@@ -1,0 +1,116 @@
+"""Run real coding agents with an empty HOME and environment, in a network namespace that has only loopback.
+
+EXO_TEST_AGENTS names a directory with your own copies of `claude`, `codex`, `opencode` and `aider`. This needs root.
+"""
+
+import os
+import re
+import subprocess
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pexpect
+import pyte
+import pytest
+
+from tests.e2e.cluster import shared_kernel_cache, wait_until
+from tests.e2e.namespaces import create_isolated_machine
+
+AGENTS_DIR = os.environ.get("EXO_TEST_AGENTS")
+BUGGY, FIXED = (f"def add(a, b):\n    return a {operator} b\n" for operator in "-+")
+_COLUMNS, _ROWS = 140, 50
+
+
+def format_unattended_arguments(agent, prompt, file):
+    """Return what docs/agents.md puts after `--` for a run without a terminal."""
+    return {
+        "claude": ("-p", prompt, "--allowedTools", "Edit,Bash"),
+        "codex": ("exec", "--sandbox", "workspace-write", prompt),
+        "opencode": ("run", prompt),
+        "aider": ("--yes-always", "--message", prompt, file),
+    }[agent]
+
+
+@contextmanager
+def create_agent_machine(root, agent):
+    """Yield a machine whose `working_dir` is a git repository with a bug in calc.py."""
+    if not AGENTS_DIR:
+        pytest.skip("set EXO_TEST_AGENTS to a directory with the agents' executables")
+    assert (Path(AGENTS_DIR) / agent).exists(), f"{agent} is not in {AGENTS_DIR}"
+    with create_isolated_machine(root) as machine:
+        (home := root / "user").mkdir()
+        (project := root / "project").mkdir()
+        machine.working_dir = project
+        machine.environment = {
+            "HOME": str(home),
+            "PATH": f"{AGENTS_DIR}:/usr/bin:/bin:/usr/sbin:/sbin",
+            "EXO_HOME": str(machine.path),
+            **shared_kernel_cache(),
+        }
+        (project / "calc.py").write_text(BUGGY)
+        for command in ("init -q", "config user.name A", "config user.email a@example.com", "add .", "commit -qm Add"):
+            subprocess.run(["git", *command.split()], cwd=project, env=machine.environment, check=True)
+        yield machine
+
+
+def start_scripted_node(machine, script):
+    # Unlike a real prefill, a script's `sleep` reports no progress to the watchdog.
+    machine.node = machine.spawn("node", "start", "--engine", f"scripted:{script}", EXO_STALL_SECONDS="inf")
+    wait_until(lambda: (machine.show() or {}).get("master_address"), "the node", 300)
+
+
+class _Screen(pyte.Screen):
+    """Accepts the private forms of two sequences, on which pyte fails."""
+
+    def report_device_status(self, mode, **_):
+        super().report_device_status(mode)
+
+    def select_graphic_rendition(self, *_, **__):
+        pass
+
+
+class AgentTerminal:
+    """A user at a terminal on a machine."""
+
+    def __init__(self, machine, *argv):
+        self._child = pexpect.spawn(
+            "ip",
+            ["netns", "exec", machine.namespace, *map(str, argv)],
+            env=machine.environment | {"TERM": "xterm-256color"},
+            cwd=machine.working_dir,
+            dimensions=(_ROWS, _COLUMNS),
+        )
+        self._screen = _Screen(_COLUMNS, _ROWS)
+        self._screen.write_process_input = self._child.send
+        self._stream = pyte.ByteStream(self._screen)
+
+    @property
+    def text(self):
+        return "\n".join(line.rstrip() for line in self._screen.display).strip()
+
+    def wait_for(self, pattern, dialogs=None, seconds=600):
+        """Wait until the screen matches `pattern`, and meanwhile answer each of `dialogs` (pattern: keys) once."""
+        deadline, dialogs = time.monotonic() + seconds, dict(dialogs or {})
+        while not re.search(pattern, text := self.text):
+            assert time.monotonic() < deadline, f"no {pattern!r} on this screen:\n{text}"
+            assert self._child.isalive(), f"exited before {pattern!r}:\n{text}"
+            if dialog := next((each for each in dialogs if re.search(each, text)), None):
+                self.type(*dialogs.pop(dialog))
+            self._read(0.5)
+
+    def type(self, *keys):
+        """Send keys with pauses, since agents ignore early input and take fast input for a paste."""
+        for key in keys:
+            self._read(2)
+            self._child.send(key)
+
+    def _read(self, seconds):
+        deadline = time.monotonic() + seconds
+        with suppress(pexpect.TIMEOUT, pexpect.EOF):
+            while (remaining := deadline - time.monotonic()) > 0:
+                # pyte would print the last letter of the kitty keyboard protocol's sequences.
+                self._stream.feed(re.sub(rb"\x1b\[[<=>?][\d;]*u", b"", self._child.read_nonblocking(65536, remaining)))
+
+    def close(self):
+        self._child.close(force=True)
