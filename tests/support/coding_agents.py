@@ -89,7 +89,7 @@ class AgentTerminal:
     def text(self):
         return "\n".join(line.rstrip() for line in self._screen.display).strip()
 
-    def wait_for(self, pattern, dialogs=None, seconds=600):
+    def wait_for(self, pattern, dialogs=None, seconds=120):
         """Wait until the screen matches `pattern`, and meanwhile answer each of `dialogs` (pattern: keys) once."""
         deadline, dialogs = time.monotonic() + seconds, dict(dialogs or {})
         while not re.search(pattern, text := self.text):
