@@ -23,7 +23,6 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
     model = {
         "name": name,
         "edit_format": "diff" if writes_diffs else "whole",
-        "use_repo_map": writes_diffs,
         # aider would send a temperature of 0, at which reasoning tends to loop.
         "use_temperature": not backend.can_reason,
         "accepts_settings": ["reasoning_effort"] if backend.can_reason else [],

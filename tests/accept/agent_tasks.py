@@ -116,11 +116,11 @@ FIRST_RUN_DIALOGS = {
         "Press Enter to continue": [ENTER],
         "trust this folder": [DOWN, ENTER],
     },
-    "codex": {"(?i)trust": [ENTER]},
+    "codex": {"Trust and continue": [ENTER]},
     "opencode": {},
     "aider": {"Add .aider.* to .gitignore": [ENTER], "what's new": ["n", ENTER], "anonymous analytics": ["n", ENTER]},
 }
-READY = {"claude": r"\? for shortcuts", "codex": "coder", "opencode": "Ask anything", "aider": r"(?m)^\w*>$"}
+READY = {"claude": r"\? for shortcuts", "codex": "coder.* · ", "opencode": "Ask anything", "aider": r"(?m)^\w*>$"}
 
 
 def start_conversation(terminal, agent):
@@ -152,6 +152,10 @@ def test_interactive(machine, agent):
             terminal.wait_for(r"Applied edit[\s\S]*\n\w*>$")
             terminal.type(f"/run {COMMAND}", ENTER)
         wait_for_work(terminal, machine)
+        if agent == "codex":
+            terminal.type("/model", ENTER)
+            terminal.wait_for("Served by exo")
+            assert "gpt" not in terminal.text.lower()
 
 
 @pytest.mark.parametrize(

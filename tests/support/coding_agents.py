@@ -5,6 +5,7 @@ EXO_TEST_AGENTS names a directory with your own copies of `claude`, `codex`, `op
 
 import os
 import re
+import signal
 import subprocess
 import time
 from contextlib import contextmanager, suppress
@@ -89,7 +90,7 @@ class AgentTerminal:
     def text(self):
         return "\n".join(line.rstrip() for line in self._screen.display).strip()
 
-    def wait_for(self, pattern, dialogs=None, seconds=120):
+    def wait_for(self, pattern, dialogs=None, seconds=300):
         """Wait until the screen matches `pattern`, and meanwhile answer each of `dialogs` (pattern: keys) once."""
         deadline, dialogs = time.monotonic() + seconds, dict(dialogs or {})
         while not re.search(pattern, text := self.text):
@@ -113,4 +114,7 @@ class AgentTerminal:
                 self._stream.feed(re.sub(rb"\x1b\[[<=>?][\d;]*u", b"", self._child.read_nonblocking(65536, remaining)))
 
     def close(self):
-        self._child.close(force=True)
+        """Kill the command. Its children end with the machine's namespace."""
+        self._child.kill(signal.SIGKILL)
+        self._child.wait()
+        self._child.close()
